@@ -26,6 +26,7 @@ class Account:
 
     Attributes:
         share_bytes: This node's share of the limit.
+        resized_at: When that share last changed.
         entry_bytes: Of its entries at the last count, less those evicted since.
         written_bytes: Of the entries that have come since that count began.
         over_since: Since when its large values are known to take too much; otherwise inf.
@@ -35,6 +36,7 @@ class Account:
     name: bytes
     limit_bytes: int = 0
     share_bytes: int = 0
+    resized_at: float = -inf
     entry_bytes: float = 0.0
     written_bytes: int = 0
     over_since: float = inf

@@ -10,6 +10,7 @@ Before that, a namespace with a quota makes room within its share, from its own 
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from math import inf
 from operator import attrgetter
 
@@ -42,7 +43,8 @@ HUGE_SHARE = WORTH_FACTOR = 8
 
 class Room:
     """Decides whether a part fits, and evicts for it.
-    ``full_bytes``: the configured size of the disk tier."""
+    ``full_bytes``: the configured size of the disk tier. ``are_moving``: whether parts may have
+    yet to go to other members."""
 
     def __init__(
         self,
@@ -51,10 +53,11 @@ class Room:
         collector: Collector,
         outbox: Outbox,
         full_bytes: int,
+        are_moving: Callable[[], bool],
     ) -> None:
         self._view, self._collector, self._outbox = view, collector, outbox
         self._table, self._disk, self._full_bytes = store.parts, store.packed.disk, full_bytes
-        self._store = store
+        self._store, self._are_moving = store, are_moving
         # The times of the first and the last request for room; None stands for the log.
         self._waiting = OrderedDict[Part | None, tuple[float, float]]()
         self._wanted_until = self._loading_at = 0.0
@@ -198,32 +201,40 @@ class Room:
         held, needed = self._table.bytes_by_namespace, room_for(part)
         max_bytes = account.max_part_bytes(value.size_bytes + needed) - needed
         values = self._live_values(account) if held[account.name] > max_bytes else []
-        if (excess := held[account.name] - max_bytes) <= 0:
+        # Later parts always count, or a writer could fill this node with those of other slots.
+        counted = self._counted(values, account.resized_at)
+        if (excess := sum(counted.values()) - max_bytes) <= 0:
             return None
         if not self._has_waited(part, now):
             return PartState.BUSY
         if evicts == Evicts.NEVER:
             return PartState.OVER_QUOTA
-        sizes = {v: v.size_bytes for v in values if v is not value and not v.is_being_written(now)}
+        sizes = {v: n for v, n in counted.items() if v is not value and not v.is_being_written(now)}
         if sum(sizes.values()) < excess:
             account.refused += 1
             return PartState.OVER_QUOTA
         self._evict_own(account, sizes, excess, value.priority)
         return None
 
-    def trim(self, account: Account, are_moving: bool, now: float) -> float:
-        """Evict large values down to their part of the share, and return the bytes that count.
-        While parts ``are_moving``, those of slots that have left this node do not: the share has
-        left with the slots, and planned work must evict nothing."""
+    def _counted(self, values: list[LargeValue], moving_until: float) -> dict[LargeValue, int]:
+        """The bytes of each value that count against the share, if any. While parts are moving,
+        those of slots that have left this node do not, if they were written by this time: the
+        share has left with the slots, and planned work must evict nothing."""
+        if not (values and self._are_moving()):
+            return {value: value.size_bytes for value in values}
         min_epochs = self._store.directory.min_epochs
 
         def size_of(value: LargeValue) -> int:
-            parts = (held.part for held in value.parts.values())
+            parts = (held.part for held in value.parts.values() if held.written_at <= moving_until)
             gone = (part for part in parts if min_epochs[slot_of_part(part)] == NOBODYS)
-            return value.size_bytes - (sum(map(room_for, gone)) if are_moving else 0)
+            return value.size_bytes - sum(map(room_for, gone))
 
+        return {value: size for value in values if (size := size_of(value))}
+
+    def trim(self, account: Account, now: float) -> float:
+        """Evict large values down to their part of the share, and return the bytes that count."""
         values = sorted(self._live_values(account), key=lambda one: one.is_being_written(now))
-        sizes = {value: size for value in values if (size := size_of(value))}
+        sizes = self._counted(values, inf)
         fitting = [size for size in sizes.values() if size <= account.max_part_bytes(size)]
         excess = sum(sizes.values()) - account.max_part_bytes(max(fitting, default=0))
         since = min(account.over_since, now)

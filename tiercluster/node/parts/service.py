@@ -86,7 +86,9 @@ class PartService:
         self.replicator = Replicator(view, table, files, peers, usual_holders)
         table.on_removal = self.replicator.forget
         self._collector = Collector(table, files, self.replicator, peers, owner_of)
-        self._room = Room(view, store, self._collector, outbox, settings.cold.capacity_bytes)
+        self._room = Room(
+            view, store, self._collector, outbox, settings.cold.capacity_bytes, self._are_moving
+        )
         self._offer = ChannelOffer()
         self._tickets: dict[bytes, tuple[float, HeldPart, ColdMovePart]] = {}  # the oldest first
         self._issued = 0
@@ -133,8 +135,10 @@ class PartService:
 
     def trim(self, account: Account, now: float) -> float:
         """See `Room.trim`."""
-        are_moving = self.replicator.missing > 0 or not self._files.takes_parts
-        return self._room.trim(account, are_moving, now)
+        return self._room.trim(account, now)
+
+    def _are_moving(self) -> bool:
+        return self.replicator.missing > 0 or not self._files.takes_parts
 
     def lend(self, max_bytes: int) -> None:
         self._room.lend(max_bytes)

@@ -78,6 +78,7 @@ class Quotas:
             account, share_bytes = accounts[name], int(limit_bytes * (min(slots / SLOTS, 1) or 1))
             if (account.limit_bytes, account.share_bytes) != (limit_bytes, share_bytes):
                 account.limit_bytes, account.share_bytes = limit_bytes, share_bytes
+                account.resized_at = self._view.applied_at
                 self._rounds.pop(account, None)
                 self._last[account], self._routine_at = (-inf, None), 0.0
 

@@ -35,7 +35,7 @@ class Disk:
             is_loading=False, accounts={}, parts=self.table, packed=SimpleNamespace(disk=self.tier)
         )
         view = SimpleNamespace(others_up=["n2"])
-        self.room = Room(view, store, self.collector, self.sent, self.tier.capacity)
+        self.room = Room(view, store, self.collector, self.sent, self.tier.capacity, lambda: False)
         self._random, self._ids = Random(seed), dict[object, bytes]()
 
     def __contains__(self, key: object) -> bool:

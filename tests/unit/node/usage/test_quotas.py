@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
+from tests.harness.memory_cluster import joined
 from tests.harness.memory_parts import PIECE, Make, Nodes, make, value
 from tests.unit.node.ledger.world import Node, store
 from tests.unit.node.shard_world import key
@@ -14,6 +17,7 @@ from tiercluster.cluster.protocol.messages import Mode, MovePart, Peek, Status, 
 from tiercluster.large.parts import Part
 from tiercluster.node.entries import accounts
 from tiercluster.node.entries.accounts import ENTRY_BYTES, SHARED
+from tiercluster.node.parts.replicator import Replicator
 from tiercluster.node.settings import MiB
 from tiercluster.node.usage import quotas
 from tiercluster.tiermap import Drain, LimitNamespace, Tier
@@ -208,3 +212,18 @@ def test_the_drain_of_a_disk_evicts_nothing(make: Make) -> None:
     nodes.cluster.commit(Drain(id="d", by="", node="n1", tiers=(Tier.COLD,)))
     nodes.wait(5)
     assert len(nodes.table("n2")) == len(nodes.sent_parts())
+
+
+def test_a_write_evicts_nothing_for_the_parts_that_move_to_a_new_member(make: Make) -> None:
+    # A member joins this cluster without a backfill, so the manifests must stay at n1.
+    tag = make(nodes=2, replicas=1).cluster.key_of("n1")
+    nodes = make(nodes=1, replicas=1)
+    limit_large(nodes, 16)
+    for number in range(10):
+        assert nodes.set(f"{{{tag}}}{number}", value(number, LARGE))
+    nodes.cluster.commit(replace(joined("n2"), replicas=1))
+    with patch.object(Replicator, "_start_copies"):
+        nodes.wait(2)
+        assert nodes.set("new", value(10, LARGE))
+    nodes.wait(2)
+    assert all(nodes.has(f"{{{tag}}}{number}") for number in range(10))
