@@ -218,6 +218,22 @@ def test_clearing_a_namespace_with_the_same_hash_deletes_nothing(cluster: Cluste
         assert len(list(web.scan())) == len(values)
 
 
+def test_a_quota_or_an_exact_right_reserves_the_hash_of_its_namespace(cluster: Cluster) -> None:
+    with cluster.of("ci", TWINS[1]) as ci:
+        cluster.order("namespace", "limit", TWINS[0], "1GiB")
+        wait_until(lambda: is_denied(ci.set, "k", 1), "the quota reserves it")
+        with pytest.raises(AccessDenied, match=f"'{TWINS[1]}': its name has the same hash"):
+            list(ci.scan())
+        cluster.order("namespace", "limit", TWINS[0], "none")
+        wait_until(lambda: not is_denied(ci.delete, "k"), "it is free")
+        cluster.keygen("--client=twin", f"--write={TWINS[0]}")
+        cluster.reload()
+        wait_until(lambda: is_denied(ci.delete, "k"), "the right reserves it")
+        cluster.keygen("--client=twin", "--write=other")
+        cluster.reload()
+        wait_until(lambda: not is_denied(lambda: list(ci.scan())), "it is free again")
+
+
 def test_open_connections_and_near_caches_follow_a_change(cluster: Cluster) -> None:
     with cluster.of("job", "job", near_cache=100) as job:
         job.set("k", 1)

@@ -164,6 +164,10 @@ class Space:
         """The companion namespace for rate limits."""
         return Space(RATES_MARK + self.name)
 
+    def all_prefixes(self) -> list[bytes]:
+        """Its own prefix, and those of its companions."""
+        return [one.prefix for one in (self, self.tags(), self.rates(), self.locks())]
+
 
 def _text_or_none(prefix: bytes) -> str | None:
     """The prefix as text if it can be put before keys in bulk, else None."""

@@ -286,8 +286,7 @@ class _Entries:
 
     def __init__(self, store: EntryStore, account: Account, clock: Callable[[], float]) -> None:
         self._store, self._account, self._clock = store, account, clock
-        space, scope = Space(account.name), scope_prefix(account.name).encode()
-        own = [one.prefix for one in (space, space.tags(), space.rates(), space.locks())]
+        own, scope = Space(account.name).all_prefixes(), scope_prefix(account.name).encode()
         self._words = [*map(words_of, own)]
         self._prefixes = *own, *(prefix + scope for prefix in SHARED)
         free_bytes = account.share_bytes - store.parts.bytes_by_namespace[account.name]
