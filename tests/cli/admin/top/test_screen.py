@@ -210,7 +210,6 @@ cli(["top"], obj=session(), prog_name="tiercluster")
 """
 
 
-@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("ending", "colours"), [("ctrl-c", {}), ("SIGTERM", {"NO_COLOR": "1"})])
 @pytest.mark.slow
 def test_top_draws_on_a_real_terminal_obeys_keys_and_restores_it(
