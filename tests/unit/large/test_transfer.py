@@ -32,7 +32,9 @@ from tiercluster.large.tickets import MAX_DETOURS, Detours
 from tiercluster.large.transfer import MAX_QUEUED_S, MAX_UPLOADS, SLICE_S
 from tiercluster.node.cold_messages import MAX_TRANSFERS
 from tiercluster.node.entries import store
+from tiercluster.node.entries.store import GRACE_S
 from tiercluster.node.failures import FailureKind
+from tiercluster.node.ledger.writer import SWEEP_S
 from tiercluster.node.parts import collector, service, tasks
 from tiercluster.node.replication import backfill
 from tiercluster.node.settings import MiB
@@ -66,7 +68,10 @@ def test_all_copies_of_the_parts_leave_however_their_value_ends(three: Nodes, en
     three.set("other", value(2), None, "u")
     ENDS[end](three)
     three.wait(3.5)
-    assert three.held() == three.files() == three.count("parts_held") == 2 * PARTS
+    assert three.files() == three.count("parts_held") == 2 * PARTS
+    if end == "a shorter life":  # the expired manifest is in the ledger until that is swept
+        three.wait(GRACE_S + SWEEP_S)
+    assert three.held() == 2 * PARTS
     assert three.get("other") == value(2)
 
 
