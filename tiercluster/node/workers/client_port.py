@@ -1,16 +1,17 @@
 """The client port: the ZeroMQ socket on which clients and other members send their requests.
 
 It knows each connection's credential, and counts what ZeroMQ holds for it. The limits are in
-`node/backpressure.py`.
+`node/backpressure.py`. A connection's *identity* is its routing id, and then its key if it has one.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import socket
 import sys
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from pathlib import Path
 
@@ -18,6 +19,7 @@ import structlog
 import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
+from tiercluster.cluster.net.curve_keys import KEY_CHARACTERS
 from tiercluster.cluster.net.listener import Connections, Listener, source_of
 from tiercluster.cluster.net.sockets import NOBLOCK, Context, is_readable, send_frames, user_of
 from tiercluster.common.clock import monotonic
@@ -35,6 +37,7 @@ MAX_FRAMES = 3  # of a request: identity, header, body
 DISCARDED_AT_ONCE = 256  # frames of a message that has more
 FULL_LOG_S = 60.0  # between two warnings that there is no room for connections
 UNKNOWN_KEY_LOG_S = 10.0
+SPARE_SOURCES = 4096  # up to so many connections are remembered even if they have closed
 _MORE = int(zmq.SNDMORE) | NOBLOCK
 _RECEIVED = slice(128, 136)  # tcpi_bytes_received, in Linux's struct tcp_info
 
@@ -57,6 +60,11 @@ class ClientPort:
     ) -> None:
         self._poller = poller
         self._counters = counters
+        if keys:
+            # ZeroMQ counts its routing ids up from an unseeded rand(), and ends the process if a
+            # client has chosen the next one.
+            ctypes.CDLL(None).srand(int.from_bytes(os.urandom(4), signed=True))
+        self._sources, self._has_restrictions = Sources(), bool(keys and keys.restrictions)
         self.socket = router = context.socket(zmq.ROUTER)
         self._server_key = keys.server if keys else None
         tune(router, self._server_key)
@@ -89,6 +97,7 @@ class ClientPort:
         assert self._access is not None
         before, after = self._access.credentials, keys.credentials
         self._access.use_keys(keys)
+        self._has_restrictions = bool(keys.restrictions)
         kept = {key for key in before.keys() & after.keys() if after[key].role is before[key].role}
         if len(kept) < len(before):
             self.connections.keep_only(kept)
@@ -148,8 +157,10 @@ class ClientPort:
             # client may choose an identity whose answers would go to the direct port.
             self._counters["bad_requests"] += 1
             self.connections.shut(source)
-        elif parts[0].bytes not in self._unread_requests.dropped:
-            identity, *frames = [part.bytes for part in parts]
+        elif (identity := parts[0].bytes + key) not in self._unread_requests.dropped:
+            frames = [part.bytes for part in parts[1:]]
+            if key:
+                self._sources.note(identity, source)
             self._unread_requests.read(source, frames)
             self._identities[source], self.connections.keys[source] = identity, key
             self._caller = identity, key
@@ -165,17 +176,24 @@ class ClientPort:
 
     def send(self, identity: bytes, frames: list[bytes], now: float) -> bool:
         """False if there is no room for the answer."""
+        # A routing id alone does not say who gets the answer:
+        # 1. A client watches keys for its near cache, or waits for the disk, and disconnects.
+        # 2. A restricted application connects, chooses that routing id, and sends nothing.
+        # 3. It would get the invalidations with their keys, and the value from the disk.
+        if self._has_restrictions and not self._sources.is_open(identity):
+            return True
+        routing_id = identity[:-KEY_CHARACTERS] if self._access else identity
         self._poller.used.add(self.socket)
         size, unread = sum(map(len, frames)), self.unread_answers
         try:
             if size < SMALL_BYTES:
-                send_frames(self.socket, [identity, *frames])
+                send_frames(self.socket, [routing_id, *frames])
             elif not unread.has_room_for(size):
                 return False
             elif unread.needs_receipt(identity, size):
-                unread.sent(identity, size, self._send_with_receipt(identity, frames), now)
+                unread.sent(identity, size, self._send_with_receipt(routing_id, frames), now)
             else:
-                send_frames(self.socket, [identity, *frames])
+                send_frames(self.socket, [routing_id, *frames])
                 unread.sent(identity, size, None, now)
         except zmq.Again:
             return False
@@ -184,8 +202,8 @@ class ClientPort:
                 raise
         return True
 
-    def _send_with_receipt(self, identity: bytes, frames: list[bytes]) -> Receipt:
-        for frame in (identity, *frames[:-1]):
+    def _send_with_receipt(self, routing_id: bytes, frames: list[bytes]) -> Receipt:
+        for frame in (routing_id, *frames[:-1]):
             self.socket.send(frame, _MORE)
         return self.socket.send(frames[-1], NOBLOCK, copy=False, track=True)
 
@@ -226,6 +244,35 @@ def received_bytes(descriptor: int) -> int:
 
 
 # --- access control -------------------------------------------------------------------------------
+
+
+class Sources(OrderedDict[bytes, tuple[int, int | None]]):
+    """By identity, the descriptor and the inode of the socket that brought its first request.
+
+    ZeroMQ closes a socket before it releases its routing id; the monitor is read too late to tell.
+    Closed ones stay for a while, because their queued requests may name a reused descriptor."""
+
+    def note(self, identity: bytes, descriptor: int) -> None:
+        if identity in self:
+            return
+        self[identity] = descriptor, _inode_of(descriptor)
+        # Two are examined for each new one, so at most about half of a longer table are closed.
+        for _ in range(2 if len(self) > SPARE_SOURCES else 0):
+            if self.is_open(oldest := next(iter(self))):
+                self.move_to_end(oldest)
+            else:
+                del self[oldest]
+
+    def is_open(self, identity: bytes) -> bool:
+        descriptor, inode = self.get(identity, (-1, None))
+        return inode is not None and inode == _inode_of(descriptor)
+
+
+def _inode_of(descriptor: int) -> int | None:
+    try:
+        return os.fstat(descriptor).st_ino
+    except OSError:
+        return None
 
 
 class Access:

@@ -182,7 +182,7 @@ def test_a_silent_connection_is_closed_when_its_key_loses_its_role(
         stays, leaves = connect(b"kept", kept, True), connect(b"gone", gone, has_spoken)
         clients = {**keys.clients, gone.public: APPLICATION} if is_demoted else keys.clients
         port.use_keys(replace(keys, clients=clients, admins=frozenset()))
-        for name in (b"gone", b"kept"):
+        for name in (b"gone" + gone.public, b"kept" + kept.public):
             port.send(name, [b"late"], 0.0)
         assert stays.poll(120_000)
         assert not leaves.poll(50)
