@@ -75,10 +75,10 @@ def _unknown_is_absent(original: Any) -> Any:
 
 
 def _lists_only_hot(original: Any) -> Any:
-    def own_keys(self: Walk, listing: Any, now: float) -> Any:
+    def own_keys(self: Walk, listing: Any, *more: Any) -> Any:
         if listing.prefix:
             listing.below = []
-        return original(self, listing, now)
+        return original(self, listing, *more)
 
     return own_keys
 

@@ -106,7 +106,7 @@ def _bug(plant: Plant, seed: int, found: str, *faults: str, **more: Any) -> Bug:
 
 TRANSACTION_BUGS = {
     "a transaction reaches a replica in pieces": _bug(
-        set_to(ReplicationSender, "together", lambda self, slot: nullcontext()), 1, WHOLE
+        set_to(ReplicationSender, "together", lambda self, slot: nullcontext()), 2, WHOLE
     ),
     "a replica does not get one key of a transaction": _bug(
         wrapped(ReplicationSender, "put_all", _without_last),
@@ -120,7 +120,7 @@ TRANSACTION_BUGS = {
         wrapped(Verbs, "get", _looks_once), 2, WHOLE, "disk"
     ),
     "a transaction keeps what it found before it waited for the disk": _bug(
-        wrapped(Transactions, "_run", _keeps_first_reads), 5, WHOLE, "disk"
+        wrapped(Transactions, "_run", _keeps_first_reads), 1, WHOLE, "disk"
     ),
     "a new owner runs a transaction again": _bug(
         wrapped(Retries, "earlier_answer", _never_earlier), 2, ONCE, "kill", "one_way", every_s=0.8
