@@ -140,7 +140,8 @@ class Census:
 
     def tick(self, now: float) -> None:
         self._follow_slots(now)
-        if self._count is None and (self._wish or (now >= self._due and self._is_outdated)):
+        may_begin = self._count is None and not self._store.is_loading
+        if may_begin and (self._wish or (now >= self._due and self._is_outdated)):
             parts = self._store, self._reads, self._locks
             self._count = _Count(*parts, self._names, self._wish, self._state, now)
             self._wish, self._step_at = Wish.NOTHING, min(self._step_at, now + HURRIED_PAUSE_S)

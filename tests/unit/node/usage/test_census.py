@@ -27,6 +27,7 @@ from tiercluster.cluster.protocol.usage import (
 )
 from tiercluster.large import parts
 from tiercluster.node.cold_messages import ColdRead
+from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
@@ -215,6 +216,13 @@ def test_parts_count_for_their_key_however_odd_and_leases_for_none() -> None:
     world.put([(parts.lease_key(bytes(16), b"\0k"), 0)])
     assert {name: one.size_bytes for name, one in world.held().items()} == {b"web": 1005}
     assert world.counted(TopKeysQuery).big == ((key, parts.MAX_BYTES),)
+
+
+def test_a_count_waits_until_the_ledger_is_read_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = in_all_tiers()
+    loaded_at = world.now + 1
+    monkeypatch.setattr(EntryStore, "is_loading", property(lambda _: world.now < loaded_at))
+    assert not world.counted().is_lacking
 
 
 def test_a_tier_that_is_out_is_not_read_and_the_count_says_that_it_lacks_entries() -> None:
