@@ -132,8 +132,8 @@ LARGE_BUGS = {
         set_to(PartFiles, "_list", lambda self, now: None), 14, LEFT
     )._replace(changes={"faults": (("disk", 1),), "fault_every_s": 0.4}),
     "a node hands over without waiting for its parts": _bug(
-        set_to(PartService, "sole_parts", 0), 15, KEPT
-    ),
+        set_to(PartService, "sole_parts", 0), 7, KEPT
+    )._replace(changes={"faults": (("roll", 1),), "fault_every_s": 0.4, "stock": 0}),
     "a surplus copy is dropped unconfirmed": _bug(
         wrapped(Replicator, "_order_copies", _drops_at_once), 15, KEPT
     ),
