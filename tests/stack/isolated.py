@@ -23,6 +23,7 @@ SETTINGS = {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # makes it use 127.0.0.1, also on Linux
     "RAY_DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES": str(100 * 2**20),
     "RAY_TMPDIR": "/run",  # the paths of its sockets must be short
+    "RAY_worker_niceness": "0",  # at the default of 15, the other tests starve its workers
     "SPARK_LOCAL_IP": "127.0.0.1",
     "SPARK_LOCAL_HOSTNAME": "localhost",
     "PYSPARK_PYTHON": sys.executable,
