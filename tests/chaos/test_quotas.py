@@ -53,6 +53,7 @@ def test_a_team_that_writes_three_times_the_disks_evicts_only_its_own_values() -
             (usage,) = (one for one in listed if one["label"] == "busy")
             print(f"{usage['bytes'] / (ROOM // 4):.0%} of the limit: {usage['quota']}")
             assert 0.6 < usage["bytes"] / usage["quota"]["limit_bytes"] < 1.2
-        assert [n for n in half if quiet.get_many(its := values(n)) != its] == []
+        lost = [n for n in half if quiet.get_many(its := values(n)) != its]
+        assert lost == [], cli(cluster, "events") + cli(cluster, "status", "--json")
         with urlopen(f"{cluster.dashboard_url()}/metrics", timeout=60) as page:
             assert b'tiercluster_namespace_quota_evictions_total{name="busy"}' in page.read()
