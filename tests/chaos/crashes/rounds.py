@@ -80,6 +80,7 @@ class Run:
                 self._judge()
         finally:
             _wait_for_end(kill_together(self._site.pids()))
+            self._site.reap()
             self._clients.close()
         self._remove_data()
         return self._counts()
@@ -146,6 +147,7 @@ class Run:
         if self._disk:  # not before the kill: no real node outlives its power, and sees errors
             self._disk.cut_power()
         _wait_for_end(killed)
+        self._site.reap()
         return at
 
     def _note(self, at: float, how: str) -> None:

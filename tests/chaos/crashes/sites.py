@@ -46,6 +46,9 @@ class LocalSite:
         argument = b"\0%b\0" % bytes(self._place)
         return {pid for pid, text in _of_all("cmdline") if argument in text and b"os.fork" in text}
 
+    def reap(self) -> None:
+        """The init process does that."""
+
     @contextmanager
     def kept_down(self) -> Iterator[None]:
         """No client starts another node meanwhile."""
@@ -77,6 +80,10 @@ class ClusterSite:
 
     def pids(self) -> set[int]:
         return {process.pid for process in self._cluster.processes.values() if process.is_alive}
+
+    def reap(self) -> None:
+        for process in self._cluster.processes.values():
+            process.wait()
 
     def kept_down(self) -> AbstractContextManager[None]:
         return nullcontext()
