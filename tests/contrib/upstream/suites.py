@@ -226,6 +226,7 @@ SUITES = {
         {},
         {"test_storage_string[in-memory]": "wants the memory storage's own class"},
         needs=(
+            "pytest<9.2",  # 9.2.0 takes the plugin lovely.pytest for itself, and warns
             "pytest-asyncio",
             "pytest-lazy-fixtures",
             "hiro",
