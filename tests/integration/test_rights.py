@@ -23,18 +23,18 @@ from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.protocol import messages as wire
-from tiercluster.cluster.protocol.codec import decode_reply, encode_request
+from tiercluster.cluster.protocol.codec import decode_reply, encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import KINDS, Reply, Request, Status
 from tiercluster.errors import AccessDenied
 from tiercluster.memoize import catalog
-from tiercluster.node.entries.packed_index import words_of
-from tiercluster.tiermap import LimitNamespace
+from tiercluster.node.entries.key_hashes import KeyHashes
+from tiercluster.tiermap import LimitNamespace, decode_map
 from tiercluster.values.keys import CATALOG, Space
 
 HIDDEN = "merger"
 LARGE = bytes(9 * 2**20)
 AT_N1 = "{a}"
-# The index has the same hash for both.
+# Without its secret, the index would have the same hash for both.
 TWINS = "web0319997", "ci0157876"
 
 
@@ -209,29 +209,25 @@ def test_a_record_in_the_catalog_cannot_speak_for_another_namespace(cluster: Clu
     assert cluster.cli("functions", "--prune", "--json").json == {"deleted": 0}
 
 
-def test_clearing_a_namespace_with_the_same_hash_deletes_nothing(cluster: Cluster) -> None:
-    assert len({words_of(Space(name.encode()).prefix) for name in TWINS}) == 1
+def test_a_name_that_was_chosen_to_collide_reaches_nothing(cluster: Cluster) -> None:
+    theirs, ours = (Space(name.encode()).prefix for name in TWINS)
+    assert KeyHashes().words_of(theirs) == KeyHashes().words_of(ours)
     with cluster.of("web", TWINS[0]) as web, cluster.of("ci", TWINS[1]) as ci:
-        values = {f"{{a}}{number}": bytes(2**18) for number in range(48)}  # more than hot holds
+        values = {f"{AT_N1}{number}": bytes(2**18) for number in range(48)}  # more than hot holds
         assert not web.set_many(values)
+        assert cluster.ask("ci", wire.Scan(ours, 0, 1)).fields == wire.Page((), -1)
         assert ci.clear() == 0
         assert len(list(web.scan())) == len(values)
 
 
-def test_a_quota_or_an_exact_right_reserves_the_hash_of_its_namespace(cluster: Cluster) -> None:
-    with cluster.of("ci", TWINS[1]) as ci:
-        cluster.order("namespace", "limit", TWINS[0], "1GiB")
-        wait_until(lambda: is_denied(ci.set, "k", 1), "the quota reserves it")
-        with pytest.raises(AccessDenied, match=f"'{TWINS[1]}': its name has the same hash"):
-            list(ci.scan())
-        cluster.order("namespace", "limit", TWINS[0], "none")
-        wait_until(lambda: not is_denied(ci.delete, "k"), "it is free")
-        cluster.keygen("--client=twin", f"--write={TWINS[0]}")
-        cluster.reload()
-        wait_until(lambda: is_denied(ci.delete, "k"), "the right reserves it")
-        cluster.keygen("--client=twin", "--write=other")
-        cluster.reload()
-        wait_until(lambda: not is_denied(lambda: list(ci.scan())), "it is free again")
+def test_only_members_get_the_secret_of_the_hashes(cluster: Cluster) -> None:
+    subscribe = wire.Subscribe(0, replay=True)
+    secret = decode_map(cluster.ask("..", subscribe).fields.data).hash_secret  # as the operator
+    assert len(secret) == 16
+    for fields in (wire.Hello(), wire.StatusQuery(), wire.EventsQuery(0), subscribe):
+        assert secret not in b"".join(encode_reply(cluster.ask("web", fields)))
+    texts = *map(cluster.page, ("metrics", "cluster.json")), *map(cluster.log, cluster.ids)
+    assert not any("hash_secret" in text or secret.hex() in text for text in texts)
 
 
 def test_open_connections_and_near_caches_follow_a_change(cluster: Cluster) -> None:

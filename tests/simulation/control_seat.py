@@ -29,8 +29,9 @@ class ControlSeat:
         self._consensus, self._note = consensus, world_loop.note
         self._count = 0
         jitter = Random(node.token).random
+        secret = Random(node.token).randbytes(16) if node.has_hash_secret else b""
         self.coordinator = Coordinator(
-            start.settings, node.token, self._new_id, jitter, node.clock(), start.saved
+            start.settings, node.token, self._new_id, jitter, node.clock(), start.saved, secret
         )
         both: Any = self
         self.loop = ControlLoop(self.coordinator, both, both)

@@ -11,7 +11,7 @@ from tiercluster.cluster.protocol.messages import Get
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.large.parts import Part
 from tiercluster.node.effects import Origin
-from tiercluster.node.entries.packed_index import words_of
+from tiercluster.node.entries.key_hashes import ALL_WORDS
 from tiercluster.node.entries.store import EntryStore, Found
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
@@ -91,7 +91,7 @@ def ledger_work(node: SimNode) -> list[str]:
         return []
     names = "pending displaced dirty cleared expiries gaps deferred unloaded former pending_bytes"
     work = {name: getattr(table, name) for name in names.split()}
-    rows = (row for slot in table.index.parts for row in table.rows(slot, words_of(b""), True))
+    rows = (row for slot in table.index.parts for row in table.rows(slot, ALL_WORDS, True))
     on_disk = {put.id for put in ledger.rows()} if ledger else set()
     work["other rows"] = on_disk ^ {id_at(address) for _, address, _ in rows}
     stored = {part.name for part, held in store.parts.held.items() if held.is_stored}

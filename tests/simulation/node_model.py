@@ -64,7 +64,7 @@ class SimNode:
         self.boot = 0
         self.direct_port = 0  # that it offers to clients
         self.channels = ""  # one of `plan.CHANNELS`
-        self.has_redis = False
+        self.has_redis = self.has_hash_secret = False
         self.has_saved_always = True  # in its clean stops
         self.is_up = False
         self.is_running = False

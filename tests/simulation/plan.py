@@ -111,6 +111,7 @@ CRASHING = {
     (5, 3): 1,
 }
 SICK_DISKS = tuple((name, 60 if name == "disk" else weight) for name, weight in FAULTS)
+FIRST_KEYED_SEED = 90_000_000
 
 
 class Tag(NamedTuple):
@@ -201,6 +202,11 @@ class Plan:
     def persists(self, key: bytes, value: bytes) -> bool:
         """A quarter of the keys never do, a quarter always, and the others with most values."""
         return self.has_persistence and crc32(value) % 4 < (0, 2, 3, 4)[crc32(key) // 7 % 4]
+
+    @property
+    def has_hash_secret(self) -> bool:
+        """A secret changes the order of keys, and tests rely on the course of the lower seeds."""
+        return self.seed >= FIRST_KEYED_SEED
 
     @property
     def all_keys(self) -> tuple[bytes, ...]:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from tiercluster.node.entries.packed_index import ALL_WORDS, PackedIndex
-from tiercluster.node.usage import quotas
+from tiercluster.node.entries.key_hashes import ALL_WORDS
+from tiercluster.node.entries.packed_index import PackedIndex
 
 from .misses import LOST
 from .planting import Bug, only, set_to
 from .quotas import WITHIN
 
 _LIMITED = {"limited": (b"a",)}
+_unexpired = PackedIndex.unexpired
 
 QUOTA_BUGS: dict[str, Bug] = {
     "a quota counts only hot": Bug(
@@ -20,7 +21,11 @@ QUOTA_BUGS: dict[str, Bug] = {
         changes=_LIMITED,
     ),
     "a quota evicts from all namespaces": Bug(
-        set_to(quotas, "words_of", lambda prefix: ALL_WORDS),
+        set_to(
+            PackedIndex,
+            "unexpired",
+            lambda index, part, _, now: _unexpired(index, part, [ALL_WORDS], now),
+        ),
         0,
         only(LOST),
         has_users=True,

@@ -6,7 +6,8 @@ from contextlib import ExitStack
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from tiercluster.node.entries.packed_index import ALL_WORDS, PackedIndex
+from tiercluster.node.entries.key_hashes import ALL_WORDS
+from tiercluster.node.entries.packed_index import PackedIndex
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.replication.receiver import ReplicationReceiver
 from tiercluster.node.tiers.entry import NEVER, UNCHECKED

@@ -145,6 +145,7 @@ class World:
         node.direct_port = int(self.plan.is_direct)
         node.channels = dict(zip(self.plan.names, self.plan.channels, strict=False)).get(name, "")
         node.has_redis = self.plan.has_users or self.plan.has_transactions
+        node.has_hash_secret = self.plan.has_hash_secret
         node.disk.bytes_per_s = self.plan.disk_bytes_per_s
         self.consensus.seat(node)
         return node

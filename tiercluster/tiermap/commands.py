@@ -31,6 +31,7 @@ from .types import (
     NodeIds,
     Port,
     Reason,
+    Secret,
     Share,
     Tier,
     TierRef,
@@ -69,6 +70,7 @@ class NodeJoined(CommandHeader):
         has_crashed: The latter: the disk has only the persistent entries.
         voters: The configured voters, if this node is one. The map adopts the first such list. From
             then on the map decides who votes, and ``raft`` only gives a voter's address.
+        hash_secret: Random bytes, which become the cluster's if this node is the first.
     """
 
     node: NodeId
@@ -86,6 +88,7 @@ class NodeJoined(CommandHeader):
     zone: DomainName = ""
     redis_port: Port = 0
     has_crashed: bool = False
+    hash_secret: Secret = field(default=b"", repr=False, metadata=ADDED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,6 +18,7 @@ from .types import (
     Places,
     Quotas,
     Replicas,
+    Secret,
     Share,
     TierMap,
     VoterChange,
@@ -56,6 +57,7 @@ class MapDelta:
     taken_in: Count = 0
     returned_after: Count = 0
     quotas: Quotas = field(default=(), metadata=ADDED)
+    hash_secret: Secret = field(default=b"", repr=False, metadata=ADDED)
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:

@@ -541,6 +541,7 @@ def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
             max_unavailable=command.max_unavailable,
             replicas=command.replicas,
             founded=command.incarnation,
+            hash_secret=command.hash_secret,
         )
         return done(_with_joined(founded, member, command))
     unused = [

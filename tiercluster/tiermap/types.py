@@ -107,6 +107,7 @@ Share = Annotated[float, Range(0, 1)]
 DomainNumber = Annotated[int, Range(0, MAX_MEMBERS)]
 Place = tuple[NodeId, Weight, DomainNumber, DomainNumber]  # the numbers are of zone and host
 Namespace = Annotated[bytes, Size(194), _check_namespace]  # as `values.keys` allows them
+Secret = Annotated[bytes, Size(32)]
 Quotas = Annotated[tuple[tuple[Namespace, Count], ...], Size(MAX_QUOTAS)]  # with bytes, sorted
 Places = Annotated[tuple[Place, ...], Size(MAX_MEMBERS)]  # sorted
 Voters = Annotated[tuple[tuple[NodeId, Address], ...], Size(MAX_MEMBERS)]  # with Raft ports, sorted
@@ -608,6 +609,7 @@ class TierMap:
         taken_in: The last version that may have given a serving owner's slot to another member.
         returned_after: The last such version after which a slot may have come back to that owner.
         quotas: The namespaces that have a limit, each with its bytes. Only members get them.
+        hash_secret: Keys the hashes in every index. Set by the first node; only members get it.
     """
 
     cluster: Name = ""
@@ -630,11 +632,12 @@ class TierMap:
     taken_in: Count = 0
     returned_after: Count = 0
     quotas: Quotas = field(default=(), metadata=ADDED)
+    hash_secret: Secret = field(default=b"", repr=False, metadata=ADDED)
 
     @property
     def for_clients(self) -> TierMap:
-        """The map without the names of namespaces, which a client may have no right to know."""
-        return replace(self, quotas=()) if self.quotas else self
+        """The map without its secret, and without the names of namespaces."""
+        return replace(self, quotas=(), hash_secret=b"")
 
     @property
     def is_stopped(self) -> bool:

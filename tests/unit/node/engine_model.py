@@ -27,7 +27,7 @@ from tiercluster.cluster.protocol.messages import (
     Touch,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
-from tiercluster.node.entries.packed_index import ALL_WORDS
+from tiercluster.node.entries.key_hashes import ALL_WORDS
 from tiercluster.node.entries.tiering import LENT_WHILE_OUT_BYTES, MAX_LENT_BYTES
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.tiers.entry import COLD, WARM

@@ -17,8 +17,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.changes import NO_IDEMPOTENCY_KEY, Batch
 from tiercluster.node.effects import ToPeer
-from tiercluster.node.entries.packed_index import WORD_BITS
-from tiercluster.node.entries.walk import position_of
+from tiercluster.node.entries.key_hashes import WORD_BITS, KeyHashes
 from tiercluster.node.replication.sender import ReplicationSender
 
 ME, OTHER = "n1", "n2"
@@ -53,6 +52,7 @@ class FakePeer:
     def _page(self, asked: ReplicaKeys, now: float) -> ReplicaPage:
         first, slots = asked.slot << WORD_BITS | asked.word, set(asked.slots)
         alive = [k for k, row in self.rows.items() if k.startswith(asked.prefix) and row[2] > now]
+        position_of = KeyHashes().position_of
         left = [k for k in alive if slot_of(k) in slots and position_of(k) >= first]
         left.sort(key=position_of)
         after = divmod(position_of(left[PAGE]), 1 << WORD_BITS) if left[PAGE:] else (-1, 0)

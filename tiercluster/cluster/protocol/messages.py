@@ -706,7 +706,7 @@ class Hello(Fields):
 class Subscribe(Fields):
     """Push map changes to this connection from ``version`` on; renewed every few seconds.
     ``replay``, for a node that subscribes: first push each change since then, if the member still
-    has them, and send every map with its events and quotas. ``digest``: of that version. If the
+    has them, and send every map in full, with its events. ``digest``: of that version. If the
     member has the same map, it answers with a `MapUpdate` without data."""
 
     version: int

@@ -40,7 +40,6 @@ from tiercluster.tiermap.command_encoding import decode_command
 from tiercluster.values.keys import encode_text, is_internal, scope_of
 
 from .audit import AuditLog, Denials
-from .names import ReservedNames
 from .rights import UNRESTRICTED, Right, Rights
 
 MAX_LOGGED_CHARS = 500  # of a command
@@ -49,7 +48,6 @@ Need = tuple[Right, Sequence[bytes]]  # a right, to each of these encoded keys o
 Verdict = tuple[Status, Refusal] | None  # None: the request may go on
 
 _READ, _WRITE = Right.READ, Right.WRITE
-_COLLIDES = "its name has the same hash as another, so choose a different name"
 
 
 def _need_to_find(find: FindParts) -> Need:
@@ -111,13 +109,6 @@ class Credential:
         return frozenset(KINDS if self.rights.is_restricted else ())
 
     @cached_property
-    def may_collide(self) -> frozenset[Kind]:
-        """The kinds by which it could reach the rows of a namespace with the same hash. Other
-        reads compare the key, but the cursor of a scan is the hash of a row."""
-        writes = kinds_for(Route.WRITE) | {Kind.MOVE_PART} if self.rights.can_invent_names else ()
-        return frozenset((Kind.SCAN, *writes))
-
-    @cached_property
     def checked(self) -> frozenset[Kind]:
         """The kinds for which `AccessCheck` or `bind` has anything to do."""
         bound = BOUND if self.role is Role.CLIENT else ()
@@ -130,13 +121,7 @@ ANYBODY = Credential("", Role.NODE)
 class AccessCheck:
     """Decides, and records what the operator must be able to trace."""
 
-    def __init__(
-        self,
-        audit: AuditLog | None = None,
-        denials: Denials | None = None,
-        names: ReservedNames | None = None,
-    ) -> None:
-        self._names = names or ReservedNames()
+    def __init__(self, audit: AuditLog | None = None, denials: Denials | None = None) -> None:
         self._audit, self._denials = audit or AuditLog(), denials or Denials()
 
     def refusal(self, sender: Credential, kind: Kind, fields: Fields) -> Verdict:
@@ -155,8 +140,6 @@ class AccessCheck:
                     and rights.to(scope_of(key)) < needed
                 ):
                     return self._deny(sender, kind, needed, scope_of(key))
-            if kind in sender.may_collide and (prefix := self._names.colliding(keys)):
-                return self._deny(sender, kind, needed, scope_of(prefix), _COLLIDES)
         if kind in _AUDITED:
             self._record(sender, fields)
         return None
@@ -167,18 +150,14 @@ class AccessCheck:
         text = f"this requires {needed} credentials, not {given} credentials"
         return Status.FORBIDDEN, Refusal(text)
 
-    def _deny(
-        self, sender: Credential, kind: Kind, needed: Right, scope: bytes | None, advice: str = ""
-    ) -> Verdict:
+    def _deny(self, sender: Credential, kind: Kind, needed: Right, scope: bytes | None) -> Verdict:
         verb, label = needed.name.lower(), _label(scope)
         self._denials.note(scope)
         self._audit.note(
             "access_denied", sender.name, request=kind.name, needs=verb, namespace=label
         )
         what = "all namespaces" if scope is None else f"the namespace '{label}'"
-        advice = (
-            advice or f"name a namespace that it may {verb}, or ask the operator for this right"
-        )
+        advice = f"name a namespace that it may {verb}, or ask the operator for this right"
         text = f"the credential '{sender.name}' may not {verb} {what}: {advice}"
         return Status.DENIED, Refusal(text)
 

@@ -47,12 +47,7 @@ class Rights:
     @property
     def can_invent_names(self) -> bool:
         """Whether it is restricted, but can choose the name of a namespace to write to."""
-        return self.is_restricted and not self.exact_names.issuperset(self.write)
-
-    @cached_property
-    def exact_names(self) -> frozenset[str]:
-        """The patterns without a wildcard."""
-        return frozenset(filter(set("*?[").isdisjoint, self.read + self.write))
+        return self.is_restricted and not set("*?[").isdisjoint("".join(self.write))
 
     def to(self, namespace: bytes | None) -> Right:
         """The right to one namespace, or with None to all of them."""

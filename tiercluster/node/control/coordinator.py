@@ -109,13 +109,14 @@ class Coordinator:
         jitter: Callable[[], float],
         now: float,
         saved: MapState = NO_STATE,
+        hash_secret: bytes = b"",
     ) -> None:
         self._settings = settings
         self._jitter = jitter
         self._state = MapState()
         self._quorum = QuorumStatus(token, settings.joins_through, now, settings.join)
         self.counters: Counter[str] = Counter()
-        self._lifecycle = Lifecycle(settings, token, self.counters, now)
+        self._lifecycle = Lifecycle(settings, token, self.counters, now, hash_secret)
         self._identity = Identity(settings, token, saved.map, now)
         self._resumption = Resumption(settings)
         self._turn = ShardTurn(now, frozenset())  # the last one

@@ -108,9 +108,14 @@ class Lifecycle:
     """
 
     def __init__(
-        self, settings: NodeSettings, token: str, counters: Counter[str], now: float
+        self,
+        settings: NodeSettings,
+        token: str,
+        counters: Counter[str],
+        now: float,
+        hash_secret: bytes = b"",
     ) -> None:
-        self._settings = settings
+        self._settings, self._hash_secret = settings, hash_secret
         self._token, self._joins = token, 1
         self.stage = JoinStage.OUTSIDE
         self._rejoin_at = self._held_down_until = 0.0
@@ -356,6 +361,7 @@ class Lifecycle:
             host=settings.host,
             zone=settings.zone,
             redis_port=settings.redis_port,
+            hash_secret=self._hash_secret,
         )
         return Proposal(SUBJECT, ("join", self.incarnation, expected), command)
 

@@ -21,7 +21,8 @@ from tiercluster.node.tiers.cold import ColdTier
 from tiercluster.node.tiers.entry import COLD, GONE, WARM
 from tiercluster.node.tiers.warm import BLOCK_BYTES, Blocks, Numbers, WarmTier
 
-from .packed_index import ALL_WORDS, PackedIndex, Part
+from .key_hashes import ALL_WORDS, KeyHashes
+from .packed_index import PackedIndex, Part
 
 NO_BLOCK = 1 << 62
 
@@ -40,8 +41,9 @@ class PackedEntries:
         block_bytes = min(BLOCK_BYTES, settings.cold.capacity_bytes // 32)
         self.leaving = Blocks(self.packer, self.numbers, block_bytes)
         self.disk = ColdTier(settings.cold.capacity_bytes)
-        self.ledger = LedgerTable(self.disk)
-        self.index = PackedIndex(self.numbers)
+        self.hashes = KeyHashes()
+        self.ledger = LedgerTable(self.disk, self.hashes)
+        self.index = PackedIndex(self.numbers, self.hashes)
         self.unreleased: deque[Part] = deque()
         self.dropped_from = NO_BLOCK
         self.unchecked: set[int] = set()

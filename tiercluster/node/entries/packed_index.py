@@ -1,7 +1,7 @@
 """The index of the packed entries: a row of 25 bytes for each, without its key.
 
-    word:     hash of the namespace (39 bits) | hash of the key (24)
-    location: more of the key's hash (24)     | address (40)
+    word:     hashes of the namespace and of the key; see `key_hashes.py`
+    location: the key's check (24 bits) | address (40)
     expiry:   monotonic seconds. It is stored nowhere else, so a touch needs no disk.
               UNCHECKED hides a row, as if it had expired, until its owner gives it a time again.
     size:     of key and value, to within 3.2 %, as a position in SIZES. For usage and quotas.
@@ -20,45 +20,26 @@ from dataclasses import dataclass, field, fields
 from operator import attrgetter
 from typing import Any
 
-from xxhash import xxh3_64_intdigest
-
 from tiercluster.node.tiers.blocks import MAX_ENTRIES
 from tiercluster.node.tiers.entry import UNCHECKED
 from tiercluster.node.tiers.warm import Numbers
 
-WORD_BITS, TAG_BITS, ADDRESS_BITS = 63, 24, 40
-ALL_WORDS = range(1 << WORD_BITS)
+from .key_hashes import ALL_WORDS, KeyHashes
+
+ADDRESS_BITS = 40
 ROW_BYTES = 27  # includes the arrays' spare capacity
 PART_BYTES = 400
 MAX_ROWS = 2048  # in a part: an insertion moves half of them
 SIZES_AN_OCTAVE = 11  # so that the largest entry has the last
 SIZES = tuple(2 ** (at / SIZES_AN_OCTAVE) for at in range(256))
 
-_TAG_MASK, _ADDRESS_MASK = (1 << TAG_BITS) - 1, (1 << ADDRESS_BITS) - 1
+_ADDRESS_MASK = (1 << ADDRESS_BITS) - 1
 _first = attrgetter("first")
-
-
-def word_of(key: bytes) -> int:
-    namespace = xxh3_64_intdigest(key[: 1 + key[0]]) >> TAG_BITS + 1
-    return namespace << TAG_BITS | xxh3_64_intdigest(key) >> ADDRESS_BITS
-
-
-def hashes_of(key: bytes) -> tuple[int, int]:
-    """The key's word, and the bits of its hash that are in its location."""
-    return word_of(key), xxh3_64_intdigest(key) & _TAG_MASK
 
 
 def size_of(size_bytes: int) -> int:
     """The nearest position in SIZES."""
     return round(SIZES_AN_OCTAVE * math.log2(size_bytes))
-
-
-def words_of(prefix: bytes) -> range:
-    """The words that keys with this prefix can have. It is empty, or begins with a namespace."""
-    if not prefix:
-        return ALL_WORDS
-    first = word_of(prefix) & ~_TAG_MASK
-    return range(first, first + _TAG_MASK + 1)
 
 
 @dataclass(slots=True, eq=False)
@@ -94,8 +75,8 @@ class PackedIndex:
     """``parts``: by slot, in order; each slot's first one begins at word 0. ``shift_s`` converts
     the stored expiries, which may be from an earlier process, to this one's clock."""
 
-    def __init__(self, numbers: Numbers) -> None:
-        self._numbers = numbers
+    def __init__(self, numbers: Numbers, hashes: KeyHashes) -> None:
+        self._numbers, self._hashes = numbers, hashes
         self.parts: dict[int, list[Part]] = {}
         self.count = 0
         self.shift_s = 0.0
@@ -111,7 +92,7 @@ class PackedIndex:
 
     def _search(self, parts: list[Part], key: bytes) -> tuple[Part, int, int, int, bool]:
         """Where the key's row is or belongs, its word and check, and whether it is there."""
-        word, check = hashes_of(key)
+        word, check = self._hashes.word_and_check(key)
         part = parts[bisect_right(parts, word, key=_first) - 1] if len(parts) > 1 else parts[0]
         words = part.words
         at = bisect_left(words, word)

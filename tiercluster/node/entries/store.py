@@ -108,14 +108,14 @@ class EntryStore:
         self.invalidation = invalidation  # notified of every write before its value can be read
         self.hot = HotTier(settings.hot)
         self.packed = PackedEntries(settings)
-        self.ledger = self.packed.ledger
+        self.ledger, self.hashes = self.packed.ledger, self.packed.hashes
         self.directory = Directory(self.hot, self.ledger)
         self.parts = PartTable(self.packed.disk)
         # Clients then map a part without asking, so the read of its manifest counts as the hit.
         self.shares_files = settings.shares_files
         self.waits_for_ledger = settings.waits_for_ledger
         # The rows of a cleared namespace are found by 39 bits of its hash, unless a restricted
-        # client could choose a name with the hash of another: then their keys are compared.
+        # client could clear names until one has the hash of another: then their keys are compared.
         self.trusts_hashes = True
         self.clears = Clears()
         self.accounts = Accounts(self.forget)

@@ -16,7 +16,6 @@ from tiercluster.node.tiers.hot import tidy_crowded
 
 from .clears import MAX_MARKS, Mark
 from .packed import NO_BLOCK
-from .packed_index import word_of, words_of
 from .store import OUT, EntryStore
 from .walk import END, Listing, Walk
 
@@ -48,7 +47,7 @@ class ExpirySweep:
         """Sweep the slots of hot, and the parts of the index, that are due."""
         self._due, self._now = max(self._due, now - LATEST_S), now
         if now >= self._due:
-            tidy_crowded(self._store.directory.rows, word_of, now)
+            tidy_crowded(self._store.directory.rows, self._store.hashes.word_of, now)
         while now >= self._due:
             self._due += max(MIN_PAUSE_S, self.sweep_slot(now) * PAUSE_AN_ENTRY_S)
         self._index_due = max(self._index_due, now - LATEST_S)
@@ -137,7 +136,7 @@ class Purge:
     def clear(self, prefix: bytes, slots: Sequence[int], version: int, now: float) -> Mark:
         """Delete the entries with this prefix in these slots, up to this version, at once."""
         mark = Mark(prefix, bytearray(SLOTS), version)
-        index, words = self._store.packed.index, words_of(prefix)
+        index, words = self._store.packed.index, self._store.hashes.words_of(prefix)
         is_whole = prefix == mark.namespace and self._store.trusts_hashes
         for slot in slots:
             mark.slots[slot] = 1

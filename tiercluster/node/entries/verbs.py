@@ -54,8 +54,8 @@ from tiercluster.values.serialization import ENCODING, ENVELOPE, PERSISTENT, TO_
 
 from .block_reads import PORTION_BYTES
 from .clears import MAX_MARKS, Mark
+from .key_hashes import TAG_BITS, WORD_BITS
 from .lookup import MAX_ROUNDS, NOT_NOW, Lookup, Outcome, Query, until_of
-from .packed_index import TAG_BITS, WORD_BITS, words_of
 from .store import LATER, EntryStore, Found, Keys, Unknown
 from .sweep import Purge
 from .tiering import Tiering
@@ -665,7 +665,7 @@ class Verbs:
             after = end >> WORD_BITS << TAG_BITS | end % (1 << TAG_BITS)
             self._outbox.answer(origin, (OK, Page(tuple(keys), LAST if end == END else after), b""))
 
-        first = slot << WORD_BITS | words_of(args.prefix)[tag]
+        first = slot << WORD_BITS | self._store.hashes.words_of(args.prefix)[tag]
         listing = Listing(
             args.prefix, self._owned(args.prefix), first, enough=min(max(args.limit, 1), PAGE)
         )

@@ -18,7 +18,7 @@ from tiercluster.node.tiers.blocks import MAX_ENTRIES, record_of
 from tiercluster.node.tiers.entry import COLD
 
 from .cold_queue import BATCH_BYTES, SHED, TIMEOUT_S, ColdQueue, Parts
-from .packed_index import ALL_WORDS, WORD_BITS
+from .key_hashes import ALL_WORDS, WORD_BITS
 from .store import EntryStore
 from .walk import PAGE
 

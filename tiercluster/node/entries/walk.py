@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from heapq import merge, nsmallest
 from operator import itemgetter
 
-from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, Entry
@@ -20,8 +19,8 @@ from tiercluster.node.tiers.hot import part_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
 from .cold_queue import TIMEOUT_S
+from .key_hashes import WORD_BITS
 from .lookup import MAX_ROUNDS, Listed, Replicas
-from .packed_index import WORD_BITS, word_of, words_of
 from .store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 END = 1 << 80  # the position after all slots
@@ -29,10 +28,6 @@ PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read
 PAGE_CHECKS = 50_000  # keys of hot whose prefix is checked; a page completes the part that it began
 
 _Row = tuple[int, bytes | int, float]  # word; a key of hot, or an address and its expiry
-
-
-def position_of(key: bytes) -> int:
-    return slot_of(key) << WORD_BITS | word_of(key)
 
 
 @dataclass(slots=True)
@@ -89,7 +84,8 @@ class Walk:
         self._reads.start(Reading(unread, listing.fetched, arrived, until, listing.heads), now)
 
     def _choose(self, listing: Listing, now: float) -> None:
-        store, words, prefix = self._store, words_of(listing.prefix), listing.prefix
+        store, prefix = self._store, listing.prefix
+        words, word_of = store.hashes.words_of(prefix), store.hashes.word_of
         listing.hot, listing.below, listing.unloaded, listing.end = [], [], [], END
         ledger = store.ledger
         with_copied = listing.with_copied or store.tier_health.live[HOT] == NOT_LIVE
@@ -152,7 +148,7 @@ class Walk:
             def joined(theirs: tuple[list[bytes], int] | None, now: float) -> None:
                 if theirs is not None:
                     end, keys = min(listing.end, theirs[1]), dict.fromkeys(mine + theirs[0])
-                    theirs = [key for key in keys if position_of(key) < end], end
+                    theirs = [key for key in keys if self._store.hashes.position_of(key) < end], end
                 finish(theirs, now)
 
             self._replicas.keys(listing.prefix, doubtful, listing.first, joined, now)

@@ -21,14 +21,8 @@ from dataclasses import dataclass, field
 from math import ceil
 
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.node.entries.packed_index import (
-    ALL_WORDS,
-    PackedIndex,
-    Part,
-    hashes_of,
-    size_of,
-    words_of,
-)
+from tiercluster.node.entries.key_hashes import ALL_WORDS, KeyHashes
+from tiercluster.node.entries.packed_index import PackedIndex, Part, size_of
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, Record
 from tiercluster.node.tiers.cold import ColdTier
 from tiercluster.node.tiers.entry import COLD, UNCHECKED
@@ -74,7 +68,7 @@ class Cut:
 class Rows:
     """What a ledger may hold: the rows of ``index``, and anything in the slots ``unloaded``."""
 
-    index: PackedIndex = field(default_factory=lambda: PackedIndex(_all_numbers()))
+    index: PackedIndex
     unloaded: set[int] = field(default_factory=set)
 
     def may_have(self, key: bytes, slot: int) -> bool:
@@ -104,8 +98,8 @@ class LedgerTable:
         lifetime: Counts the ledgers that were given up.
     """
 
-    def __init__(self, disk: ColdTier) -> None:
-        self._disk = disk
+    def __init__(self, disk: ColdTier, hashes: KeyHashes) -> None:
+        self._disk, self._hashes = disk, hashes
         self.is_used = self.is_open = self.is_evicting = False
         self.commit, self.lifetime = 1, 0
         self.last_row = self.last_sent = self.hidden_in = 0
@@ -117,7 +111,7 @@ class LedgerTable:
         self._begin()
 
     def _begin(self) -> None:
-        self._rows = Rows()
+        self._rows = Rows(PackedIndex(_all_numbers(), self._hashes))
         self.index, self.unloaded = self._rows.index, self._rows.unloaded
         self.pending: dict[int, Put] = {}
         self.expiries: dict[int, tuple[int, float | None]] = {}
@@ -226,7 +220,8 @@ class LedgerTable:
         id, is_pointer = slot << ROW_BITS | number, key.startswith(TAGS_MARK, 1)
         lives = POINTER_LIVES if is_pointer or is_manifest(value, flags) else PLAIN_LIVES
         self.index.put(key, slot, number, expires, size_bytes)
-        row = id, *hashes_of(key), size_of(size_bytes), expires - self.index.shift_s
+        word, check = self._hashes.word_and_check(key)
+        row = id, word, check, size_of(size_bytes), expires - self.index.shift_s
         self.pending[id] = Put(*row, lives, *record)
         self.pending_bytes += size_bytes + PUT_BYTES
         if len(value) >= CHECKED_BYTES:
@@ -320,7 +315,7 @@ class LedgerTable:
     def clear(self, prefix: bytes, slots: Sequence[int], is_whole: bool) -> list[Cut]:
         """A mark now hides the keys with this prefix; the next header will have it. If they are a
         whole namespace, their rows leave the index at once, to be given to `release`."""
-        words, cuts = words_of(prefix), list[Cut]()
+        words, cuts = self._hashes.words_of(prefix), list[Cut]()
         if any(rows and rows.may_have_any(words, slots) for rows in (self._rows, self.former)):
             self.cleared[prefix] = self.commit
         for slot in self.index.parts.keys() & slots if is_whole else ():

@@ -20,8 +20,8 @@ from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.entries.block_reads import PORTION, PORTION_BYTES
 from tiercluster.node.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.entries.key_hashes import WORD_BITS
 from tiercluster.node.entries.lookup import Lookup, Outcome, Query
-from tiercluster.node.entries.packed_index import WORD_BITS
 from tiercluster.node.entries.store import OUT, EntryStore, Fetched, Found, Keys, Unknown
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.walk import END, Listing, Walk

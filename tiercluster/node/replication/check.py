@@ -30,8 +30,8 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.entries.key_hashes import TAG_BITS, WORD_BITS
 from tiercluster.node.entries.lookup import NOT_NOW
-from tiercluster.node.entries.packed_index import TAG_BITS, WORD_BITS, word_of
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.versions import Versions, spans
 from tiercluster.node.entries.walk import END
@@ -125,7 +125,7 @@ class Checks:
 
         def known(end: int, now: float) -> None:
             # Only its key could tell whether a prefix delete has ended an entry.
-            marked = {word_of(mark.prefix) >> TAG_BITS for mark in self._store.clears}
+            marked = {self._store.hashes.namespace_of(mark.prefix) for mark in self._store.clears}
             same: list[Same] = []
             for slot, words in spans(slots, check.position, end):
                 for word, address, expires, version in self._versions.rows(slot, words):

@@ -38,12 +38,12 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.entries.block_reads import PORTION_BYTES
 from tiercluster.node.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.entries.key_hashes import WORD_BITS, KeyHashes
 from tiercluster.node.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query
-from tiercluster.node.entries.packed_index import WORD_BITS
 from tiercluster.node.entries.store import FAILED, LATER, Completeness, Found, Keys
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.verbs import Gathering
-from tiercluster.node.entries.walk import END, Listing, Walk, position_of
+from tiercluster.node.entries.walk import END, Listing, Walk
 from tiercluster.node.peer_requests import PeerRequests
 from tiercluster.node.tiers.entry import DIVERGENT, NEVER, PARTIAL, REMOTE
 from tiercluster.values.limits import MAX_VALUE_BYTES
@@ -67,11 +67,13 @@ class ReplicaReads:
         state: ReplicaState,
         tiering: Tiering,
         peers: PeerRequests,
+        hashes: KeyHashes,
         silent_s: float,
     ) -> None:
         self._sender = sender
         self._tiering = tiering
         self._peers = peers
+        self._hashes = hashes
         self._silent_s, self.timeout_multiplier = silent_s, 1.0
         self._state = state
         self.forget = sender.unwatch
@@ -177,7 +179,7 @@ class ReplicaReads:
             if not prefix and all(pages):
                 lacking = Counter(slot for page in pages if page for slot in page.lacking)
                 self._state.lacked_by_all(s for s in lacking if lacking[s] == asked_of[s])
-            page = _joined(pages, late, first)
+            page = _joined(pages, late, first, self._hashes)
             is_in_doubt = page and cleared and any(key.startswith(cleared) for key in page[0])
             then(None if is_in_doubt else page, now)
 
@@ -213,7 +215,7 @@ def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
 
 
 def _joined(
-    pages: list[ReplicaPage | None], late: dict[bytes, bool], first: int
+    pages: list[ReplicaPage | None], late: dict[bytes, bool], first: int, hashes: KeyHashes
 ) -> tuple[list[bytes], int] | None:
     """Merge the replicas' pages into one list of keys and the position of the next page, which
     starts where the shortest page ends. None if any replica gave no page.
@@ -225,7 +227,7 @@ def _joined(
         return None
     end = min(END if page.slot < 0 else page.slot << WORD_BITS | page.word for page in given)
     keys = [key for page in given for key in page.keys]
-    keys += [key for key in late if first <= position_of(key) < end]
+    keys += [key for key in late if first <= hashes.position_of(key) < end]
     return [key for key in dict.fromkeys(keys) if late.get(key, True)], end
 
 

@@ -109,7 +109,7 @@ class ShardEngine:
         self._reads = BlockReads(store, queue)
         self._second_chance = SecondChance(store, tiering, queue, writer)
         self.replica_reads = replicas = ReplicaReads(
-            sender, self.replica_state, tiering, peers, settings.detector.down_after_s
+            sender, self.replica_state, tiering, peers, store.hashes, settings.detector.down_after_s
         )
         lookup = Lookup(store, self._reads, replicas, outbox)
         walk = Walk(store, self._reads, replicas)
@@ -216,6 +216,8 @@ class ShardEngine:
     def use_map(self, state: MapState, now: float) -> None:
         """Advance the view, and bring this node's tiers into the state that it shows."""
         self.view.advance(state, now)
+        if not self.store.hashes.secret:  # a process never changes its cluster
+            self.store.hashes.use_secret(state.map.hash_secret)
         self.tier_health.update(now)
         self._recovery.restore_recovered()
         self.store.watch_tiers()

@@ -57,8 +57,7 @@ class Subscribers:
         elif len(missed) > REPLAYED_CHANGES:
             answer = missed[-1]
         elif args.replay:
-            view = self._view
-            whole = encode_map(view.map) if view.map.quotas else view.encoded
+            whole = encode_map(self._view.map)
             answer = MapUpdate(0, whole, events=self._events_since(args.version))
         else:
             answer = self._replies.whole_map()
@@ -80,8 +79,7 @@ class Subscribers:
     def push_change(self, now: float) -> None:
         """Send the newest change of the map to all subscribers."""
         old, tier_map = self._view.previous, self._view.map
-        update = _update(old, tier_map.for_clients)
-        for_members = _update(old, tier_map) if tier_map.quotas else update
+        update, for_members = _update(old, tier_map.for_clients), _update(old, tier_map)
         new = [
             (e.version, encode_event(e)) for e in self._view.state.events if e.version > old.version
         ]

@@ -28,7 +28,8 @@ from tiercluster.large.parts import PREFIX
 from tiercluster.large.placement import slot_of_part
 from tiercluster.node.entries.block_reads import BlockReads, Reading
 from tiercluster.node.entries.cold_queue import TIMEOUT_S
-from tiercluster.node.entries.packed_index import SIZES, TAG_BITS, PackedIndex, Part, word_of
+from tiercluster.node.entries.key_hashes import TAG_BITS
+from tiercluster.node.entries.packed_index import SIZES, PackedIndex, Part
 from tiercluster.node.entries.store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.ledger.batches import ROW_BITS
@@ -57,7 +58,7 @@ PERIOD_A_US_S = 200e-6  # and so that they take half a percent of the time
 STABLE_AFTER_S = 2.0  # from a change of the owned slots to the next count
 
 # The leases of writers and the catalog of cached functions are nobody's entries.
-_UNCOUNTED = {word_of(one) >> TAG_BITS for one in (PREFIX, namespaced_key(CATALOG, b""))}
+_UNCOUNTED = PREFIX, namespaced_key(CATALOG, b"")
 
 Steps = Generator[float, None, None]  # yields its work; inf while it waits for the disk
 
@@ -211,6 +212,7 @@ class _Count:
     ) -> None:
         self._store = store
         self._packed = store.packed
+        self._uncounted = set(map(store.hashes.namespace_of, _UNCOUNTED))
         self._reads = reads
         self._locks = locks
         self.names, self.wish, self.state = names, wish, state
@@ -255,7 +257,7 @@ class _Count:
     # --- sums -------------------------------------------------------------------------------------
 
     def _sum(self, hashed: int) -> _Sum:
-        if hashed in _UNCOUNTED:
+        if hashed in self._uncounted:
             return _Sum()
         if hashed not in self._sums:
             if len(self._sums) >= MAX_TALLIED:
@@ -265,7 +267,7 @@ class _Count:
         return self._sums[hashed]
 
     def _sum_of(self, key: bytes) -> _Sum:
-        found = self._sum(word_of(key) >> TAG_BITS)
+        found = self._sum(self._store.hashes.namespace_of(key))
         found.name = namespace_of(key)
         return found
 
@@ -385,7 +387,7 @@ class _Count:
         """0 unless the row's entry can be read; also for a writer's lease, or an entry in hot."""
         if (
             part.expiries[at] + index.shift_s <= self._now
-            or part.words[at] >> TAG_BITS in _UNCOUNTED
+            or part.words[at] >> TAG_BITS in self._uncounted
         ):
             return 0
         address = index.address(part.locations[at])

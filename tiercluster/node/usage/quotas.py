@@ -21,7 +21,7 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.cluster.protocol.usage import Usage
 from tiercluster.large.placement import takes_parts
 from tiercluster.node.entries.accounts import ENTRY_BYTES, SHARED, SLACK_SHARE, Account
-from tiercluster.node.entries.packed_index import SIZES, PackedIndex, words_of
+from tiercluster.node.entries.packed_index import SIZES, PackedIndex
 from tiercluster.node.entries.retention import pinned_for
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.walk import END, Listing, Walk
@@ -287,7 +287,7 @@ class _Entries:
     def __init__(self, store: EntryStore, account: Account, clock: Callable[[], float]) -> None:
         self._store, self._account, self._clock = store, account, clock
         own, scope = Space(account.name).all_prefixes(), scope_prefix(account.name).encode()
-        self._words = [*map(words_of, own)]
+        self._words = [*map(store.hashes.words_of, own)]
         self._prefixes = *own, *(prefix + scope for prefix in SHARED)
         free_bytes = account.share_bytes - store.parts.bytes_by_namespace[account.name]
         self._is_full = account.entry_bytes + account.written_bytes > free_bytes

@@ -9,6 +9,7 @@ import select
 import threading
 import time
 from collections.abc import Callable
+from secrets import token_bytes
 from typing import Any
 
 import structlog
@@ -57,7 +58,13 @@ class ControlWorker:
         self.become_ready = on_ready
         self._on_end, self._save = on_end, save
         self._coordinator = Coordinator(
-            settings, token, _new_id, random.SystemRandom().random, monotonic(), saved
+            settings,
+            token,
+            _new_id,
+            random.SystemRandom().random,
+            monotonic(),
+            saved,
+            token_bytes(16),
         )
         self._loop = ControlLoop(self._coordinator, self.consensus, self)
         self._view = self._coordinator.view()

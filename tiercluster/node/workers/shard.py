@@ -26,7 +26,6 @@ from tiercluster.cluster.protocol.messages import Fields, Kind, NodeFault, Reply
 from tiercluster.common.clock import boot_id, monotonic
 from tiercluster.node.access.audit import AuditLog
 from tiercluster.node.access.check import AccessCheck
-from tiercluster.node.access.names import ReservedNames
 from tiercluster.node.access.rights import Rights
 from tiercluster.node.backpressure import CLOGGED_BYTES
 from tiercluster.node.cold_messages import ColdAnswer
@@ -95,8 +94,7 @@ class ShardWorker:
         self._faults = NodeFaults(settings.allow_faults, ThisProcess(tell_control))
         self._audit = AuditLog(structlog.get_logger("tiercluster.audit").info)
         self._restrictions: Mapping[str, Rights] = {}
-        self._names = ReservedNames(lambda: core.view.map.quotas)
-        access = AccessCheck(self._audit, core.engine.denials, self._names)
+        access = AccessCheck(self._audit, core.engine.denials)
         self._loop = loop = ShardLoop(
             core,
             step,
@@ -250,7 +248,6 @@ class ShardWorker:
         if restrictions != self._restrictions:
             self._restrictions, engine = restrictions, self._core.engine
             engine.invalidations.drop_all()
-            self._names.use_rights(restrictions.values())
             engine.store.trusts_hashes = not any(r.can_invent_names for r in restrictions.values())
 
     def _use_redis_secrets(self, secrets: RedisSecrets) -> None:

@@ -28,7 +28,7 @@ from tiercluster.large.parts import PREFIX, Part, lease_key, value_id
 from tiercluster.node.access.audit import MAX_LINES, WINDOW_S, AuditLog, Denials
 from tiercluster.node.access.check import AccessCheck, Credential, bind
 from tiercluster.node.access.rights import MAX_PATTERNS, MAX_REMEMBERED, Right, Rights, parse_rights
-from tiercluster.node.entries import packed_index
+from tiercluster.node.entries import key_hashes
 from tiercluster.node.security import load_node_keys
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import CATALOG, UPLOADS, Space, scope_prefix
@@ -82,7 +82,7 @@ def test_a_clear_spares_a_namespace_with_the_same_hash_unless_hashes_are_trusted
     def colliding(data: bytes) -> int:
         return xxh3_64_intdigest(key("") if data == b"\2ci" else data)
 
-    monkeypatch.setattr(packed_index, "xxh3_64_intdigest", colliding)
+    monkeypatch.setattr(key_hashes, "xxh3_64_intdigest", colliding)
     world = only(Tier.WARM)
     world.shard.store.trusts_hashes = trusts_hashes
     world.store("k", b"v")

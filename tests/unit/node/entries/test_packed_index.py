@@ -13,14 +13,8 @@ from tests.unit.node.shard_world import World, fill, key, noise, only, settings
 from tiercluster.cluster.protocol.messages import Delete, Store
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.entries import packed_index
-from tiercluster.node.entries.packed_index import (
-    ADDRESS_BITS,
-    ALL_WORDS,
-    ROW_BYTES,
-    PackedIndex,
-    word_of,
-    words_of,
-)
+from tiercluster.node.entries.key_hashes import ALL_WORDS, KeyHashes
+from tiercluster.node.entries.packed_index import ADDRESS_BITS, ROW_BYTES, PackedIndex
 from tiercluster.node.entries.tiering import FREE_INDEX_BYTES
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.blocks import MAX_ENTRIES
@@ -32,10 +26,12 @@ from tiercluster.values.keys import namespaced_key
 
 BLOCKS = 2**ADDRESS_BITS // MAX_ENTRIES  # then addresses wrap around
 
+HASHES = KeyHashes()
+
 
 @pytest.mark.parametrize("base", [0, BLOCKS - 4, 3 * BLOCKS])
 def test_pruning_keeps_the_rows_of_the_blocks_that_are_left(base: int) -> None:
-    index = PackedIndex(numbers := Numbers())
+    index = PackedIndex(numbers := Numbers(), HASHES)
     numbers.last = base + 10
     for at in range(10):
         index.put(key(at), 5, (base + at) * MAX_ENTRIES + 63, 1.0 if at == 9 else NEVER)
@@ -48,7 +44,7 @@ def test_pruning_keeps_the_rows_of_the_blocks_that_are_left(base: int) -> None:
 
 @given(st.lists(st.tuples(st.sampled_from("ppprc"), st.integers(0, 2), st.integers(0, 20))))
 def test_the_index_is_a_dict_whose_namespaces_can_be_cut(steps: list[tuple[str, int, int]]) -> None:
-    index, model = PackedIndex(numbers := Numbers()), dict[bytes, tuple[int, float]]()
+    index, model = PackedIndex(numbers := Numbers(), HASHES), dict[bytes, tuple[int, float]]()
     numbers.last = len(steps) + 1
     with patch.object(packed_index, "MAX_ROWS", 3):
         for address, (verb, namespace, number) in enumerate(steps, 1):
@@ -59,16 +55,18 @@ def test_the_index_is_a_dict_whose_namespaces_can_be_cut(steps: list[tuple[str, 
             elif verb == "r":
                 assert index.remove(name, 0) == model.pop(name, (0,))[0]
             else:
-                index.cut(0, words_of(name[:2]))
+                index.cut(0, HASHES.words_of(name[:2]))
                 model = {other: row for other, row in model.items() if other[:2] != name[:2]}
     assert {name: index.find(name, 0) for name in model} == model
-    assert list(index.rows(0, ALL_WORDS)) == sorted((word_of(n), *row) for n, row in model.items())
+    assert list(index.rows(0, ALL_WORDS)) == sorted(
+        (HASHES.word_of(n), *row) for n, row in model.items()
+    )
     assert index.count == len(model)
 
 
 @pytest.mark.slow
 def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_32_bytes_of_memory() -> None:
-    index, disk = PackedIndex(numbers := Numbers()), ColdTier(2**30)
+    index, disk = PackedIndex(numbers := Numbers(), HASHES), ColdTier(2**30)
     block, count = Block(), 40_000
     block.count, block.live = 8, 255
     keys = [key(at) for at in range(count)]

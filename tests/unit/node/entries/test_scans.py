@@ -19,7 +19,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdRead
-from tiercluster.node.entries import sweep, verbs, walk
+from tiercluster.node.entries import sweep, verbs
 from tiercluster.node.entries.sweep import AGAIN_S
 from tiercluster.node.entries.walk import PAGE
 from tiercluster.node.settings import MiB
@@ -74,9 +74,9 @@ def crowd(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def test_a_page_of_a_crowded_slot_hashes_few_keys_and_misses_none_that_moves(
     crowd: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(walk, "word_of", word_of := Mock(wraps=vars(walk)["word_of"]))
     world = World()
     store, slot = world.shard.store, slot_of(key("{tag}"))
+    monkeypatch.setattr(store.hashes, "word_of", word_of := Mock(wraps=store.hashes.word_of))
     for name in crowd:
         world.store(name, b"v")
     keys, cursor, random = list[bytes](), 0, Random(1)

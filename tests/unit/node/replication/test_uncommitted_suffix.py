@@ -23,7 +23,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import ring_of, slot_of
 from tiercluster.node.effects import Origin
-from tiercluster.node.entries.walk import position_of
+from tiercluster.node.entries.key_hashes import KeyHashes
 from tiercluster.node.redis import owner
 from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.replication import sender, stream
@@ -103,7 +103,7 @@ def with_pair() -> tuple[Cluster, list[bytes], dict[bytes, bytes]]:
     cluster = Cluster(replicas=3)
     tags = ([key(f"{{{tag}}}{end}") for end in "ab"] for tag in range(100))
     pair = next(pair for pair in tags if cluster.holders(pair[0]) == ("n1", "n2", "n3"))
-    pair.sort(key=position_of)
+    pair.sort(key=KeyHashes().position_of)
     return cluster, pair, cluster.fill([*pair, *cluster.keys_of("n1", "n2", "n3")], 10)
 
 

@@ -1,0 +1,15 @@
+"""Worlds in which some namespaces have limits, and the hashes of the index have a secret."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.harness.seeds import seeds
+
+from .plan import FIRST_KEYED_SEED, plan_of, quotas_plan
+from .world import World
+
+
+@pytest.mark.parametrize("seed", seeds(1, 12, FIRST_KEYED_SEED))
+def test_the_promises_hold_under_quotas(seed: int) -> None:
+    World(seed, False, quotas_plan(plan_of(seed))).run()

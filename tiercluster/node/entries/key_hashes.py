@@ -1,0 +1,75 @@
+"""The hashes by which the index knows a key, and by which all nodes walk keys in the same order.
+
+    word:     hash of the namespace (39 bits) | hash of the key (24)
+    check:    24 more bits of the key's hash
+    position: slot | word
+
+They are short, so they are keyed with a secret of the cluster. Otherwise a client could search for
+a name or a key that shares the rows of another's. See docs/decisions/0071-keyed-hashes.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache, partial
+from hashlib import blake2b
+
+from xxhash import xxh3_64_intdigest
+
+from tiercluster.cluster.protocol.routing import slot_of
+
+from .accounts import SHARED
+
+WORD_BITS, TAG_BITS = 63, 24
+ALL_WORDS = range(1 << WORD_BITS)
+MAX_NAMESPACES = 1024  # whose hashes are remembered
+
+_TAG_MASK, _TAG_SHIFT = (1 << TAG_BITS) - 1, 64 - TAG_BITS
+
+
+class KeyHashes:
+    """The hashes of one cluster. Without a secret they are plain XXH3."""
+
+    def __init__(self) -> None:
+        self.use_secret(b"")
+
+    def use_secret(self, secret: bytes) -> None:
+        """Call it before the first entry is stored: rows under another secret cannot be found."""
+        self.secret = secret
+        self._of_namespace = lru_cache(MAX_NAMESPACES)(partial(_of_namespace, secret))
+
+    def word_and_check(self, key: bytes) -> tuple[int, int]:
+        first_word, hash_key = self._of_namespace(key[: 1 + key[0]])
+        hashed = hash_key(key)
+        return first_word | hashed >> _TAG_SHIFT, hashed & _TAG_MASK
+
+    def word_of(self, key: bytes) -> int:
+        return self.word_and_check(key)[0]
+
+    def position_of(self, key: bytes) -> int:
+        return slot_of(key) << WORD_BITS | self.word_of(key)
+
+    def namespace_of(self, key: bytes) -> int:
+        """The high bits of its word."""
+        return self._of_namespace(key[: 1 + key[0]])[0] >> TAG_BITS
+
+    def words_of(self, prefix: bytes) -> range:
+        """The words of the keys with this prefix, which is empty or begins with a namespace."""
+        if not prefix:
+            return ALL_WORDS
+        first = self.namespace_of(prefix) << TAG_BITS
+        return range(first, first + _TAG_MASK + 1)
+
+
+def _of_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[[bytes], int]]:
+    """The first word of an encoded namespace, and the 64-bit hash function for its keys."""
+
+    def keyed(data: bytes) -> int:
+        return int.from_bytes(blake2b(data, digest_size=8, key=secret).digest())
+
+    strong = keyed if secret else xxh3_64_intdigest
+    first_word, seed = strong(prefix) >> TAG_BITS + 1 << TAG_BITS, strong(prefix + b"seed")
+    # XXH3 is much faster, but cursors may reveal its seed. So applications must not share one.
+    if prefix in SHARED or not secret:
+        return first_word, strong
+    return first_word, lambda key: xxh3_64_intdigest(key, seed)
