@@ -417,7 +417,8 @@ class Verbs:
         keys, slots, newest = batch.keys, batch.slots, store.packed.numbers.last
 
         def is_blocked() -> bool:
-            if tiering.is_full or (on_disk and store.packed.leaving.first <= newest):
+            is_leaving = on_disk and store.packed.leaving.first <= newest
+            if tiering.is_full or (is_leaving and COLD in store.tier_health.writable):
                 return True
             return bool(replication.pressure(slots) & Pressure.BEHIND)
 
