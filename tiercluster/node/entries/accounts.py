@@ -26,7 +26,8 @@ class Account:
 
     Attributes:
         share_bytes: This node's share of the limit.
-        resized_at: When that share last changed.
+        part_factor: So many bytes of parts count as one, as this node stands in for other disks.
+        resized_at: When one of those last changed.
         entry_bytes: Of its entries at the last count, less those evicted since.
         written_bytes: Of the entries that have come since that count began.
         over_since: Since when its large values are known to take too much; otherwise inf.
@@ -36,6 +37,7 @@ class Account:
     name: bytes
     limit_bytes: int = 0
     share_bytes: int = 0
+    part_factor: float = 1.0
     resized_at: float = -inf
     entry_bytes: float = 0.0
     written_bytes: int = 0
@@ -48,12 +50,15 @@ class Account:
     def slack_bytes(self) -> int:
         return max(self.share_bytes // SLACK_SHARE, MIN_SLACK_BYTES)
 
+    def max_entry_bytes(self, part_bytes: float) -> float:
+        return self.share_bytes - part_bytes / self.part_factor
+
     def max_part_bytes(self, value_bytes: int) -> float:
         """As on a full disk, entries may claim half against large values, unless a single value of
         this size needs more."""
         share = self.share_bytes
-        claimed = min(share // 2, max(share - value_bytes, share // SLACK_SHARE))
-        return share - min(self.entry_bytes, claimed)
+        claimed = min(share // 2, max(share - value_bytes / self.part_factor, share // SLACK_SHARE))
+        return (share - min(self.entry_bytes, claimed)) * self.part_factor
 
 
 class Accounts(dict[bytes | None, Account]):

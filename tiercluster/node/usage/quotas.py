@@ -68,16 +68,17 @@ class Quotas:
         for account in [one for one in accounts.values() if one.name not in limits]:
             del accounts[account.name], self._last[account]
             self._rounds.pop(account, None)
-        # Members take over the parts of a disk that is out, without its slots.
+        # A member without slots may still be asked to stand in for a part.
+        share = len(self._store.directory.kept) / SLOTS or 1
+        # Members take over the parts of a disk that is out, without its slots and their entries.
         takers = sum(map(takes_parts, tier_map.serving))
-        slots = len(self._store.directory.kept) * (len(tier_map.serving) / takers if takers else 1)
+        factor = min(len(tier_map.serving) / takers if takers else 1, 1 / share) or 1
         for name, limit_bytes in limits.items():
             if name not in accounts:
                 accounts[name], self._listed_epoch = Account(name), -1
-            # A member without slots may still be asked to stand in for a part.
-            account, share_bytes = accounts[name], int(limit_bytes * (min(slots / SLOTS, 1) or 1))
-            if (account.limit_bytes, account.share_bytes) != (limit_bytes, share_bytes):
-                account.limit_bytes, account.share_bytes = limit_bytes, share_bytes
+            account, sizes = accounts[name], (limit_bytes, int(limit_bytes * share), factor)
+            if (account.limit_bytes, account.share_bytes, account.part_factor) != sizes:
+                account.limit_bytes, account.share_bytes, account.part_factor = sizes
                 account.resized_at = self._view.applied_at
                 self._rounds.pop(account, None)
                 self._last[account], self._routine_at = (-inf, None), 0.0
@@ -113,9 +114,13 @@ class Quotas:
     def _counted_bytes(self, account: Account) -> float:
         return max(account.entry_bytes, 0) + self._store.parts.bytes_by_namespace[account.name]
 
+    def _free_bytes(self, account: Account) -> float:
+        part_bytes = self._store.parts.bytes_by_namespace[account.name]
+        return account.max_entry_bytes(part_bytes) - max(account.entry_bytes, 0)
+
     def _is_ahead(self, account: Account, slacks: int) -> bool:
         """Whether the writes since the last count may exceed the share by so many slacks."""
-        free_bytes = max(account.share_bytes - self._counted_bytes(account), 0)
+        free_bytes = max(self._free_bytes(account), 0)
         return account.written_bytes > free_bytes + slacks * account.slack_bytes
 
     def _ahead(self, slacks: int) -> list[Account]:
@@ -182,11 +187,13 @@ class Quotas:
             work_us += yield from kind.count()
         account.entry_bytes = sum([kind.size_bytes for kind in kinds])
         account.written_bytes -= written_bytes
-        if self._counted_bytes(account) > account.share_bytes:
+        if self._free_bytes(account) < 0:
             state = None  # so that another round follows
-            room_bytes = account.share_bytes - self._parts.trim(account, self._now)
+            room_bytes = account.max_entry_bytes(self._parts.trim(account, self._now))
             if account.entry_bytes > room_bytes:
-                yield from _evict(account, kinds, room_bytes * (1 - 1 / SLACK_SHARE))
+                # A ledger that takes no changes frees nothing, so the log must leave it its room.
+                fixed_bytes = 0 if self._store.ledger.is_open else kinds.pop(1).size_bytes
+                yield from _evict(account, kinds, room_bytes * (1 - 1 / SLACK_SHARE), fixed_bytes)
         else:
             account.over_since = inf
         self._last[account], self._routine_at = (began, state), self._now + work_us * PERIOD_A_US_S
@@ -210,11 +217,11 @@ class Quotas:
                 position = page.end
 
 
-def _evict(account: Account, kinds: list[_Kind], max_bytes: float) -> Steps:
+def _evict(account: Account, kinds: list[_Kind], max_bytes: float, fixed_bytes: float) -> Steps:
     """Hot has the newest and the most read entries, so it is served first. The ages of the other
-    kinds cannot be compared: each may claim an equal part of the rest."""
+    kinds cannot be compared: each may claim an equal part of the rest, less ``fixed_bytes``."""
     *lower, hot = kinds
-    left_bytes = max(max_bytes - hot.size_bytes, 0)
+    left_bytes = max(max_bytes - hot.size_bytes - fixed_bytes, 0)
     for at, kind in enumerate(sorted(lower, key=lambda kind: kind.size_bytes)):
         its_bytes = min(kind.size_bytes, left_bytes / (len(lower) - at))
         left_bytes -= its_bytes
@@ -289,7 +296,7 @@ class _Entries:
         own, scope = Space(account.name).all_prefixes(), scope_prefix(account.name).encode()
         self._words = [*map(store.hashes.words_of, own)]
         self._prefixes = *own, *(prefix + scope for prefix in SHARED)
-        free_bytes = account.share_bytes - store.parts.bytes_by_namespace[account.name]
+        free_bytes = account.max_entry_bytes(store.parts.bytes_by_namespace[account.name])
         self._is_full = account.entry_bytes + account.written_bytes > free_bytes
         self._is_hot_counted, self._expired_bytes = False, 0.0
 
@@ -355,16 +362,16 @@ class _Entries:
         return self._rows(lambda: packed.index, evict)
 
     def persistent(self) -> Iterator[_Chunk]:
-        """Those without a copy in hot, by age. A ledger that takes no changes is left alone."""
-        ledger = self._store.ledger
+        """Those without a copy in hot, by age. They count while the disk takes writes."""
+        ledger, counts = self._store.ledger, COLD in self._store.tier_health.writable
 
         def evict(slot: int, number: int, word: int) -> bool:
             # The row is only hidden until the disk has removed it, which keeps invariant I8.
-            return ledger.discard(
+            return ledger.is_open and ledger.discard(
                 slot, address_of(slot << ROW_BITS | number), range(word, word + 1)
             )
 
-        return self._rows(lambda: ledger.index, evict) if ledger.is_open else iter(())
+        return self._rows(lambda: ledger.index, evict) if counts else iter(())
 
     def _rows(
         self, index: Callable[[], PackedIndex], evict: Callable[[int, int, int], bool]

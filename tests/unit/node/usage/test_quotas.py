@@ -15,6 +15,7 @@ from tests.unit.node.shard_world import key
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.cluster.protocol.messages import Mode, MovePart, Peek, Status, Store, Via
 from tiercluster.large.parts import Part
+from tiercluster.node.cold_messages import ColdCommit
 from tiercluster.node.entries import accounts
 from tiercluster.node.entries.accounts import ENTRY_BYTES, SHARED
 from tiercluster.node.parts.replicator import Replicator
@@ -130,6 +131,24 @@ def test_entries_from_before_a_crash_count_and_evicted_ones_stay_away(prefix: by
     assert kept(node, keys) == left
 
 
+@pytest.mark.slow
+def test_a_ledger_whose_commits_are_late_still_counts() -> None:
+    node = Node(cold=16 * MiB)
+    theirs = fill(node, OTHER.prefix, 840)
+    limit(node, 420)
+    fill(node, key("lasting"), 410, PERSISTENT)
+    node.wait(1)
+    node.hangs = (ColdCommit,)
+    node.set("late", b"1")
+    while node.core.engine.store.ledger.is_open:
+        node.wait(0.1)
+    keys = fill(node, TEAM.prefix, 1000)
+    node.resume()
+    node.wait(1)
+    assert kept(node, theirs) == theirs
+    assert kept(node, keys[-5:]) == keys[-5:]
+
+
 def test_a_writer_that_outruns_eviction_must_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quotas, "WRITER_US", 1)
     monkeypatch.setattr(quotas.Quotas, "tick", lambda self, now: None)
@@ -212,6 +231,17 @@ def test_the_drain_of_a_disk_evicts_nothing(make: Make) -> None:
     nodes.cluster.commit(Drain(id="d", by="", node="n1", tiers=(Tier.COLD,)))
     nodes.wait(5)
     assert len(nodes.table("n2")) == len(nodes.sent_parts())
+
+
+def test_entries_get_no_larger_share_while_the_disk_of_another_node_is_out(make: Make) -> None:
+    nodes = make(nodes=2, replicas=1)
+    limit_large(nodes, 1)
+    nodes.cluster.commit(Drain(id="d", by="", node="n1", tiers=(Tier.COLD,)))
+    keys = [f"{{{nodes.cluster.key_of('n2')}}}{number}" for number in range(40)]
+    for name in keys:
+        assert nodes.set(name, value(0, LARGE // 40))
+    nodes.wait(2)
+    assert 15 <= sum(map(nodes.has, keys)) <= 21
 
 
 def test_a_write_evicts_nothing_for_the_parts_that_move_to_a_new_member(make: Make) -> None:
