@@ -28,6 +28,7 @@ from tiercluster.cluster.protocol.messages import KINDS, Reply, Request, Status
 from tiercluster.errors import AccessDenied
 from tiercluster.memoize import catalog
 from tiercluster.node.entries.key_hashes import KeyHashes
+from tiercluster.node.workers.saved_map import examine
 from tiercluster.tiermap import LimitNamespace, decode_map
 from tiercluster.values.keys import CATALOG, Space
 
@@ -228,6 +229,17 @@ def test_only_members_get_the_secret_of_the_hashes(cluster: Cluster) -> None:
         assert secret not in b"".join(encode_reply(cluster.ask("web", fields)))
     texts = *map(cluster.page, ("metrics", "cluster.json")), *map(cluster.log, cluster.ids)
     assert not any("hash_secret" in text or secret.hex() in text for text in texts)
+
+
+@pytest.mark.slow
+def test_only_its_owner_can_read_the_files_with_the_secret_of_the_hashes(tmp_path: Path) -> None:
+    with ClusterUnderTest(tmp_path, nodes=1) as cluster:
+        with cluster.client(persist=True) as cache:
+            assert cache.set("k", 1)
+        cluster.stop("n1")
+        secret = examine(cluster.data("n1")).saved.map.hash_secret
+        files = filter(Path.is_file, cluster.data("n1").rglob("*"))
+        assert {one.stat().st_mode & 0o77 for one in files if secret in one.read_bytes()} == {0}
 
 
 def test_open_connections_and_near_caches_follow_a_change(cluster: Cluster) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 
 
 def sync_directory(directory: str | os.PathLike[str]) -> None:
@@ -22,10 +23,10 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, at: int) -> None:
         view, at = view[written:], at + written
 
 
-def replace_file(path: str | os.PathLike[str], *parts: bytes) -> None:
+def replace_file(path: str | os.PathLike[str], *parts: bytes, mode: int = 0o666) -> None:
     """Replace the file's content with these parts durably, fully or not at all."""
     beside, at = f"{os.fspath(path)}.new", 0
-    with open(beside, "wb", buffering=0) as file:
+    with open(beside, "wb", buffering=0, opener=partial(os.open, mode=mode)) as file:
         for part in parts:
             write_all(file.fileno(), part, at)
             at += len(part)

@@ -42,7 +42,7 @@ def write_marker(directory: str, clean: CleanClose) -> None:
     """Write the file atomically and durably. OSError if the disk fails."""
     table = _pack(clean)
     head = HEAD.pack(MARKER_MAGIC, checksum(table, clean.index), len(table), len(clean.index))
-    replace_file(os.path.join(directory, MARKER_NAME), head, table, clean.index)
+    replace_file(os.path.join(directory, MARKER_NAME), head, table, clean.index, mode=0o600)
 
 
 def read_marker(directory: str) -> CleanClose | None:

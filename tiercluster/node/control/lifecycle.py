@@ -361,7 +361,7 @@ class Lifecycle:
             host=settings.host,
             zone=settings.zone,
             redis_port=settings.redis_port,
-            hash_secret=self._hash_secret,
+            hash_secret=b"" if tier_map.founded else self._hash_secret,
         )
         return Proposal(SUBJECT, ("join", self.incarnation, expected), command)
 

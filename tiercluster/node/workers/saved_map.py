@@ -97,7 +97,7 @@ class MapSaver:
             return
         content = f"{self._node}\n".encode() + encode_state(replace(state, outcomes=()))
         try:
-            replace_file(self._path, seal(MAGIC, content))
+            replace_file(self._path, seal(MAGIC, content), mode=0o600)
         except OSError as error:
             if not self._has_failed:
                 effect = "until it can be written, this node may need its flags for a restart"

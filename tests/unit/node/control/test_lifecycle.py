@@ -62,6 +62,15 @@ def test_a_node_does_not_join_while_its_shard_is_busy_with_the_index_of_its_disk
     assert lifecycle.proposals(MapState(), True, 9.0, 0)[0]
 
 
+def test_only_a_join_that_may_found_the_cluster_offers_a_secret() -> None:
+    def offered(founded: str) -> bytes:
+        lifecycle = Lifecycle(SETTINGS, "t", Counter(), 0.0, b"secret")
+        [join], _ = lifecycle.proposals(MapState(TierMap(founded=founded)), True, 9.0, 0)
+        return join.command.hash_secret
+
+    assert (offered(""), offered("other#1")) == (b"secret", b"")
+
+
 def test_a_node_with_a_longer_deadline_for_its_disk_waits_longer_for_it_to_open() -> None:
     def joins_without_its_disk(deadline_s: float, now: float) -> bool:
         settings = replace(SETTINGS, cold=replace(SETTINGS.cold, deadline_s=deadline_s))
