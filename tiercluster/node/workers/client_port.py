@@ -37,7 +37,7 @@ MAX_FRAMES = 3  # of a request: identity, header, body
 DISCARDED_AT_ONCE = 256  # frames of a message that has more
 FULL_LOG_S = 60.0  # between two warnings that there is no room for connections
 UNKNOWN_KEY_LOG_S = 10.0
-SPARE_SOURCES = 4096  # up to so many connections are remembered even if they have closed
+SPARE_SOCKETS = 4096  # up to so many connections are remembered even if they have closed
 _MORE = int(zmq.SNDMORE) | NOBLOCK
 _RECEIVED = slice(128, 136)  # tcpi_bytes_received, in Linux's struct tcp_info
 
@@ -64,7 +64,7 @@ class ClientPort:
             # ZeroMQ counts its routing ids up from an unseeded rand(), and ends the process if a
             # client has chosen the next one.
             ctypes.CDLL(None).srand(int.from_bytes(os.urandom(4), signed=True))
-        self._sources, self._has_restrictions = Sources(), bool(keys and keys.restrictions)
+        self._sockets, self._has_restrictions = OpenSockets(), bool(keys and keys.restrictions)
         self.socket = router = context.socket(zmq.ROUTER)
         self._server_key = keys.server if keys else None
         tune(router, self._server_key)
@@ -160,7 +160,7 @@ class ClientPort:
         elif (identity := parts[0].bytes + key) not in self._unread_requests.dropped:
             frames = [part.bytes for part in parts[1:]]
             if key:
-                self._sources.note(identity, source)
+                self._sockets.note(identity, source)
             self._unread_requests.read(source, frames)
             self._identities[source], self.connections.keys[source] = identity, key
             self._caller = identity, key
@@ -180,7 +180,7 @@ class ClientPort:
         # 1. A client watches keys for its near cache, or waits for the disk, and disconnects.
         # 2. A restricted application connects, chooses that routing id, and sends nothing.
         # 3. It would get the invalidations with their keys, and the value from the disk.
-        if self._has_restrictions and not self._sources.is_open(identity):
+        if self._has_restrictions and not self._sockets.is_open(identity):
             return True
         routing_id = identity[:-KEY_CHARACTERS] if self._access else identity
         self._poller.used.add(self.socket)
@@ -246,7 +246,7 @@ def received_bytes(descriptor: int) -> int:
 # --- access control -------------------------------------------------------------------------------
 
 
-class Sources(OrderedDict[bytes, tuple[int, int | None]]):
+class OpenSockets(OrderedDict[bytes, tuple[int, int | None]]):
     """By identity, the descriptor and the inode of the socket that brought its first request.
 
     ZeroMQ closes a socket before it releases its routing id; the monitor is read too late to tell.
@@ -257,7 +257,7 @@ class Sources(OrderedDict[bytes, tuple[int, int | None]]):
             return
         self[identity] = descriptor, _inode_of(descriptor)
         # Two are examined for each new one, so at most about half of a longer table are closed.
-        for _ in range(2 if len(self) > SPARE_SOURCES else 0):
+        for _ in range(2 if len(self) > SPARE_SOCKETS else 0):
             if self.is_open(oldest := next(iter(self))):
                 self.move_to_end(oldest)
             else:

@@ -106,8 +106,8 @@ def test_routing_ids_differ_between_processes(stack: ExitStack) -> None:
 
 
 def test_only_closed_connections_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_port, "SPARE_SOURCES", 4)
-    sources = client_port.Sources()
+    monkeypatch.setattr(client_port, "SPARE_SOCKETS", 4)
+    sources = client_port.OpenSockets()
     with socket.socket() as lasting:
         sources.note(b"lasting", lasting.fileno())
         for number in range(20):
