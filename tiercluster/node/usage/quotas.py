@@ -41,7 +41,7 @@ MAX_KEPT_ROWS = 50_000  # of one kind, from the count to the eviction; more are 
 ROW_US, LOOKUP_US = 0.5, 5
 WRITER_US = 10_000  # that one write may have to do
 PERIOD_S = 1.0  # at least, between two routine rounds of one namespace
-PERIOD_A_US_S = 50e-6  # and so that all of them take 2 % of the time
+TIME_SHARE = 0.02  # that all routine rounds together may take
 LISTED_KEYS = 256  # in a page of the shared namespaces
 
 _CHARGED = tuple(size + ENTRY_BYTES for size in SIZES)
@@ -153,11 +153,12 @@ class Quotas:
 
     def _routine(self, now: float) -> list[Account]:
         """The accounts that may have changed, in the order of their turns."""
+        current = self._state
         due = [
             account
             for account, (began, state) in self._last.items()
             if now >= max(began + PERIOD_S, self._routine_at)
-            if account.written_bytes or state != self._state
+            if account.written_bytes or state != current
         ]
         return sorted(due, key=lambda account: self._last[account][0])
 
@@ -180,8 +181,8 @@ class Quotas:
         began, state, written_bytes = self._now, self._state, account.written_bytes
         entries = _Entries(self._store, account, lambda: self._now)
         # Hot comes last, so that an entry that is demoted meanwhile is not counted twice.
-        kinds = [_Kind(rows, MAX_KEPT_ROWS) for rows in (entries.packed, entries.persistent)]
-        kinds += _Kind(entries.shared), _Kind(entries.hot, MAX_KEPT_ROWS)
+        kinds = [_Ranking(rows, MAX_KEPT_ROWS) for rows in (entries.packed, entries.persistent)]
+        kinds += _Ranking(entries.shared), _Ranking(entries.hot, MAX_KEPT_ROWS)
         work_us = 0.0
         for kind in kinds:
             work_us += yield from kind.count()
@@ -196,7 +197,8 @@ class Quotas:
                 yield from _evict(account, kinds, room_bytes * (1 - 1 / SLACK_SHARE), fixed_bytes)
         else:
             account.over_since = inf
-        self._last[account], self._routine_at = (began, state), self._now + work_us * PERIOD_A_US_S
+        self._last[account] = began, state
+        self._routine_at = self._now + work_us / 1e6 / TIME_SHARE
 
     def _list_shared(self) -> Iterator[None]:
         """Find the entries in SHARED that came before their account, or were hidden by a gap."""
@@ -217,7 +219,7 @@ class Quotas:
                 position = page.end
 
 
-def _evict(account: Account, kinds: list[_Kind], max_bytes: float, fixed_bytes: float) -> Steps:
+def _evict(account: Account, kinds: list[_Ranking], max_bytes: float, fixed_bytes: float) -> Steps:
     """Hot has the newest and the most read entries, so it is served first. The ages of the other
     kinds cannot be compared: each may claim an equal part of the rest, less ``fixed_bytes``."""
     *lower, hot = kinds
@@ -240,7 +242,7 @@ class _Chunk(NamedTuple):
     work_us: float
 
 
-class _Kind:
+class _Ranking:
     """Entries whose ranks can be compared. ``chunks`` goes through them. Up to ``max_kept`` are
     evicted from the chunks of the count, whose ``evict`` must then spare later entries."""
 
