@@ -12,7 +12,8 @@ from tests.harness.process import python_output
 from tiercluster.testing import Cluster
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
-pytestmark = pytest.mark.slow
+# On a starved host a replica falls out of sync, and two disks cannot hold three quarters of three.
+pytestmark = pytest.mark.alone
 
 DISK = 384 * 2**20
 ROOM = 3 * DISK // 2  # with two replicas
