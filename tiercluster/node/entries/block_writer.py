@@ -41,8 +41,7 @@ class BlockWriter:
 
     @property
     def is_idle(self) -> bool:
-        is_due = self._packed.leaving.size_bytes and COLD in self._store.tier_health.writable
-        return not (self.blocks_under_way or is_due)
+        return not (self.blocks_under_way or self._packed.leaving.size_bytes)
 
     def write(self, excess_bytes: int, now: float) -> None:
         """Start writing the blocks that bypass warm, plus ``excess_bytes`` of warm's oldest blocks.

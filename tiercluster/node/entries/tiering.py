@@ -70,7 +70,6 @@ class Tiering:
     the disk.
 
     The counters count entries. ``was_full``: the last result of `make_room`.
-    ``last_compacted``: no later block has entries that are on their way back to the disk.
     """
 
     def __init__(
@@ -85,7 +84,7 @@ class Tiering:
         self.held_writers: list[_HeldWriter] = []
         self.retention = Retention(store)
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
-        self.demoted = self.promoted = self.last_compacted = 0
+        self.demoted = self.promoted = 0
         self.was_full = False
         self._may_demote = MAX_DEMOTED
 
@@ -222,9 +221,7 @@ class Tiering:
             # A disk that has entries may return. Until then, allow some overflow, so that incoming
             # replicas do not displace entries of which this node has the only copy.
             self._drop_overflow(LENT_WHILE_OUT_BYTES if store.count(COLD) else 0, "dropped")
-            # What the hand has taken from the disk returns with the disk, like its other entries.
-            new = [number for number in leaving.by_number if number > self.last_compacted]
-            store.lose(None, "dropped", self._packed.drop(leaving, new))
+            store.lose(None, "dropped", self._packed.drop(leaving, leaving.by_number))
         self.was_full = self.is_full
         return self.was_full
 
@@ -493,7 +490,5 @@ class SecondChance:
         if is_expired or store.is_cleared(record.key, slot, record.version):
             return
         self._tiering.move(record, slot, expires, now, None if is_crowded else (COLD,))
-        if not is_crowded:
-            self._tiering.last_compacted = store.packed.numbers.last
         self.kept, self.compacted = self.kept + is_crowded, self.compacted + (not is_crowded)
         self._credit -= is_crowded

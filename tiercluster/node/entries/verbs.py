@@ -417,8 +417,7 @@ class Verbs:
         keys, slots, newest = batch.keys, batch.slots, store.packed.numbers.last
 
         def is_blocked() -> bool:
-            is_leaving = on_disk and store.packed.leaving.first <= newest
-            if tiering.is_full or (is_leaving and COLD in store.tier_health.writable):
+            if tiering.is_full or (on_disk and store.packed.leaving.first <= newest):
                 return True
             return bool(replication.pressure(slots) & Pressure.BEHIND)
 

@@ -15,7 +15,6 @@ from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.cold.log import BlockLog
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdWrite, ColdWritten
 from tiercluster.node.settings import MiB
-from tiercluster.tiermap import Tier
 
 SIZE = 40_000
 
@@ -106,28 +105,3 @@ def test_writes_that_reach_the_disk_too_late_cost_no_live_entry(cold: SegmentedC
         world.send(put(key(f"busy {number % 60}"), value), value)
         world.tick(0.1)
     assert missing(world, 200) == []
-
-
-def test_entries_that_the_hand_is_moving_outlast_an_outage_of_the_disk(cold: SegmentedCold) -> None:
-    world = World(settings(MiB, MiB, 4 * MiB), is_alone=True)
-    world.cold = cold
-    for number in range(0, 80, 4):
-        world.store(number, noise(number, SIZE))
-    world.hold_cold, leaving = True, world.shard.store.packed.leaving
-    for number in range(400):
-        value = noise(number, SIZE)
-        world.send(put(key(f"busy {number % 70}"), value), value)
-        while world.cold_waiting and not leaving.live:
-            world.release_cold()
-        if leaving.live:
-            break
-    assert leaving.live
-    world.fail(Tier.COLD)
-    world.tick()
-    world.hold_cold = False
-    world.tick()
-    assert world.shard.writer.is_idle
-    world.recover(Tier.COLD, keep=True)
-    world.tick()
-    assert not leaving.live
-    assert missing(world, 80) == []
