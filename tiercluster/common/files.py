@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from functools import partial
 
 
 def sync_directory(directory: str | os.PathLike[str]) -> None:
@@ -26,7 +25,8 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, at: int) -> None:
 def replace_file(path: str | os.PathLike[str], *parts: bytes, mode: int = 0o666) -> None:
     """Replace the file's content with these parts durably, fully or not at all."""
     beside, at = f"{os.fspath(path)}.new", 0
-    with open(beside, "wb", buffering=0, opener=partial(os.open, mode=mode)) as file:
+    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
+    with open(os.open(beside, flags, mode), "wb", buffering=0) as file:
         for part in parts:
             write_all(file.fileno(), part, at)
             at += len(part)
