@@ -42,6 +42,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "policies": (str(TRACES),),
     "raft_commit": ("--commits", "20", "--failovers", "1"),
     "returning_node": ("--node", "10MB"),
+    "rights": ("--rounds", "2"),
     "scripts": (),
     "shards": ("--rounds", "1", "--requests", "200"),
     "sick_stores": ("--only", "our log", "eio"),
