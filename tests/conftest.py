@@ -57,6 +57,9 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.slow)
     if item.get_closest_marker("slow_after_first") and any(item.callspec.indices.values()):
         item.add_marker(pytest.mark.slow)
+    # At the nightly's lowest priority, the heartbeats of a `ServedCluster` would time out.
+    if item.get_closest_marker("slow") and "served" in item.fixturenames:
+        item.add_marker(pytest.mark.processes)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
