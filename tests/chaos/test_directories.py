@@ -138,7 +138,8 @@ def expected(node: str, damage: str, flags: str, are_others_up: bool) -> str:
     if flags == "none" and knows_nobody:
         return NEEDS_JOIN if damage == "cluster" else NOT_FOUNDED if are_others_up else STRANGER
     if damage == "copy of the founder":
-        return {"peer": NEEDS_NO_PEER, "none": OLDER_COPY, "join": SERVES}[flags]
+        joining = SERVES if are_others_up else OLDER_COPY
+        return {"peer": NEEDS_NO_PEER, "none": OLDER_COPY, "join": joining}[flags]
     return SERVES
 
 
@@ -156,6 +157,8 @@ def try_cell(cluster: Growing, node: str, damage: str, flags: str, are_others_up
     if not are_others_up:
         if expected(node, damage, flags, are_others_up) == STRANGER:
             cluster.wait_ready(node)
+        elif (damage, flags) == ("copy of the founder", "join"):  # else the outcome is a race
+            wait_until(lambda: "membership_joined" in cluster.log(node)[since:], "it goes on alone")
         cluster.launch(*others)
         cluster.wait_ready(*others)
     outcome = outcome_of(cluster, node, since, is_watched=are_others_up)
