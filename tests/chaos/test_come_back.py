@@ -25,6 +25,7 @@ from tests.harness.process import NodeProcess, environment
 from tests.harness.promise import FOREIGN, Oracle, Verdict, value_of
 from tests.harness.traffic import owned_by, read_all, write
 from tiercluster import Client
+from tiercluster.node.control.replica_health import MAX_IN_SYNC_AFTER_S
 
 VICTIM = "n2"
 REREAD_S = 1.0
@@ -179,10 +180,12 @@ def failing_tier(cluster: ClusterUnderTest, stir: Callable[[], object]) -> Itera
 
 @contextmanager
 def drained_tier(cluster: ClusterUnderTest, stir: Callable[[], object]) -> Iterator[None]:
-    drained = cluster.order("tier", "drain", f"{VICTIM}/cold", "--wait")
+    # Earlier tests have frozen this node so often that one more stall gets the longest back-off.
+    wait = "--wait", f"--timeout={60 + MAX_IN_SYNC_AFTER_S}"
+    drained = cluster.order("tier", "drain", f"{VICTIM}/cold", *wait)
     assert drained.code == 0, f"{drained.err}{cluster.cli('events').out}"
     yield
-    restored = cluster.order("tier", "restore", f"{VICTIM}/cold", "--wait")
+    restored = cluster.order("tier", "restore", f"{VICTIM}/cold", *wait)
     assert restored.code == 0, restored.err
 
 
