@@ -24,7 +24,7 @@ class MapView:
         self.has_new_grantors = False  # others than in the previous map
         self.predecessor = ""  # the token of this node's previous process
         self.last_replicated = -1  # the newest version that had replicas
-        self._encoded = b""
+        self._encoded = self._encoded_in_full = b""
 
     def advance(self, state: MapState, now: float) -> None:
         new = state.map
@@ -41,7 +41,7 @@ class MapView:
             self.predecessor = me.process
         if new.is_replicating:
             self.last_replicated = new.version
-        self._encoded = b""
+        self._encoded = self._encoded_in_full = b""
 
     @property
     def is_of_predecessor(self) -> bool:
@@ -54,3 +54,9 @@ class MapView:
         """The map as clients get it, encoded at most once."""
         self._encoded = self._encoded or encode_map(self.map.for_clients)
         return self._encoded
+
+    @property
+    def encoded_in_full(self) -> bytes:
+        """The map as members get it, with its quotas and its secret; encoded at most once."""
+        self._encoded_in_full = self._encoded_in_full or encode_map(self.map)
+        return self._encoded_in_full

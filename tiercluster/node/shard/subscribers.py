@@ -57,7 +57,7 @@ class Subscribers:
         elif len(missed) > REPLAYED_CHANGES:
             answer = missed[-1]
         elif args.replay:
-            whole = encode_map(self._view.map)
+            whole = self._view.encoded_in_full
             answer = MapUpdate(0, whole, events=self._events_since(args.version))
         else:
             answer = self._replies.whole_map()
