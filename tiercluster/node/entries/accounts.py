@@ -26,8 +26,8 @@ class Account:
 
     Attributes:
         share_bytes: This node's share of the limit.
-        part_factor: So many bytes of parts count as one, as this node stands in for other disks.
-        resized_at: When one of those last changed.
+        part_factor: Multiplies the room for parts while this node takes those of failed disks.
+        resized_at: When the share or that factor last changed.
         entry_bytes: Of its entries at the last count, less those evicted since.
         written_bytes: Of the entries that have come since that count began.
         over_since: Since when its large values are known to take too much; otherwise inf.

@@ -72,7 +72,7 @@ class Quotas:
         share = len(self._store.directory.kept) / SLOTS or 1
         # Members take over the parts of a disk that is out, without its slots and their entries.
         takers = sum(map(takes_parts, tier_map.serving))
-        factor = min(len(tier_map.serving) / takers if takers else 1, 1 / share) or 1
+        factor = min(len(tier_map.serving) / takers if takers else 1, 1 / share)
         for name, limit_bytes in limits.items():
             if name not in accounts:
                 accounts[name], self._listed_epoch = Account(name), -1
@@ -153,13 +153,15 @@ class Quotas:
 
     def _routine(self, now: float) -> list[Account]:
         """The accounts that may have changed, in the order of their turns."""
-        current = self._state
-        due = [
-            account
+        rested = [
+            (account, state)
             for account, (began, state) in self._last.items()
             if now >= max(began + PERIOD_S, self._routine_at)
-            if account.written_bytes or state != current
         ]
+        if not rested:
+            return []
+        current = self._state
+        due = [account for account, state in rested if account.written_bytes or state != current]
         return sorted(due, key=lambda account: self._last[account][0])
 
     @property
