@@ -49,15 +49,15 @@ class KeyHashes:
     def position_of(self, key: bytes) -> int:
         return slot_of(key) << WORD_BITS | self.word_of(key)
 
-    def namespace_of(self, key: bytes) -> int:
-        """The high bits of its word."""
+    def namespace_hash(self, key: bytes) -> int:
+        """The hash of the key's namespace: the high bits of its word."""
         return self._of_namespace(key[: 1 + key[0]])[0] >> TAG_BITS
 
     def words_of(self, prefix: bytes) -> range:
         """The words of the keys with this prefix, which is empty or begins with a namespace."""
         if not prefix:
             return ALL_WORDS
-        first = self.namespace_of(prefix) << TAG_BITS
+        first = self.namespace_hash(prefix) << TAG_BITS
         return range(first, first + _TAG_MASK + 1)
 
 
@@ -68,8 +68,9 @@ def _of_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[[bytes], 
         return int.from_bytes(blake2b(data, digest_size=8, key=secret).digest())
 
     strong = keyed if secret else xxh3_64_intdigest
-    first_word, seed = strong(prefix) >> TAG_BITS + 1 << TAG_BITS, strong(prefix + b"seed")
+    first_word = strong(prefix) >> TAG_BITS + 1 << TAG_BITS
     # XXH3 is much faster, but cursors may reveal its seed. So applications must not share one.
     if prefix in SHARED or not secret:
         return first_word, strong
+    seed = strong(prefix + b"seed")
     return first_word, lambda key: xxh3_64_intdigest(key, seed)

@@ -125,7 +125,7 @@ class Checks:
 
         def known(end: int, now: float) -> None:
             # Only its key could tell whether a prefix delete has ended an entry.
-            marked = {self._store.hashes.namespace_of(mark.prefix) for mark in self._store.clears}
+            marked = {self._store.hashes.namespace_hash(mark.prefix) for mark in self._store.clears}
             same: list[Same] = []
             for slot, words in spans(slots, check.position, end):
                 for word, address, expires, version in self._versions.rows(slot, words):

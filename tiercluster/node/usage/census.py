@@ -24,8 +24,8 @@ from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS, NodeUsage, Usage
-from tiercluster.large.parts import PREFIX
 from tiercluster.large.placement import slot_of_part
+from tiercluster.node.entries.accounts import SHARED
 from tiercluster.node.entries.block_reads import BlockReads, Reading
 from tiercluster.node.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.entries.key_hashes import TAG_BITS
@@ -38,7 +38,7 @@ from tiercluster.node.locks import LockTable
 from tiercluster.node.parts.table import LargeValue
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE
-from tiercluster.values.keys import CATALOG, is_internal, namespace_of, namespaced_key
+from tiercluster.values.keys import is_internal, namespace_of
 
 SAMPLE_ROWS = 50_000  # of the index; a smaller one is counted row by row
 MAX_TALLIED = 2048  # namespaces; then the smaller half loses its names
@@ -56,9 +56,6 @@ HURRIED_PAUSE_S, PAUSE_S = 0.008, 0.1  # between two steps, with and without som
 PERIOD_S = 10.0  # at least, between two counts that nobody has asked for
 PERIOD_A_US_S = 200e-6  # and so that they take half a percent of the time
 STABLE_AFTER_S = 2.0  # from a change of the owned slots to the next count
-
-# The leases of writers and the catalog of cached functions are nobody's entries.
-_UNCOUNTED = PREFIX, namespaced_key(CATALOG, b"")
 
 Steps = Generator[float, None, None]  # yields its work; inf while it waits for the disk
 
@@ -212,7 +209,8 @@ class _Count:
     ) -> None:
         self._store = store
         self._packed = store.packed
-        self._uncounted = set(map(store.hashes.namespace_of, _UNCOUNTED))
+        # The leases of writers and the catalog of cached functions are nobody's entries.
+        self._uncounted = set(map(store.hashes.namespace_hash, SHARED))
         self._reads = reads
         self._locks = locks
         self.names, self.wish, self.state = names, wish, state
@@ -267,7 +265,7 @@ class _Count:
         return self._sums[hashed]
 
     def _sum_of(self, key: bytes) -> _Sum:
-        found = self._sum(self._store.hashes.namespace_of(key))
+        found = self._sum(self._store.hashes.namespace_hash(key))
         found.name = namespace_of(key)
         return found
 
