@@ -231,11 +231,21 @@ def _bare(item: Any) -> Any:
     return item
 
 
-def _as_text(max_chars: int) -> Shape:
+def _as_text(max_chars: int, text_of: Callable[[Any], str] = str) -> Shape:
     return Shape(
-        lambda item: [checked_text(str(item), max_chars)],
+        lambda item: [checked_text(text_of(item), max_chars)],
         lambda kind, text: kind(checked_text(text, max_chars)),
     )
+
+
+def _text_of_url(url: Any) -> str:
+    """pydantic checks its limits before it escapes a URL, so it may refuse its own text."""
+    text = str(url)
+    try:
+        type(url)(text)
+    except ValueError as error:
+        raise ValueError(f"pydantic cannot parse {text[:30]!r}...; store it as a string") from error
+    return text
 
 
 def _as_arguments(parts: Callable[[Any], Sequence[Any]], *signatures: tuple[type, ...]) -> Shape:
@@ -476,7 +486,7 @@ def _shape(kind: type) -> Shape:
     if derives_from(kind, MODEL):
         return _with_fields(kind, list(getattr(kind, "model_fields", ())))
     if derives_from(kind, URL):
-        return _as_text(MAX_TEXT_CHARS)
+        return _as_text(MAX_TEXT_CHARS, _text_of_url)
     if kind is class_named("pydantic_core:TzInfo"):  # the zone of each time that pydantic parses
         return _as_arguments(lambda zone: [zone.utcoffset(None).total_seconds()], (float,))
     advice = next(advice for base, advice in _ADVICE.items() if derives_from(kind, base))

@@ -200,6 +200,13 @@ def test_a_text_that_is_parsed_has_a_limit(
     assert_unwritten(make(text + "1"), f"more than {limit}")
 
 
+def test_a_url_that_could_not_be_read_is_not_written() -> None:
+    usual = pydantic.AnyUrl("https://bücher.example/ä")
+    assert there_and_back(usual) == usual
+    long_in_punycode = "".join(map(chr, range(0x4E00, 0x4E00 + 1000)))
+    assert_unwritten(pydantic.AnyUrl(f"https://{long_in_punycode}"), "store it as a string")
+
+
 @pytest.mark.parametrize("name", ["zone.tab", "a/" * 99 + "b"])
 def test_only_the_name_of_a_zone_is_looked_up(name: str) -> None:
     assert_unread(named("ZoneInfo", name), "IANA")
