@@ -84,7 +84,8 @@ class _Unchecked:
     like those of a minority; `Directories` judges whether it may answer at all."""
 
     def __init__(self, world: World) -> None:
-        self._checkers, self.excuses = world.checkers, self
+        self._checkers = world.checkers
+        self.excuses = self.copies = self
 
     def replied(self, node: SimNode, identity: bytes, reply: Reply) -> None:
         self._checkers._weak.add((identity.decode().partition("#")[0], reply.rid))

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from tiercluster.cluster.protocol.messages import Get
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.large.parts import Part
+from tiercluster.node.control.replica_health import REST_S
 from tiercluster.node.effects import Origin
 from tiercluster.node.entries.key_hashes import ALL_WORDS
 from tiercluster.node.entries.store import EntryStore, Found
@@ -125,6 +126,14 @@ def unchecked(node: SimNode) -> int:
     store = _engine(node).store
     slots = *store.packed.index.parts.values(), *store.ledger.index.parts.values()
     return sum(part.expiries.count(UNCHECKED) for parts in slots for part in parts)
+
+
+def replica_changes_s(node: SimNode) -> float:
+    """For how long its `ReplicaDamper` needs a stable map; 0 if no replica is out of sync."""
+    if node.control is None:
+        return 0.0
+    health = node.control.coordinator._replicas
+    return REST_S * health._timeout_multiplier if health._out_of_sync else 0.0
 
 
 def last_version(node: SimNode) -> int:

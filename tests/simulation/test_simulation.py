@@ -24,6 +24,9 @@ from .world import World
 QUICK_KINDS = ("crashes", "large", "transactions")
 ONCE_FAILED = [  # docs/simulation.md has the causes
     ("large", 85000669),
+    ("many", 91001870),
+    ("users", 91002366),
+    ("directories", 91005131),
     *[("crashes", seed) for seed in (1276, 1574, 1628, 1812, 2277, 2493, 2687, 2757, 2836, 2946)],
 ]
 

@@ -23,6 +23,7 @@ from tiercluster.node.entries import accounts, store
 from tiercluster.node.failover import recovery
 from tiercluster.node.ledger import writer
 from tiercluster.node.ledger.writer import MAX_HELD
+from tiercluster.node.membership.timeout_multiplier import MANY
 from tiercluster.tiermap import NodeState, TierState
 
 from .busy_host import HELD_UP_S
@@ -34,7 +35,7 @@ from .consensus_model import USUAL_LAGS, Consensus, Etcd
 from .crashes import Crashes
 from .directories import Directories
 from .idle import IdleCluster
-from .internals import ledger_work
+from .internals import ledger_work, replica_changes_s
 from .large_users import LargeUsers, scaled_down
 from .ledger_checkers import judge_settled
 from .lockers import Lockers, short_leases
@@ -328,6 +329,8 @@ class World:
                 node.start()
             operators.restore(node.name)
         well_s = WELL_S + ALONE_S * bool(self.plan.voters)
+        if len(self.nodes) - 1 > MANY:  # where replica changes wait for each other
+            well_s += sum(map(replica_changes_s, self.nodes))
         removed: set[str] = set()
         self._wait(lambda: self._is_back(removed), well_s, "after everything was healed")
         self.loop.run(self.loop.now + CALM_S)
@@ -386,7 +389,9 @@ class World:
         self._wait(self._is_well, AGREE_S, "and stays so")
         self.checkers.promises.judge_counts()
         self.checkers.copies.compare(self.plan.is_roomy)
-        if self.checkers.copies.count_unchecked():
+        left = math.inf  # with small caps, a ledger removes only four rows in a commit
+        while 0 < (count := self.checkers.copies.count_unchecked()) < left:
+            left = count
             self.loop.run(self.loop.now + SWEPT_S)
         self.checkers.copies.judge_unchecked()
         until, nodes = self.loop.now + SWEPT_S, self._taking_part()
