@@ -22,14 +22,18 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, at: int) -> None:
         view, at = view[written:], at + written
 
 
-def replace_file(path: str | os.PathLike[str], *parts: bytes, mode: int = 0o666) -> None:
-    """Replace the file's content with these parts durably, fully or not at all."""
+def replace_file(
+    path: str | os.PathLike[str], *parts: bytes, mode: int = 0o666, fsync: bool = True
+) -> None:
+    """Replace the file's content with these parts, fully or not at all; durably if ``fsync``."""
     beside, at = f"{os.fspath(path)}.new", 0
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
     with open(os.open(beside, flags, mode), "wb", buffering=0) as file:
         for part in parts:
             write_all(file.fileno(), part, at)
             at += len(part)
-        os.fsync(file.fileno())
+        if fsync:
+            os.fsync(file.fileno())
     os.replace(beside, path)
-    sync_directory(os.path.dirname(beside) or ".")
+    if fsync:
+        sync_directory(os.path.dirname(beside) or ".")

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from tiercluster.common.codec import dumps, from_plain, loads, to_plain
-from tiercluster.common.files import sync_directory, write_all
+from tiercluster.common.files import replace_file, write_all
 
 RESERVE_FILE = "reserve"
 RESERVE_BYTES = 4 * 2**20  # some hundreds of decisions, even if another program takes all it can
@@ -51,23 +51,9 @@ def cannot_write(path: Path, error: OSError) -> JournalError:
 def replace_durably(path: Path, data: bytes, fsync: bool = True) -> None:
     """Replace the file with ``data``, fully or not at all; JournalError if it cannot be written."""
     try:
-        with_reserve(path.parent, lambda: _replace(path, data, fsync))
+        with_reserve(path.parent, lambda: replace_file(path, data, mode=0o600, fsync=fsync))
     except OSError as error:
         raise cannot_write(path, error) from error
-
-
-def _replace(path: Path, data: bytes, fsync: bool) -> None:
-    beside = path.with_name(path.name + ".new")
-    fd = os.open(beside, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    try:
-        write_all(fd, data, 0)
-        if fsync:
-            os.fsync(fd)
-    finally:
-        os.close(fd)
-    os.rename(beside, path)
-    if fsync:
-        sync_directory(path.parent)
 
 
 def seal(magic: bytes, body: bytes) -> bytes:
