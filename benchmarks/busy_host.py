@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from servers import cluster_of, stop
+from servers import cluster_of, comes_up, free_port, stop
 
 from tiercluster import Client
 from tiercluster.client.admin import Admin
@@ -45,7 +45,7 @@ class Subject:
 
     name: str
     kill: Callable[[], None]
-    start: Callable[[], None]
+    start: Callable[[], object]
     call: Callable[[], Callable[[str], None]]
     votes: Callable[[], str] = lambda: ""
 
@@ -68,10 +68,11 @@ class Commands:
         self._commands: dict[str, list[str]] = {}
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
-    def start(self, name: str, command: list[str] | None = None) -> None:
+    def start(self, name: str, command: list[str] | None = None) -> subprocess.Popen[bytes]:
         self._commands[name] = command or self._commands[name]
         one = process(self._commands[name], self._folder)
         self._running[name] = self._stack.enter_context(one)
+        return self._running[name]
 
     def kill(self, name: str) -> None:
         self._running[name].send_signal(signal.SIGKILL)
@@ -111,29 +112,14 @@ def redis_cluster(stack: ExitStack) -> Subject:
 
     folder = stack.enter_context(tempfile.TemporaryDirectory())
     commands = Commands(stack, folder)
-    ports = random.sample(range(12000, 20000), 6)  # and +10,000, below the ephemeral range
-    for port in ports:
-        commands.start(
-            str(port),
-            [
-                "redis-server",
-                "--port",
-                str(port),
-                "--cluster-enabled",
-                "yes",
-                "--save",
-                "",
-                "--cluster-config-file",
-                f"{port}.conf",
-                "--cluster-node-timeout",
-                "1000",
-                "--bind",
-                "127.0.0.1",
-                "--protected-mode",
-                "no",
-            ],
-        )
-    time.sleep(2)
+    ports = []
+    for _ in range(6):
+        ports.append(port := free_port())
+        flags = f"--bind 127.0.0.1 --port {port} --cluster-enabled yes --cluster-port {free_port()}"
+        flags += f" --cluster-config-file {port}.conf --cluster-node-timeout 1000"
+        started = commands.start(str(port), ["redis-server", *flags.split(), "--save", ""])
+        if not comes_up(started, port):
+            raise SystemExit(f"redis-server did not start with {flags}")
     nodes = [f"127.0.0.1:{port}" for port in ports]
     create = ["redis-cli", "--cluster", "create", *nodes, "--cluster-replicas", "1"]
     subprocess.run([*create, "--cluster-yes"], check=True, capture_output=True)

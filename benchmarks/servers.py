@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 READY_S = 30.0
 STOP_S = 5.0
@@ -94,7 +94,9 @@ def server(command: list[str], port: int, cpu: int | None = None) -> Iterator[in
     with tempfile.TemporaryFile() as log:
         process = subprocess.Popen(pinned, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         try:
-            _wait_for(port, process, log)
+            if not comes_up(process, port):
+                log.seek(0)
+                raise SystemExit(f"a server did not start:\n{log.read().decode(errors='replace')}")
             yield process.pid
         finally:
             stop(process)
@@ -110,12 +112,12 @@ def stop(process: subprocess.Popen[bytes]) -> None:
         process.wait()
 
 
-def _wait_for(port: int, process: subprocess.Popen[bytes], log: Any) -> None:
+def comes_up(process: subprocess.Popen[bytes], port: int) -> bool:
+    """Wait until the port accepts connections; False if the process ends or takes too long."""
     until = time.monotonic() + READY_S
     while time.monotonic() < until and process.poll() is None:
         with socket.socket() as s:
             if s.connect_ex(("127.0.0.1", port)) == 0:
-                return
+                return True
         time.sleep(0.05)
-    log.seek(0)
-    raise SystemExit(f"a server did not start:\n{log.read().decode(errors='replace')}")
+    return False
