@@ -8,6 +8,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -219,6 +220,21 @@ def test_a_name_that_was_chosen_to_collide_reaches_nothing(cluster: Cluster) -> 
         assert cluster.ask("ci", wire.Scan(ours, 0, 1)).fields == wire.Page((), -1)
         assert ci.clear() == 0
         assert len(list(web.scan())) == len(values)
+
+
+@pytest.mark.slow
+def test_a_clear_spares_a_twin_that_was_found_with_the_secret(cluster: Cluster) -> None:
+    hashes, subscribe = KeyHashes(), wire.Subscribe(0, replay=True)
+    hashes.use_secret(decode_map(cluster.ask("..", subscribe).fields.data).hash_secret)
+    seen: dict[int, bytes] = {}
+    for ours in (b"ci%08d" % number for number in count()):  # about a million, for 39 bits
+        if (theirs := seen.setdefault(hashes.namespace_hash(b"\x0a" + ours), ours)) != ours:
+            break
+    with cluster.of("web", theirs.decode()) as web, cluster.of("ci", ours.decode()) as ci:
+        values = {f"{AT_N1}{number}": bytes(2**18) for number in range(48)}  # more than hot holds
+        assert not web.set_many(values)
+        assert ci.clear() == 0
+        assert web.clear() == len(values)
 
 
 def test_only_members_get_the_secret_of_the_hashes(cluster: Cluster) -> None:
