@@ -228,7 +228,7 @@ def test_a_clear_spares_a_twin_that_was_found_with_the_secret(cluster: Cluster) 
     hashes.use_secret(decode_map(cluster.ask("..", subscribe).fields.data).hash_secret)
     seen: dict[int, bytes] = {}
     for ours in (b"ci%08d" % number for number in count()):  # about a million, for 39 bits
-        if (theirs := seen.setdefault(hashes.namespace_hash(b"\x0a" + ours), ours)) != ours:
+        if (theirs := seen.setdefault(hashes.namespace_hash(Space(ours).prefix), ours)) != ours:
             break
     with cluster.of("web", theirs.decode()) as web, cluster.of("ci", ours.decode()) as ci:
         values = {f"{AT_N1}{number}": bytes(2**18) for number in range(48)}  # more than hot holds
