@@ -85,6 +85,7 @@ class RedisPort:
         self.reply_received = self.executor.reply_received
         self._connections: dict[int, _Connection] = {}  # by client id
         self._pushed_to: set[int] = set()  # clients with push messages to flush
+        self._has_older_runs = False  # some were runnable at the end of the last turn
         self._counted_commands = 0
         self._count_at = 0.0
 
@@ -117,8 +118,12 @@ class RedisPort:
             self._count(now)
         is_busy = is_session_readable or not self.executor.is_idle
         if is_busy:
+            # A command that this turn's input has started and deferred has had its time.
+            is_deferred_now = bool(self.executor.runnable) and not self._has_older_runs
             self.executor.collect(is_session_readable)
-            self._continue_runs()
+            if not is_deferred_now:
+                self._continue_runs()
+            self._has_older_runs = bool(self.executor.runnable)
         if now >= self._tracker.due:
             self._tracker.expire(now)
             self.executor.renew_tracking_lease()

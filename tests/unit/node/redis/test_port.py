@@ -14,6 +14,7 @@ from tiercluster.cluster.protocol.messages import (
     Incr,
     Kind,
     Mode,
+    Peek,
     Peeked,
     Refusal,
     Reply,
@@ -26,6 +27,7 @@ from tiercluster.cluster.session.operations import DeleteOp, GetOp, IncrOp, Oper
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.node.redis.command_queue import Run
+from tiercluster.node.redis.long_work import SLICE_KEYS
 from tiercluster.node.redis.port import CALL_S, RedisPort
 
 KEY = b"\0k"
@@ -51,6 +53,7 @@ class World:
 
     def __init__(self) -> None:
         self.now = 100.0
+        self.takes_s = 0.0  # for each request
         self.status: Status | None = None
         self.requests: list[Request] = []
         self.served_at: list[float] = []
@@ -66,12 +69,15 @@ class World:
     def _serve(self, identity: bytes, request: Request, now: float) -> None:
         self.requests.append(request)
         self.served_at.append(now)
+        self.now += self.takes_s
         if self.status is not None:
             assert self.answer(self.status)
 
     def answer(self, status: Status) -> bool:
         request = self.requests[-1]
-        fields = Peeked((5,), (None,), b"\0") if status is Status.OK else Refusal("why")
+        count = len(request.fields.keys) if isinstance(request.fields, Peek) else 1
+        peeked = Peeked((5,) * count, (None,) * count, bytes(count))
+        fields = peeked if status is Status.OK else Refusal("why")
         return self.port.reply_received(Reply(request.kind, request.rid, 1, 1, status, fields))
 
     def execute(self, operation: Operation) -> tuple[bool, Run]:
@@ -102,6 +108,23 @@ def test_a_late_answer_continues_its_command_in_the_next_turn(world: World) -> N
     assert world.flush.called
     assert world.queue.take_output() == b":-1\r\n"
     assert world.executor.is_idle
+
+
+def test_a_command_that_has_used_up_the_time_continues_in_the_next_turn(world: World) -> None:
+    world.status, world.takes_s = Status.OK, 1.0
+    world.queue.data_received(b"EXISTS %b\r\n" % (b"k " * 3 * SLICE_KEYS))
+    for turns in (1, 2, 3):
+        world.port.turn(world.now, False)
+        assert len(world.requests) == turns
+
+
+def test_new_long_commands_in_every_turn_do_not_stop_an_earlier_one(world: World) -> None:
+    world.status, world.takes_s = Status.OK, 1.0
+    for queue in (world.queue, *(world.port.connect("client:2", Mock()) for _ in range(9))):
+        world.port.time_slice.renew()
+        queue.data_received(b"EXISTS %b\r\n" % (b"k " * 2 * SLICE_KEYS))
+        world.port.turn(world.now, False)
+    assert world.queue.take_output() == b":%d\r\n" % (2 * SLICE_KEYS)
 
 
 def test_a_closed_connection_is_forgotten_while_its_command_completes(world: World) -> None:
