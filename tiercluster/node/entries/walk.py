@@ -25,7 +25,7 @@ from .store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 END = 1 << 80  # the position after all slots
 PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read
-PAGE_CHECKS = 50_000  # keys of hot whose prefix is checked; a page completes the part that it began
+PAGE_CHECKS = 20_000  # keys of hot whose prefix is checked; a page completes the part that it began
 
 _Row = tuple[int, bytes | int, float]  # word; a key of hot, or an address and its expiry
 
