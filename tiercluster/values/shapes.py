@@ -15,6 +15,7 @@ from __future__ import annotations
 import re
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import fields
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -225,8 +226,8 @@ def _paired(parts: Sequence[Any]) -> dict[Any, Any]:
     return dict(zip(checked_keys(parts[::2]), parts[1::2], strict=True))
 
 
-def _bare(item: Any) -> Any:
-    if attributes(item):
+def _bare(item: Any, *stored: str) -> Any:
+    if attributes(item).keys() - stored:
         raise TypeError(f"this {type(item).__qualname__} has attributes, which would be lost")
     return item
 
@@ -239,13 +240,15 @@ def _as_text(max_chars: int, text_of: Callable[[Any], str] = str) -> Shape:
 
 
 def _text_of_url(url: Any) -> str:
-    """pydantic checks its limits before it escapes a URL, so it may refuse its own text."""
-    text = str(url)
-    try:
-        type(url)(text)
-    except ValueError as error:
-        raise ValueError(f"pydantic cannot parse {text[:30]!r}...; store it as a string") from error
-    return text
+    """pydantic may refuse its own text, as it checks its limits before it escapes a URL. It may
+    also change it: the reader lacks the options of the field, such as ``preserve_empty_path``."""
+    text = str(_bare(url, "_url"))
+    with suppress(ValueError):
+        if attributes(type(url)(text)) == attributes(url):
+            return text
+    raise ValueError(
+        f"pydantic cannot restore this {type(url).__qualname__} from its text; store it as a string"
+    )
 
 
 def _as_arguments(parts: Callable[[Any], Sequence[Any]], *signatures: tuple[type, ...]) -> Shape:

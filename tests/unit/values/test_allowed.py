@@ -207,6 +207,21 @@ def test_a_url_that_could_not_be_read_is_not_written() -> None:
     assert_unwritten(pydantic.AnyUrl(f"https://{long_in_punycode}"), "store it as a string")
 
 
+class MaskedUrl(pydantic.AnyUrl):
+    def __str__(self) -> str:
+        return super().__str__().replace("secret", "xxx")
+
+
+def test_a_url_that_would_come_back_changed_is_not_written() -> None:
+    exact = pydantic.TypeAdapter(pydantic.AnyUrl, config={"url_preserve_empty_path": True})
+    with_path = exact.validate_python("https://example.org/a")
+    assert there_and_back(with_path) == with_path
+    assert_unwritten(exact.validate_python("https://example.org"), "store it as a string")
+    assert_unwritten(MaskedUrl("https://user:secret@example.org/"), "store it as a string")
+    vars(with_path)["label"] = "mine"
+    assert_unwritten(with_path, "has attributes")
+
+
 @pytest.mark.parametrize("name", ["zone.tab", "a/" * 99 + "b"])
 def test_only_the_name_of_a_zone_is_looked_up(name: str) -> None:
     assert_unread(named("ZoneInfo", name), "IANA")
