@@ -21,7 +21,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import KEEP, Enum, Flag
 from fractions import Fraction
-from functools import cache, lru_cache
+from functools import cache, cached_property, lru_cache
 from importlib import import_module
 from ipaddress import (
     IPv4Address,
@@ -34,7 +34,7 @@ from ipaddress import (
 from itertools import chain
 from pathlib import PosixPath, PurePosixPath
 from pickle import PicklingError
-from types import UnionType
+from types import FunctionType, UnionType
 from typing import Any, Final, NamedTuple, TypeVar, cast, get_args
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -226,28 +226,46 @@ def _paired(parts: Sequence[Any]) -> dict[Any, Any]:
     return dict(zip(checked_keys(parts[::2]), parts[1::2], strict=True))
 
 
-def _bare(item: Any, *stored: str) -> Any:
-    if attributes(item).keys() - stored:
-        raise TypeError(f"this {type(item).__qualname__} has attributes, which would be lost")
+def _has_attributes(item: Any) -> TypeError:
+    return TypeError(f"this {type(item).__qualname__} has attributes, which would be lost")
+
+
+def _bare(item: Any) -> Any:
+    if attributes(item):
+        raise _has_attributes(item)
     return item
 
 
-def _as_text(max_chars: int, text_of: Callable[[Any], str] = str) -> Shape:
-    return Shape(
-        lambda item: [checked_text(text_of(item), max_chars)],
-        lambda kind, text: kind(checked_text(text, max_chars)),
+def _exact_text(item: Any) -> str:
+    """The text of an object, if its class makes the same object of it. pathlib normalizes some
+    paths only when it parses them. pydantic checks its limits before it escapes a URL, and the
+    reader lacks the options of the field, such as ``preserve_empty_path``."""
+    kind, text = type(item), str(item)
+    with suppress(ValueError):
+        if (again := kind(text)) == item:
+            if _state_of(again) != _state_of(item):
+                raise _has_attributes(item)
+            return text
+    raise ValueError(
+        f"this {kind.__qualname__} cannot be restored from its text; store it as a string"
     )
 
 
-def _text_of_url(url: Any) -> str:
-    """pydantic may refuse its own text, as it checks its limits before it escapes a URL. It may
-    also change it: the reader lacks the options of the field, such as ``preserve_empty_path``."""
-    text = str(_bare(url, "_url"))
-    with suppress(ValueError):
-        if attributes(type(url)(text)) == attributes(url):
-            return text
-    raise ValueError(
-        f"pydantic cannot restore this {type(url).__qualname__} from its text; store it as a string"
+def _state_of(item: Any) -> dict[str, Any]:
+    """Its attributes, except cached properties and replaced methods, such as ``hosts`` of a small
+    network. Those of a path all follow from its text."""
+    found = {} if isinstance(item, PurePosixPath) else attributes(item)
+    return {
+        name: held
+        for name, held in found.items()
+        if type(getattr(type(item), name, None)) not in (cached_property, FunctionType)
+    }
+
+
+def _as_text(max_chars: int, text_of: Callable[[Any], str] = _exact_text) -> Shape:
+    return Shape(
+        lambda item: [checked_text(text_of(item), max_chars)],
+        lambda kind, text: kind(checked_text(text, max_chars)),
     )
 
 
@@ -325,7 +343,8 @@ _SHAPES: dict[type, Shape] = {
         lambda tag: [tag.tag, tag.value], lambda kind, tag, value: kind(exactly(int, tag), value)
     ),
     ZoneInfo: Shape(_zone_parts, lambda kind, name: kind(_zone_name(name))),
-    **dict.fromkeys((Decimal, PosixPath, PurePosixPath), _as_text(MAX_TEXT_CHARS)),
+    Decimal: _as_text(MAX_TEXT_CHARS, str),
+    **dict.fromkeys((PosixPath, PurePosixPath), _as_text(MAX_TEXT_CHARS)),
     **dict.fromkeys((IPv4Address, IPv4Interface, IPv4Network), _as_text(MAX_NAME_CHARS)),
     **dict.fromkeys((IPv6Address, IPv6Interface, IPv6Network), _as_text(MAX_NAME_CHARS)),
 }
@@ -489,7 +508,7 @@ def _shape(kind: type) -> Shape:
     if derives_from(kind, MODEL):
         return _with_fields(kind, list(getattr(kind, "model_fields", ())))
     if derives_from(kind, URL):
-        return _as_text(MAX_TEXT_CHARS, _text_of_url)
+        return _as_text(MAX_TEXT_CHARS)
     if kind is class_named("pydantic_core:TzInfo"):  # the zone of each time that pydantic parses
         return _as_arguments(lambda zone: [zone.utcoffset(None).total_seconds()], (float,))
     advice = next(advice for base, advice in _ADVICE.items() if derives_from(kind, base))
