@@ -85,8 +85,13 @@ def supervised(cluster: ClusterUnderTest, node: str) -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_every_scenario_holds(cluster: ClusterUnderTest) -> None:
-    with supervised(cluster, "n3"):
+def test_every_scenario_holds(tmp_path: Path) -> None:
+    """By default, a partitioned node may serve again before all clients have left it."""
+    with (
+        ClusterUnderTest(tmp_path, sizes=SIZES, flags=["--on-quorum-loss=fence"]) as cluster,
+        supervised(cluster, "n3"),
+    ):
+        cluster.wait_until_stable()
         document = gameday(cluster, "--scenario", "all", "--target", "n3", "--duration", "3")
         cluster.wait_until_stable()
         assert set(cluster.states().values()) == {"UP"}
