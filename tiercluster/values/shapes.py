@@ -226,13 +226,13 @@ def _paired(parts: Sequence[Any]) -> dict[Any, Any]:
     return dict(zip(checked_keys(parts[::2]), parts[1::2], strict=True))
 
 
-def _has_attributes(item: Any) -> TypeError:
+def _attributes_error(item: Any) -> TypeError:
     return TypeError(f"this {type(item).__qualname__} has attributes, which would be lost")
 
 
 def _bare(item: Any) -> Any:
     if attributes(item):
-        raise _has_attributes(item)
+        raise _attributes_error(item)
     return item
 
 
@@ -244,7 +244,7 @@ def _exact_text(item: Any) -> str:
     with suppress(ValueError):
         if (again := kind(text)) == item:
             if _state_of(again) != _state_of(item):
-                raise _has_attributes(item)
+                raise _attributes_error(item)
             return text
     raise ValueError(
         f"this {kind.__qualname__} cannot be restored from its text; store it as a string"
@@ -343,7 +343,7 @@ _SHAPES: dict[type, Shape] = {
         lambda tag: [tag.tag, tag.value], lambda kind, tag, value: kind(exactly(int, tag), value)
     ),
     ZoneInfo: Shape(_zone_parts, lambda kind, name: kind(_zone_name(name))),
-    Decimal: _as_text(MAX_TEXT_CHARS, str),
+    Decimal: _as_text(MAX_TEXT_CHARS, str),  # _exact_text would refuse NaN, which equals nothing
     **dict.fromkeys((PosixPath, PurePosixPath), _as_text(MAX_TEXT_CHARS)),
     **dict.fromkeys((IPv4Address, IPv4Interface, IPv4Network), _as_text(MAX_NAME_CHARS)),
     **dict.fromkeys((IPv6Address, IPv6Interface, IPv6Network), _as_text(MAX_NAME_CHARS)),
