@@ -85,19 +85,22 @@ def supervised(cluster: ClusterUnderTest, node: str) -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_every_scenario_holds(tmp_path: Path) -> None:
-    """By default, a partitioned node may serve again before all clients have left it."""
+@pytest.mark.parametrize("policy", ["fence", "serve"])
+def test_every_scenario_holds(tmp_path: Path, policy: str) -> None:
+    """With ``serve``, a partitioned node may serve again before all clients have left it."""
+    scenarios = [name for name in SCENARIOS if policy == "fence" or name != "partition"]
+    chosen = [f"--scenario={name}" for name in (["all"] if policy == "fence" else scenarios)]
     with (
-        ClusterUnderTest(tmp_path, sizes=SIZES, flags=["--on-quorum-loss=fence"]) as cluster,
+        ClusterUnderTest(tmp_path, sizes=SIZES, flags=[f"--on-quorum-loss={policy}"]) as cluster,
         supervised(cluster, "n3"),
     ):
         cluster.wait_until_stable()
-        document = gameday(cluster, "--scenario", "all", "--target", "n3", "--duration", "3")
+        document = gameday(cluster, *chosen, "--target", "n3", "--duration", "3")
         cluster.wait_until_stable()
         assert set(cluster.states().values()) == {"UP"}
         with cluster.client(namespace=document["plan"]["namespace"]) as client:
             assert list(client.scan()) == []
-    assert [played["scenario"] for played in document["scenarios"]] == list(SCENARIOS)
+    assert [played["scenario"] for played in document["scenarios"]] == scenarios
     for played in document["scenarios"]:
         check(played)
 
