@@ -21,7 +21,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import KEEP, Enum, Flag
 from fractions import Fraction
-from functools import cache, cached_property, lru_cache
+from functools import cache, lru_cache
 from importlib import import_module
 from ipaddress import (
     IPv4Address,
@@ -34,7 +34,7 @@ from ipaddress import (
 from itertools import chain
 from pathlib import PosixPath, PurePosixPath
 from pickle import PicklingError
-from types import FunctionType, UnionType
+from types import UnionType
 from typing import Any, Final, NamedTuple, TypeVar, cast, get_args
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -236,14 +236,16 @@ def _bare(item: Any) -> Any:
     return item
 
 
-def _exact_text(item: Any) -> str:
+def exact_text(item: Any) -> str:
     """The text of an object, if its class makes the same object of it. pathlib normalizes some
     paths only when it parses them. pydantic checks its limits before it escapes a URL, and the
-    reader lacks the options of the field, such as ``preserve_empty_path``."""
+    reader lacks the options of the field, such as ``preserve_empty_path``.
+
+    ValueError if the text gives another object, and TypeError if attributes would be lost."""
     kind, text = type(item), str(item)
     with suppress(ValueError):
         if (again := kind(text)) == item:
-            if _state_of(again) != _state_of(item):
+            if not _is_restored(item, again):
                 raise _attributes_error(item)
             return text
     raise ValueError(
@@ -251,18 +253,20 @@ def _exact_text(item: Any) -> str:
     )
 
 
-def _state_of(item: Any) -> dict[str, Any]:
-    """Its attributes, except cached properties and replaced methods, such as ``hosts`` of a small
-    network. Those of a path all follow from its text."""
+def _is_restored(item: Any, again: Any) -> bool:
+    """Whether ``again`` is equal and has all the same attributes, at any depth. Those may be cached
+    properties, or methods such as ``hosts`` of a small network. A path has only caches."""
+    if callable(again):
+        names = ("__code__", "__self__")
+        return all(getattr(item, name, None) == getattr(again, name, None) for name in names)
     found = {} if isinstance(item, PurePosixPath) else attributes(item)
-    return {
-        name: held
+    return item == again and all(
+        hasattr(again, name) and _is_restored(held, getattr(again, name))
         for name, held in found.items()
-        if type(getattr(type(item), name, None)) not in (cached_property, FunctionType)
-    }
+    )
 
 
-def _as_text(max_chars: int, text_of: Callable[[Any], str] = _exact_text) -> Shape:
+def _as_text(max_chars: int, text_of: Callable[[Any], str] = exact_text) -> Shape:
     return Shape(
         lambda item: [checked_text(text_of(item), max_chars)],
         lambda kind, text: kind(checked_text(text, max_chars)),
@@ -343,7 +347,7 @@ _SHAPES: dict[type, Shape] = {
         lambda tag: [tag.tag, tag.value], lambda kind, tag, value: kind(exactly(int, tag), value)
     ),
     ZoneInfo: Shape(_zone_parts, lambda kind, name: kind(_zone_name(name))),
-    Decimal: _as_text(MAX_TEXT_CHARS, str),  # _exact_text would refuse NaN, which equals nothing
+    Decimal: _as_text(MAX_TEXT_CHARS, str),  # exact_text would refuse NaN, which equals nothing
     **dict.fromkeys((PosixPath, PurePosixPath), _as_text(MAX_TEXT_CHARS)),
     **dict.fromkeys((IPv4Address, IPv4Interface, IPv4Network), _as_text(MAX_NAME_CHARS)),
     **dict.fromkeys((IPv6Address, IPv6Interface, IPv6Network), _as_text(MAX_NAME_CHARS)),

@@ -236,6 +236,17 @@ def test_a_network_may_have_cached_properties_but_no_added_attribute(kind: Any) 
     assert_unwritten(network, "has attributes")
 
 
+@pytest.mark.parametrize("prefix", [8, 31, 32])
+@pytest.mark.parametrize("name", ["label", "hostmask", "hosts"])
+@pytest.mark.parametrize("held", [None, list, IPv4Network("9.0.0.0/31").hosts])
+def test_a_changed_network_is_not_written(prefix: int, name: str, held: Any) -> None:
+    interface = IPv4Interface(("10.0.0.0", prefix))
+    assert there_and_back(interface) == interface
+    setattr(interface.network, name, held)
+    assert_unwritten(interface.network, "has attributes")
+    assert_unwritten(interface, "has attributes")
+
+
 @pytest.mark.parametrize("name", ["zone.tab", "a/" * 99 + "b"])
 def test_only_the_name_of_a_zone_is_looked_up(name: str) -> None:
     assert_unread(named("ZoneInfo", name), "IANA")
