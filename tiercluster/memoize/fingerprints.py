@@ -22,6 +22,7 @@ import sys
 from array import array
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -55,7 +56,13 @@ from tiercluster.values.classes import (
     note_copy,
 )
 from tiercluster.values.sections import Section
-from tiercluster.values.shapes import has_true_key, library_name, library_shape, registered_shape
+from tiercluster.values.shapes import (
+    exact_text,
+    has_true_key,
+    library_name,
+    library_shape,
+    registered_shape,
+)
 
 from .bytecode import analyze, digest_of
 from .models import is_model, is_module, model_state
@@ -327,6 +334,8 @@ class Description:
             name = portable(name, self._checkout)
         # pathlib's own slots are caches.
         added = {name: one for name, one in attributes(path).items() if not hasattr(Path, name)}
+        if path.parts == (".",):  # Python 3.11 can make this, and prints it like the empty path
+            added["parts"] = path.parts
         return ["path", self._class(type(path)), name, self.of(added, levels)]
 
     def _counts_by_state(self, kind: type) -> bool:
@@ -464,6 +473,9 @@ def _library_state(value: Any) -> tuple[Any, ...] | None:
             return tuple((name, read(name)) for name in sorted(value))
         case "streamlit" if "Message" in names:  # a protocol buffer, as in an uploaded file
             return (value.SerializeToString(deterministic=True),)
+        case "ipaddress":  # its attributes include caches, and methods that refer back to it
+            with suppress(TypeError, ValueError):
+                return (exact_text(value),)
         case "operator":
             return tuple(value.__reduce__())
         case "polars" if "Expr" in names:

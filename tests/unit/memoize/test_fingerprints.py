@@ -19,6 +19,7 @@ from decimal import Decimal
 from enum import IntEnum
 from importlib.machinery import SourceFileLoader
 from importlib.resources import files
+from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 from pathlib import PurePosixPath
 from types import SimpleNamespace
 from typing import Annotated, Any, Generic, Literal, NewType, TypeVar
@@ -253,6 +254,26 @@ MAKERS: dict[str, Callable[[int], Any]] = {
 def test_different_values_have_different_fingerprints(what: str) -> None:
     make = MAKERS[what]
     assert fingerprint(make(1)) == fingerprint(make(1)) != fingerprint(make(2))
+
+
+@pytest.mark.parametrize("host_bits", [0, 1, 8])
+@pytest.mark.parametrize("kind", [IPv4Interface, IPv4Network, IPv6Interface, IPv6Network])
+def test_a_network_keeps_its_fingerprint_when_it_is_used(kind: Any, host_bits: int) -> None:
+    prefix = kind(0).max_prefixlen - host_bits
+    before = fingerprint(network := kind((0, prefix)))
+    assert network.hostmask
+    assert fingerprint(network) == before != fingerprint(kind((256, prefix)))
+
+
+def test_an_attribute_of_a_network_counts() -> None:
+    before = fingerprint(network := IPv4Network("10.0.0.0/8"))
+    network.label = "mine"
+    assert fingerprint(network) != before
+
+
+def test_unequal_paths_with_the_same_text_are_told_apart() -> None:
+    dot, empty = PurePosixPath("..a").with_suffix(""), PurePosixPath()
+    assert (fingerprint(dot) == fingerprint(empty)) == (dot == empty)
 
 
 @pytest.mark.parametrize(
