@@ -34,7 +34,7 @@ from ipaddress import (
 from itertools import chain
 from pathlib import PosixPath, PurePosixPath
 from pickle import PicklingError
-from types import UnionType
+from types import FunctionType, MethodType, UnionType
 from typing import Any, Final, NamedTuple, TypeVar, cast, get_args
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -255,10 +255,11 @@ def exact_text(item: Any) -> str:
 
 def _is_restored(item: Any, again: Any) -> bool:
     """Whether ``again`` is equal and has all the same attributes, at any depth. Those may be cached
-    properties, or methods such as ``hosts`` of a small network. A path has only caches."""
-    if callable(again):
-        names = ("__code__", "__self__")
-        return all(getattr(item, name, None) == getattr(again, name, None) for name in names)
+    properties, or the callable ``hosts`` of a small network. A path has only caches."""
+    if type(item) is type(again) is MethodType:
+        return (item.__func__, item.__self__) == (again.__func__, again.__self__)
+    if type(item) is type(again) is FunctionType:
+        return item.__code__ is again.__code__ and list(item()) == list(again())
     found = {} if isinstance(item, PurePosixPath) else attributes(item)
     return item == again and all(
         hasattr(again, name) and _is_restored(held, getattr(again, name))

@@ -238,7 +238,7 @@ def test_a_network_may_have_cached_properties_but_no_added_attribute(kind: Any) 
 
 @pytest.mark.parametrize("prefix", [8, 31, 32])
 @pytest.mark.parametrize("name", ["label", "hostmask", "hosts"])
-@pytest.mark.parametrize("held", [None, list, IPv4Network("9.0.0.0/31").hosts])
+@pytest.mark.parametrize("held", [None, list, *(IPv4Network((0, n)).hosts for n in (31, 32))])
 def test_a_changed_network_is_not_written(prefix: int, name: str, held: Any) -> None:
     interface = IPv4Interface(("10.0.0.0", prefix))
     assert there_and_back(interface) == interface
