@@ -28,7 +28,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
 from functools import WRAPPER_ASSIGNMENTS, cache, partial
-from pathlib import Path, PurePath
+from pathlib import Path, PurePath, PureWindowsPath
 from types import (
     BuiltinFunctionType,
     ClassMethodDescriptorType,
@@ -334,8 +334,9 @@ class Description:
             name = portable(name, self._checkout)
         # pathlib's own slots are caches.
         added = {name: one for name, one in attributes(path).items() if not hasattr(Path, name)}
-        if path.parts == (".",):  # Python 3.11 can make this, and prints it like the empty path
-            added["parts"] = path.parts
+        parsed = (PureWindowsPath if isinstance(path, PureWindowsPath) else PurePath)(str(path))
+        if (parts := (path.drive, path.parts)) != (parsed.drive, parsed.parts):
+            added["parts"] = parts  # Python 3.11 prints some different paths alike
         return ["path", self._class(type(path)), name, self.of(added, levels)]
 
     def _counts_by_state(self, kind: type) -> bool:

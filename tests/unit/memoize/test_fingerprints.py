@@ -20,7 +20,7 @@ from enum import IntEnum
 from importlib.machinery import SourceFileLoader
 from importlib.resources import files
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
-from pathlib import PurePosixPath
+from pathlib import PurePosixPath, PureWindowsPath
 from types import SimpleNamespace
 from typing import Annotated, Any, Generic, Literal, NewType, TypeVar
 from zoneinfo import ZoneInfo
@@ -271,9 +271,10 @@ def test_an_attribute_of_a_network_counts() -> None:
     assert fingerprint(network) != before
 
 
-def test_unequal_paths_with_the_same_text_are_told_apart() -> None:
-    dot, empty = PurePosixPath("..a").with_suffix(""), PurePosixPath()
-    assert (fingerprint(dot) == fingerprint(empty)) == (dot == empty)
+def test_different_paths_with_the_same_text_are_told_apart() -> None:
+    dot = PurePosixPath("..a").with_suffix("")
+    assert fingerprint(dot) != fingerprint(PurePosixPath())
+    assert fingerprint(PureWindowsPath("./c:")) != fingerprint(PureWindowsPath("c:"))
 
 
 @pytest.mark.parametrize(
