@@ -475,7 +475,7 @@ def _library_state(value: Any) -> tuple[Any, ...] | None:
         case "streamlit" if "Message" in names:  # a protocol buffer, as in an uploaded file
             return (value.SerializeToString(deterministic=True),)
         case "ipaddress":  # its attributes include caches, and methods that refer back to it
-            with suppress(TypeError, ValueError):
+            with suppress(TypeError, ValueError):  # a modified one counts by its attributes
                 return (exact_text(value),)
         case "operator":
             return tuple(value.__reduce__())

@@ -271,6 +271,13 @@ def test_an_attribute_of_a_network_counts() -> None:
     assert fingerprint(network) != before
 
 
+def test_a_network_that_differs_from_its_text_counts_by_its_attributes() -> None:
+    before = fingerprint(network := IPv4Network("10.0.0.0/8"))
+    network.netmask = IPv4Network("10.0.0.0/16").netmask
+    assert str(network) == "10.0.0.0/8"
+    assert fingerprint(network) != before
+
+
 def test_different_paths_with_the_same_text_are_told_apart() -> None:
     dot = PurePosixPath("..a").with_suffix("")
     assert fingerprint(dot) != fingerprint(PurePosixPath())
