@@ -55,7 +55,6 @@ from . import ledger_checkers
 from .copies import EACH, ReplicationReceiver
 from .excuses import Excuses
 from .loop import Loop
-from .losses import Losses
 from .misses import Misses
 from .network import Network
 from .plan import RECOVERY, Plan
@@ -77,20 +76,19 @@ class Checkers:
     """Observes every step; raises Violation at the first wrong one."""
 
     def __init__(self, loop: Loop, plan: Plan, network: Network) -> None:
-        keys, waits = plan.all_keys, plan.write_ack == "all"
+        keys = plan.all_keys
         self._loop = loop
         self._slots = sorted({slot_of(key) for key in keys})
         self._recovery = RECOVERY
         self._volatile = set(keys)  # those that no call has made persistent
         self.nodes: list[SimNode] = []
         self.promises = Promises()
-        self.copies = ReplicationReceiver(keys, waits, max(EACH, plan.stock * plan.has_users))
+        self.copies = ReplicationReceiver(keys, max(EACH, plan.stock * plan.has_users))
         self.excuses = Excuses(loop, plan, network)
-        self.misses = Misses(loop, keys, self.promises, self.excuses, waits)
+        self.misses = Misses(loop, keys, self.promises, self.excuses)
         self.reached: set[str] = set()  # caps, and kinds of requests
         # Called with a node, and the keys in a message of a stream that it is about to handle.
         self.before_copies: Callable[[SimNode, Sequence[bytes]], None] | None = None
-        self._losses = None if waits else Losses(keys, self.promises)
         self._moments: dict[str, Callable[[str], None]] = {}
         self._digests: dict[int, str] = {0: ""}
         self._maps: dict[int, TierMap] = {}
@@ -115,8 +113,6 @@ class Checkers:
         self.excuses.committed(command, new)
         if not _has_had_replicas(old):
             self.promises.unnamed_until = self._loop.now if _has_had_replicas(new) else INF
-        if self._losses is not None:
-            self._losses.use_map(new, self._loop.now)
         if isinstance(command, Restore):  # an operator asked for it: no hold-down
             for node in (command.node, *command.along):
                 for tier in command.tiers:

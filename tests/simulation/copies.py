@@ -45,13 +45,11 @@ LEFT_OVER = "nothing stays unchecked"
 
 
 class ReplicationReceiver:
-    """``keys``: the keys to check. ``waits`` is False if nodes answer without waiting for replicas
-    (``write_ack`` is owner), which promises nothing."""
+    """``keys``: the keys to check."""
 
-    def __init__(self, keys: tuple[bytes, ...], waits: bool, each: int = EACH) -> None:
+    def __init__(self, keys: tuple[bytes, ...], each: int = EACH) -> None:
         self._each = each
         self._slots = {key: slot_of(key) for key in keys}
-        self._waits = waits
         self.nodes: list[SimNode] = []
         self.newest_map = TierMap()
         # Every visible entry of a key must have this version or a newer one.
@@ -64,8 +62,6 @@ class ReplicationReceiver:
 
     def taken(self, node: SimNode, client: str, request: Request) -> None:
         """A request has reached a node and is not yet handled."""
-        if not self._waits:
-            return
         fields = request.fields
         keys: Sequence[bytes]
         match request.kind:
@@ -170,7 +166,7 @@ class ReplicationReceiver:
 
     def _judge_audit(self, node: SimNode) -> None:
         audit = _core(node).engine.auditor
-        if audit.stale and self._waits:
+        if audit.stale:
             raise Violation(OLDER, f"{node.name} has found {audit.stale} by itself")
 
     def _judge(self, node: SimNode, keys: Iterable[bytes]) -> None:

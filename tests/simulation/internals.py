@@ -106,11 +106,6 @@ def has_let_go(node: SimNode) -> bool:
     return bool(_engine(node).store.is_sealed)
 
 
-def is_sending(node: SimNode) -> bool:
-    """Whether some of its writes are not confirmed by their replicas yet."""
-    return bool(_engine(node).sender.is_busy)
-
-
 def is_checking(node: SimNode) -> bool:
     """Whether it waits for owners to say which of its entries are current."""
     return node.core is not None and bool(_engine(node).store.packed.unchecked)

@@ -23,12 +23,10 @@ STORES = ("set", "add", "replace", "cas", "incr")
 
 
 class Misses:
-    """``waits`` is False if nodes answer without waiting for replicas."""
-
     def __init__(
-        self, loop: Loop, keys: tuple[bytes, ...], promises: Promises, excuses: Excuses, waits: bool
+        self, loop: Loop, keys: tuple[bytes, ...], promises: Promises, excuses: Excuses
     ) -> None:
-        self._loop, self._promises, self._excuses, self._waits = loop, promises, excuses, waits
+        self._loop, self._promises, self._excuses = loop, promises, excuses
         self._changes: dict[bytes, list[Call]] = {key: [] for key in keys}
         self._absences: defaultdict[bytes, list[Call]] = defaultdict(list)
         # Misses that a write under way may yet explain, by failing; with the write before them.
@@ -114,16 +112,16 @@ class Misses:
         for absence in absences:
             if write is None or not write.latest < absence.began <= absence.ended < read.began:
                 continue
-            if self._promises.is_firm(absence) and not self._may_have_expired(write, absence):
+            if not self._may_have_expired(write, absence):
                 raise Violation(ABSENT, f"{read}\n  from  {write}\n  but between  {absence}")
 
     # --- the history of a key -------------------------------------------------------------------
 
     def _newest_write(self, key: bytes, before: float) -> Call | None:
-        """The write that began last, of those that were acknowledged by then and cannot be lost."""
+        """The write that began last, of those that were acknowledged by then."""
         for call in reversed(self._changes[key]):
             if call.has_stored and call.ended < before and _is_sure(call):
-                return call if self._promises.is_firm(call) else None
+                return call
         return None
 
     def _since(self, write: Call) -> Iterator[Call]:
@@ -176,8 +174,6 @@ class Misses:
         not know yet what it has lost."""
         excuses, now = self._excuses, self._loop.now
         nodes = {node.name: node for node in excuses.nodes if node.core is not None}
-        if not self._waits and any(map(internals.is_sending, nodes.values())):
-            return
         if any(map(internals.is_loading, nodes.values())):
             return
         for key in self._changes:

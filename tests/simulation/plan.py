@@ -155,7 +155,6 @@ class Plan:
     victims: tuple[str, ...] = ()  # nodes that crash, stop and pause; none: all
     compares: bool = False  # members compare their disks
     replicas: int = 2
-    write_ack: str = "all"
     counts: float = 0.25  # share of calls on counters, fillers apart
     ends_partitioned: bool = False  # with two nodes that do not reach each other
     is_roomy: bool = False  # memory has room for all, and only one node is ever out
@@ -309,8 +308,6 @@ def _special(plan: Plan, seed: int) -> Plan:
         return replace(plan, ends_partitioned=True)
     if seed % 8 == 1:
         return replace(plan, touches=True, slow_close_s=0.6, faults=ALL_STOP)
-    if seed % 16 == 11:
-        return replace(plan, replicas=max(2, replicas), write_ack="owner")
     return plan
 
 
@@ -386,7 +383,6 @@ def users_plan(plan: Plan) -> Plan:
         nodes=3 + late,
         late=late,
         replicas=random.choice((2, 2, 2, 3)),
-        write_ack="all",
         is_spacious=True,
         cold_bytes=random.choice((2**20, 2**23)),
         disk_bytes_per_s=random.choice((math.inf, 2e6, SLOW_DISK)),
@@ -778,7 +774,6 @@ def rough_plan(seed: int, *faults: str, victims: tuple[str, ...] = ()) -> Plan:
         uses_wire=False,
         compares=False,
         replicas=2,
-        write_ack="all",
         is_roomy=False,
         touches=False,
         slow_close_s=0.0,
@@ -810,7 +805,6 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
         allow_faults=True,
         on_quorum_loss=plan.on_quorum_loss,
         replicas=plan.replicas,
-        write_ack=plan.write_ack,
         stop_grace_s=plan.stop_grace_s,
         stop_together_s=0.5,
         start_wait_s=3.0,

@@ -8,7 +8,6 @@ their reads prove nothing and their writes count as of unknown outcome.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -119,8 +118,6 @@ class Promises:
     def __init__(self) -> None:
         self.ttl_slack_s = TTL_SLACK_S
         self.ttls_firm_since = -INF  # TTLs that were set before this time may end early
-        # By key: writes acknowledged before this time may be lost (`losses`).
-        self.firm_since: dict[bytes, float] = {}
         # Without replicas no retry names its first attempt, so a write may be applied again.
         self.unnamed_until = -INF
         self._keys: dict[bytes, _Key] = {}
@@ -171,7 +168,7 @@ class Promises:
         if call.read is None:
             return
         self._judge_key(call)
-        if known and self.is_firm(key.newest_version[known - 1][1]):
+        if known:
             version, newer = key.newest_version[known - 1]
             if 0 < call.version < version:
                 raise Violation("stale read", f"{call}\n  but before it  {newer}")
@@ -181,9 +178,9 @@ class Promises:
             return
         if known:
             began, newer = key.newest_began[known - 1]
-            if newer is not write and began > write.latest and self.is_firm(newer):
+            if newer is not write and began > write.latest:
                 raise Violation("stale read", f"{call}\n  from  {write}\n  but later  {newer}")
-        if not _may_live(write, key.touches, call.began, self.ttl_slack_s, self.is_firm):
+        if not _may_live(write, key.touches, call.began, self.ttl_slack_s):
             touched = "".join(f"\n  then  {touch} with ttl {touch.ttl}" for touch in key.touches)
             text = f"{call}\n  of {write} with ttl {write.ttl}{touched}"
             raise Violation("expired read", text)
@@ -193,17 +190,13 @@ class Promises:
     def _judge_return(self, key: _Key, call: Call, write: Call) -> None:
         """A write has taken effect once its value is read, however long its call goes on."""
         first, known = key.first_reads.setdefault(write, call), key.before(call.began)
-        if not known or write.began <= self.unnamed_until or not self.is_firm(write):
+        if not known or write.began <= self.unnamed_until:
             return
         began, newer = key.newest_began[known - 1]
         if began > first.ended:
             raise Violation("stale read", f"{call}\n  as did  {first}\n  but between  {newer}")
         if 0 < first.version < call.version:
             raise Violation("stale read", f"{call}\n  was stored again after  {first}")
-
-    def is_firm(self, write: Call | None) -> bool:
-        """Whether no failure can have lost a write that was acknowledged then."""
-        return write is None or write.began >= self.firm_since.get(write.key, -INF)
 
     def _judge_key(self, call: Call) -> None:
         write = self._writes.get(call.read or b"")
@@ -233,7 +226,7 @@ class Promises:
                 raise Violation("one version, two values", f"{call}\n  and {same!r}")
         key.add(call)
         insort(key.versions, (call.version, call), key=lambda pair: pair[0])
-        if call.kind == "cas" and not self.firm_since:
+        if call.kind == "cas":
             key.swaps.append(call)
         for swap in key.swaps:
             self._judge_swap(key, swap)
@@ -267,8 +260,6 @@ class Promises:
         unseen = sum(
             other.began < after.ended and other.latest > before.began for other in key.doubtful
         ) + _counted_again(key, after)
-        if self.firm_since:
-            return
         goes_on = 0 <= high[1] - low[1] - 1 <= unseen
         restarts = 0 <= high[1] - FIRST <= unseen
         if not goes_on and not restarts:
@@ -287,16 +278,13 @@ def _counted_again(key: _Key, after: Call) -> int:
     return again
 
 
-def _may_live(
-    write: Call, touches: list[Call], at: float, slack_s: float, is_firm: Callable[[Call], bool]
-) -> bool:
+def _may_live(write: Call, touches: list[Call], at: float, slack_s: float) -> bool:
     """Whether a call that begins ``at`` may read this write, given its own time to live or that of
     a touch that no later touch is known to have replaced."""
     touches = [touch for touch in touches if touch.latest >= write.began]
-    firm = list(filter(is_firm, touches))
     return any(
         (call.ttl is None or at <= call.latest + call.ttl + slack_s)
-        and not any(_has_replaced(touch, max(call.latest, write.latest), at) for touch in firm)
+        and not any(_has_replaced(touch, max(call.latest, write.latest), at) for touch in touches)
         for call in (write, *touches)
     )
 

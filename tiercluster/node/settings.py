@@ -146,7 +146,6 @@ class NodeSettings:
     on_quorum_loss: str = "serve"
     max_unavailable: float = 1 / 3
     replicas: int = DEFAULT_REPLICAS
-    write_ack: str = "all"  # answer a write when all replicas have it; "owner": at once
     stop_grace_s: float = 5.0
     stop_together_s: float = 2.0  # for the others' signals, if leaving alone is costly
     stay_after_stop: bool = False  # `tiercluster stop` leaves the process running, until a signal
@@ -233,8 +232,6 @@ class NodeSettings:
             raise ValueError("on_quorum_loss must be serve, read_only or fence")
         if not 0 < self.max_unavailable <= 1:
             raise ValueError("max_unavailable must be above 0 and at most 1")
-        if self.write_ack not in ("all", "owner"):
-            raise ValueError("write_ack must be all or owner")
         if not 1 <= self.replicas <= MAX_REPLICAS:
             raise ValueError(f"replicas must be from 1 to {MAX_REPLICAS}")
         if self.map and (self.join or self.peers):

@@ -63,16 +63,6 @@ def test_status_says_what_a_node_without_a_quorum_does(
     assert text in run("status").out
 
 
-def test_status_names_the_nodes_that_answer_before_their_replicas_confirm(
-    run: Run, cluster: StagedCluster
-) -> None:
-    assert "write_ack" not in run("status").out
-    cluster.said = {"n2": {"write_ack": "owner"}}
-    assert "write_ack is owner on n2: " in run("status").out
-    cluster.state = replace(cluster.state, map=replace(cluster.map, replicas=1))
-    assert "write_ack" not in run("status").out, "nobody keeps copies"
-
-
 def test_status_shows_how_much_a_node_has_yet_to_copy(run: Run, cluster: StagedCluster) -> None:
     cluster.said = {
         "n1": {"counters": {"slots_kept": 1000, "slots_to_backfill": 100}},

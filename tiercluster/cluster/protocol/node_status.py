@@ -79,7 +79,6 @@ class NodeStatus:
     # Its settings.
     allows_faults: bool = False
     on_quorum_loss: str = ""
-    write_ack: str = ""
 
     def tier(self, name: str) -> TierReport:
         """The report of this tier; all zeros if there is none."""

@@ -78,7 +78,6 @@ class FindingKind(StrEnum):
     DROPPED = auto()
     TOO_LARGE = auto()
     LOST = auto()
-    WEAK_WRITES = auto()
     COPIES_TOGETHER = auto()
     VOTERS_TOGETHER = auto()
     UNEVEN_DOMAINS = auto()
@@ -156,7 +155,6 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.DROPPED: Rule(Level.NOTE, "disk of {}", Runbook.SLOW_DISK, is_awaited=False),
     FindingKind.TOO_LARGE: Rule(Level.NOTE, "sizes of {}", Runbook.COPIES, is_awaited=False),
     FindingKind.LOST: Rule(Level.NOTE, "losses at {}", Runbook.COPIES, is_awaited=False),
-    FindingKind.WEAK_WRITES: Rule(Level.NOTE, "write_ack", None, is_awaited=False),
     FindingKind.COPIES_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
     FindingKind.VOTERS_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
     FindingKind.UNEVEN_DOMAINS: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
@@ -318,13 +316,6 @@ def _of_cluster(view: View) -> Iterator[Finding]:
         yield Finding(FindingKind.NOT_JOINED, node, f"{node} has not joined yet", "start it")
     if view.map.old_ring:
         yield Finding(FindingKind.MOVING, "", "keys are moving to other owners", _HOLD_ON)
-    weak = [node for node, status in view.statuses.items() if status.write_ack == "owner"]
-    if weak and view.map.copies > 1:
-        text = (
-            f"write_ack is owner on {listed(weak)}: after a failover, recent writes may be lost "
-            "and reads may be stale"
-        )
-        yield Finding(FindingKind.WEAK_WRITES, "", text, "set write_ack to all if that matters")
 
 
 def _is_none_serving(view: View) -> bool:

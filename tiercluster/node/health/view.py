@@ -126,7 +126,6 @@ def node_status(
         counters=dict(stats.counters) if stats else {},
         allows_faults=settings.allow_faults,
         on_quorum_loss=settings.on_quorum_loss,
-        write_ack=settings.write_ack,
     )
 
 

@@ -166,7 +166,6 @@ class ReplicaReads:
         # 1. The owner stores a key and sends it on. Then its tier fails.
         # 2. The replica lists its keys before it has that one, and the slot counts as complete.
         # 3. The replica confirms the write, the client is told that it is done, and reads miss.
-        # A scan would be as wrong, if such writes are acknowledged at once.
         changed = self._sender.unconfirmed_keys(set(slots), now)
         late = {key: exists for key, exists in changed.items() if key.startswith(prefix)}
         cleared = self._sender.unconfirmed_clears() if prefix else ()  # a backfill has no prefix

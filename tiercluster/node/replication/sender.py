@@ -74,16 +74,14 @@ class OwnedSlots:
 class ReplicationSender:
     """Sends this node's changes to its replicas, and holds answers until they have them (I4).
 
-    - ``waits``: False acknowledges writes without waiting for the replicas.
     - ``is_suspended``: this node is in a minority, and answers without some replica.
     - ``is_pressed``: some replica has reported that it is behind with storing entries.
     - ``uncommitted``: the changes that this node has, and another holder of their slot may lack.
     """
 
-    def __init__(self, node: str, outbox: Outbox, waits: bool = True) -> None:
+    def __init__(self, node: str, outbox: Outbox) -> None:
         self._node = node
         self._outbox = outbox
-        self._waits = waits
         self._incarnation = ""
         self._ring_version = 0
         self.owned = OwnedSlots(node)
@@ -475,11 +473,7 @@ class ReplicationSender:
     # --- answers --------------------------------------------------------------------------------
 
     def must_wait(self, origin: Origin) -> bool:
-        """Whether the answer to this request could show a change that a replica may lack. A PEEK
-        waits even with ``waits`` False, because replicas use it to check that they are up to
-        date."""
-        if not self._waits and origin.kind is not Kind.PEEK:
-            return False
+        """Whether the answer to this request could show a change that a replica may lack."""
         if origin.kind in _OF_OWNERS:
             return False
         if not origin.keys or (self._gapped and self._is_gap_unconfirmed):

@@ -101,7 +101,7 @@ class ShardEngine:
         self.store = store = EntryStore(settings, health, self.invalidations)
         self.peers = peers = PeerRequests(settings.id, cold_s, outbox)
         self.replica_state = ReplicaState(settings.id, token, store.completeness)
-        self.sender = sender = ReplicationSender(settings.id, outbox, settings.write_ack == "all")
+        self.sender = sender = ReplicationSender(settings.id, outbox)
         self.writer = writer = BlockWriter(store, queue)
         self.tiering = tiering = Tiering(store, writer, recovery, sender)
         self._sized: tuple[Sized, ...] = store.hot, store.packed.warm, WholeDisk(store.packed.disk)

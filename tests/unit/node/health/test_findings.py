@@ -131,7 +131,6 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"counters": {"parts_to_copy": 1}}), "lacks_copies n2", True),
     (view(says={"counters": {"redis_unknown:HSET": 1}}), "unknown_commands", False),
     (view(says={"counters": {"redis_unknown:SLOWLOG": 1, "redis_unknown:(other)": 1}}), "", False),
-    (view(says={"write_ack": "owner"}), "weak_writes", False),
     (view(hosts="h1 h1 h1"), "copies_together, voters_together", False),
     (view(hosts="h1 h1 h2"), "voters_together, uneven_domains", False),
 ]

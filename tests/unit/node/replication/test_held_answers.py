@@ -8,12 +8,8 @@ import pytest
 
 from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import key
-from tiercluster.cluster.protocol.messages import Kind
-from tiercluster.cluster.protocol.routing import holders, ring_of, slot_of
-from tiercluster.node.effects import Origin, Outbox
-from tiercluster.node.replication.sender import ReplicationSender
+from tiercluster.cluster.protocol.routing import ring_of, slot_of
 from tiercluster.node.replication.stream import RESEND_S
-from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import NodeState
 
 from .sender_world import ALL, N1, N2, N3, World
@@ -46,16 +42,6 @@ def test_only_reads_of_unconfirmed_keys_wait() -> None:
     assert world.must_wait(other, name)
     assert not world.must_wait(other)
     assert world.must_wait()  # about all keys
-
-
-def test_no_answer_waits_if_the_owner_alone_acknowledges() -> None:
-    outbox = Outbox()
-    streams = ReplicationSender("n1", outbox, waits=False)
-    streams.use_map(ALL, "i1", holders(ALL), 1.0)
-    world = World()
-    name = world.key_to("n2")
-    streams.put(slot_of(name), name, 1, 0, NEVER, b"v")
-    assert not streams.must_wait(Origin(b"me", 1, Kind.GET, 0.0, None, (name,)))
 
 
 def test_answers_held_for_a_replica_are_released_when_it_is_down() -> None:

@@ -186,7 +186,6 @@ def test_a_key_that_a_change_found_absent_is_gone_from_the_replicas_too(verb: st
 
 @pytest.mark.parametrize("change", ["set", "delete"])
 def test_a_scan_shows_the_changes_that_the_replica_does_not_have_yet(change: str) -> None:
-    """With ``write_ack = "owner"`` they have been acknowledged."""
     cluster = Cluster()
     old, new = cluster.keys_of("n1", "n2", count=2)
     cluster.store(old, b"old")

@@ -2,33 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from tests.harness.memory_cluster import MemoryCluster, joined
 from tests.unit.node.shard_world import settings
 from tiercluster.cluster.protocol.messages import StatusQuery
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
-from tiercluster.node.health.findings import WHEN_ALONE
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import ConsensusReport, ServingChanged, ShardStats, TierStats
 from tiercluster.node.shard.status import StatusReports
 
 STATS = ShardStats((TierStats(0, 0, 0, 0, 0),) * 3, (), ("closed",) * 3)
 SERVING = ServingChanged(True, "", 0)
-
-
-@pytest.mark.parametrize("on_quorum_loss", ["serve", "read_only", "fence"])
-@pytest.mark.parametrize("write_ack", ["all", "owner"])
-def test_the_status_has_the_settings_for_quorum_loss_and_write_ack(
-    on_quorum_loss: str, write_ack: str
-) -> None:
-    config = replace(settings(), on_quorum_loss=on_quorum_loss, write_ack=write_ack)
-    report = StatusReports(config, "t", MapView("n1", "t"), 0.0).report(STATS, SERVING, 1.0)
-    said = decode_status(report)
-    assert (said.on_quorum_loss, said.write_ack) == (on_quorum_loss, write_ack)
-    assert on_quorum_loss in WHEN_ALONE, "status can say what it means"
 
 
 @pytest.mark.parametrize("is_first_hand", [True, False])
