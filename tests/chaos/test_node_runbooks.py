@@ -143,10 +143,10 @@ def test_a_node_whose_tiers_all_failed_serves_again_once_they_work(
 
 
 def test_a_fenced_node_serves_once_a_majority_runs(tmp_path: Path) -> None:
-    with ClusterUnderTest(tmp_path, flags=["--on-quorum-loss=fence"]) as cluster:
+    with ClusterUnderTest(tmp_path) as cluster:
         order(cluster, "status --wait")
         cluster.kill("n2", "n3")
-        serves_no_keys(cluster, "n1", "it is in a minority (fence)")
+        serves_no_keys(cluster, "n1", "it is in a minority")
         cluster.restart("n2")
         wait_until(lambda: readyz(cluster, "n1")[0] == 200, "n1 is ready")
         cluster.wait_state("n3", "DOWN")

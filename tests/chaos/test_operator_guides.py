@@ -483,7 +483,7 @@ def test_a_game_day_passes(hosts: Hosts, operator: Host, blocks: list[str]) -> N
     one, every = blocks
     for node in NODES:  # so that the cold tier is soon in use
         hosts[node].sh(f"sed -i s/512MiB/4MiB/ {CONFIG}")
-    run_as_services(hosts, 'allow_faults = true\non_quorum_loss = "fence"')
+    run_as_services(hosts, "allow_faults = true")
     operator.sh(confirmed(one))
     operator.sh(every)
     assert json.loads(operator.path("report.json").read_text())["ok"] is True

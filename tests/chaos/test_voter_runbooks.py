@@ -155,7 +155,7 @@ def test_writes_go_on_when_most_nodes_die_and_the_voters_have_a_quorum(
 
 @needs_etcd
 def test_most_nodes_die_while_etcd_has_a_quorum(tmp_path: Path) -> None:
-    with ClusterOnEtcd(tmp_path, flags=("--on-quorum-loss=fence",)) as cluster:
+    with ClusterOnEtcd(tmp_path) as cluster:
         cluster.kill("n2", "n3")
         for node in ("n2", "n3"):
             order(cluster, f"node remove {node} --force")

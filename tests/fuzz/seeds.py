@@ -138,7 +138,6 @@ def _replicate() -> list[bytes]:
         "b#1",
         1,
         1,
-        False,
         b"\x00\x01",
         (b"\x00a", b"\x00b"),
         (5, 0),

@@ -189,7 +189,7 @@ def transact(name: bytes, *words: bytes) -> Forms:
 def replicate() -> Forms:
     count, ones = len(PEERS_KEYS), (1,) * len(PEERS_KEYS)
     changes = bytes(count), PEERS_KEYS, ones, (6000,) * count, bytes(count), (None,) * count
-    return [(wire.Replicate("n2", "", "", 1, 1, False, *changes, b"", 0), bytes(6000 * count))]
+    return [(wire.Replicate("n2", "", "", 1, 1, *changes, b"", 0), bytes(6000 * count))]
 
 
 def locks() -> Forms:

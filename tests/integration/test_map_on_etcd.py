@@ -50,7 +50,7 @@ def lose_etcd(cluster: ClusterOnEtcd, traffic: Traffic, out_s: float) -> None:
 
 @pytest.mark.processes
 def test_nodes_go_on_while_etcd_is_away_and_decide_once_it_is_back(tmp_path: Path) -> None:
-    with ClusterOnEtcd(tmp_path, flags=["--on-quorum-loss", "fence"]) as cluster:
+    with ClusterOnEtcd(tmp_path) as cluster:
         cluster.wait_until_stable()
         with Traffic(cluster.addresses, KEYS) as traffic:
             lose_etcd(cluster, traffic, 0.5)

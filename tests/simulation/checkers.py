@@ -25,7 +25,6 @@ from tiercluster.cluster.session.event_loop import MergedRead
 from tiercluster.cluster.session.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
 from tiercluster.node.cold_messages import ColdCommand, ColdRead, ColdWrite
 from tiercluster.node.entries.store import NOBODYS
-from tiercluster.node.membership.serving_lease import RELINK_S, LeaseState
 from tiercluster.node.membership.slots import SlotState
 from tiercluster.node.messages import TierTripped
 from tiercluster.node.shard.requests import DATA
@@ -95,7 +94,7 @@ class Checkers:
         self._min_epochs: dict[str, list[int]] = {}  # by node, when it took its map
         self._masks: dict[bytes, int] = {}
         self._map_of: dict[str, tuple[int, TierMap]] = {}  # process and map of a node
-        self._weak: set[tuple[str, int]] = set()  # (client, rid) answered in a minority
+        self.by_strays: set[tuple[str, int]] = set()  # (client, rid) that another cluster answered
         self._moved: set[tuple[str, int]] = set()  # perhaps applied, and to be asked for again
         self._taken_by: dict[tuple[str, int], int] = {}  # the first process, for each write
         self._out_since: dict[TierRef, float] = {}
@@ -275,7 +274,7 @@ class Checkers:
                 raise Violation("one owner at a time", text)
 
     def _served(self, node: SimNode) -> int:
-        """A bit mask of the slots whose requests would pass the gate now, ignoring minorities."""
+        """A bit mask of the slots whose requests would pass the gate now."""
         core: Any = node.core
         if core is None or not core._gate.open:
             return 0
@@ -306,8 +305,6 @@ class Checkers:
             self.excuses.injected(node, fields)
         if isinstance(fields, Replicate) and self.before_copies:
             self.before_copies(node, fields.keys)
-        if isinstance(fields, Replicate) and fields.resync:
-            self.excuses.struck(node.name)
         if isinstance(fields, Replicate) and fields.kept:
             self.reached.add("entries kept")
             self.copies.checked(node)
@@ -326,37 +323,12 @@ class Checkers:
         if reply.kind not in _OF_CLIENTS:
             return
         client = _client_of(identity, node)
-        core: Any = node.core
         if reply.status in (Status.MOVED, Status.UNKNOWN_OUTCOME):
             self._moved.add((client, reply.rid))
-        is_alone = core._lease.state(node.clock()) is LeaseState.MINORITY
-        if is_alone:
-            self._judge_minority(node)
-        # A request that waited may be answered just after it.
-        if (is_alone or core._sender.is_suspended) and not self._must_last(node, reply):
-            self._weak.add((client, reply.rid))
-        is_weak = (client, reply.rid) in self._weak  # or a retry of one
-        self._loop.note(
-            node.name, f"answers {reply.status.name} {client}/{reply.rid}{' weak' * is_weak}"
-        )
-        self.copies.answered(node, client, reply, is_weak)
+        self._loop.note(node.name, f"answers {reply.status.name} {client}/{reply.rid}")
+        self.copies.answered(node, client, reply)
         if reply.kind in WRITES and reply.status is Status.OK:
             self._is_moment("answered", node.name)
-
-    def _must_last(self, node: SimNode, reply: Reply) -> bool:
-        """Whether a write in a minority falls under the promise: nobody has gone on without this
-        node, and those that it does not hear are dead."""
-        core: Any = node.core
-        alone_since = self._loop.now - (node.clock() - core._lease.held_until)
-        was_cut_off = self.excuses.may_be_cut_off(alone_since)
-        return reply.kind in WRITES and core.view.map == self._newest and not was_cut_off
-
-    def _judge_minority(self, node: SimNode) -> None:
-        """A node that was stopped must give the others time to answer."""
-        ran_s = self._loop.now - node.running_since
-        if ran_s < (RELINK_S + node.settings.detector.quorum_grace_s) * (1 - MAX_DRIFT):
-            text = f"{node.name} answers as if alone {ran_s:.4f} s after it was stopped"
-            raise Violation("alone is who hears nobody", text)
 
     def read(self, node: SimNode, place: int) -> None:
         """A value is taken out of a place, at this moment."""
@@ -402,19 +374,19 @@ class Checkers:
 
     def call_ended(self, call: Call, attempt: Attempt) -> None:
         parts, call.error = call.parts or [call], attempt.error
-        call.is_weak = is_weak = any((call.client, rid) in self._weak for rid in attempt.rids)
+        call.is_astray = any((call.client, rid) in self.by_strays for rid in attempt.rids)
         is_moved = any((call.client, rid) in self._moved for rid in attempt.rids)
         is_repeated = is_moved or attempt.rerouted > 0
         for index, part in enumerate(parts):
             part.ended = self._loop.now
             part.outcome = "unknown" if attempt.error is not None else "ok"
-            part.is_weak = is_weak
+            part.is_astray = call.is_astray
             part.may_have_died = attempt.rerouted > 0 and self._newest.copies == 1
             part.is_repeated = is_repeated
             if attempt.error is None:
                 _take_result(part, attempt, index)
         said = f"{attempt.error!r}" if attempt.error else ", ".join(_said(p) for p in parts)
-        self._loop.note(call.client, f"{call.kind} {_named(call)} -> {said}{' weak' * is_weak}")
+        self._loop.note(call.client, f"{call.kind} {_named(call)} -> {said}")
         call.outcome = parts[0].outcome
         self._judge(parts)
         if call.outcome == "ok" and attempt.operation.is_write and attempt.operation.answered_by:

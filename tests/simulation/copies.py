@@ -4,8 +4,7 @@ A *copy* is an entry that a node would serve if it owned the slot at this moment
 from its disk. The owner's entries count, too.
 
 Only nodes that have applied the newest map are checked: the others may hold entries that they will
-drop once they apply it. Answers of nodes that know themselves in a minority prove nothing here
-either.
+drop once they apply it.
 """
 
 from __future__ import annotations
@@ -93,10 +92,10 @@ class ReplicationReceiver:
         ]
         return keys if asked.cursor == 0 else []
 
-    def answered(self, node: SimNode, client: str, reply: Reply, is_weak: bool) -> None:
+    def answered(self, node: SimNode, client: str, reply: Reply) -> None:
         """A node answers a client."""
         asked = self._asked.get((client, reply.rid))
-        if asked is None or reply.status is not Status.OK or is_weak:
+        if asked is None or reply.status is not Status.OK:
             return
         keys, before = asked
         fields = reply.fields

@@ -80,15 +80,15 @@ class Stray(SimNode):
 
 
 class _Unchecked:
-    """In place of the checkers, which know one cluster. A stray's answers are outside the promise,
-    like those of a minority; `Directories` judges whether it may answer at all."""
+    """In place of the checkers, which know one cluster. A stray's answers are outside the promise;
+    `Directories` judges whether it may answer at all."""
 
     def __init__(self, world: World) -> None:
         self._checkers = world.checkers
         self.excuses = self.copies = self
 
     def replied(self, node: SimNode, identity: bytes, reply: Reply) -> None:
-        self._checkers._weak.add((identity.decode().partition("#")[0], reply.rid))
+        self._checkers.by_strays.add((identity.decode().partition("#")[0], reply.rid))
 
     def __getattr__(self, name: str) -> Callable[..., None]:
         return lambda *arguments: None

@@ -100,7 +100,7 @@ class Excuses:
         self._forced: set[str] = set()
         self._stopped: set[str] = set()  # by the book, and not back yet
         self._spills: dict[str, int] = {}
-        self._disturbed_until = self._cut_until = -INF
+        self._disturbed_until = -INF
         self._parts = _Slot(PARTS)  # all parts of large values, which any node may hold
 
     # --- questions ------------------------------------------------------------------------------
@@ -150,10 +150,6 @@ class Excuses:
         unreachable_at = max(slot.unreachable_at for slot in self._slots.values())
         is_hidden = any(self._may_hide(slot, since) for slot in self._slots.values())
         return (unreachable_at >= since or is_hidden) and not self._plan.is_roomy
-
-    def may_be_cut_off(self, since: float) -> bool:
-        """Whether two living nodes may not have heard each other at some moment since then."""
-        return self._cut_until >= since or self._plan.is_starved
 
     def holders_of(self, key: bytes) -> tuple[str, ...]:
         return self.holders[self._slot_of[key]]
@@ -302,8 +298,6 @@ class Excuses:
         now, nodes = self._loop.now, [node for node in self.nodes if node.boot]
         if self._network.is_disturbed or not all(node.is_running for node in nodes):
             self._disturbed_until = now + AFTER_S
-        if self._network.is_disturbed or any(node.is_up and not node.is_running for node in nodes):
-            self._cut_until = now + AFTER_S
         self.faulty = {node.name for node in nodes if self._is_faulty(node)}
         out = self.faulty | {node.name for node in nodes if self._is_worked_on(node)}
         backfilled = self._ask(nodes) - out if clears else set()

@@ -200,7 +200,7 @@ class Misses:
 
 
 def _is_sure(call: Call) -> bool:
-    return call.outcome == "ok" and not call.is_weak
+    return call.outcome == "ok" and not call.is_astray
 
 
 def _may_have_stored(call: Call) -> bool:

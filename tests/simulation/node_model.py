@@ -19,7 +19,6 @@ from typing import Any
 from tiercluster.node.control.actions import StopRequested
 from tiercluster.node.control.identity import Start, plan_start
 from tiercluster.node.control.loop import ControlMessage
-from tiercluster.node.membership.serving_lease import RELINK_S
 from tiercluster.node.messages import ShardReport, may_wait
 from tiercluster.node.parts.service import ChannelOffer
 from tiercluster.node.settings import NodeSettings
@@ -118,7 +117,6 @@ class SimNode:
         self._loop.note(self.name, f"starts, process {self.boot}")
         self.is_up = self.is_running = True
         self._is_asked_to_stop = False
-        self.running_since = self._loop.now - RELINK_S
         token, settings = self.token, start.settings
         now = self.clock()
         self._to_control: deque[ControlMessage] = deque()
@@ -225,8 +223,6 @@ class SimNode:
             return
         self._loop.note(self.name, "goes on")
         self.is_running, self._is_held_up = True, False
-        if self._loop.now - self._stopped_at > self.settings.detector.stall_s * 1.001:
-            self.running_since = self._loop.now
         assert self.cold is not None
         self._control_due = False
         self.cold.resume()

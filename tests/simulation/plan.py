@@ -145,7 +145,6 @@ class Plan:
     nodes: int
     clients: int
     keys: tuple[bytes, ...]
-    on_quorum_loss: str
     rough_s: float  # how long faults are injected
     fault_every_s: float
     call_every_s: float  # a client, on average
@@ -256,12 +255,13 @@ def plan_of(seed: int) -> Plan:
         namespaced_key(random.choice(NAMESPACES), f"k{i}".encode())
         for i in range(random.randint(8, 20))
     )
+    clients = random.choice((2, 3))
+    random.random()  # unused, but the seeds that tests name keep their worlds only with this draw
     plan = Plan(
         seed=seed,
         nodes=nodes,
-        clients=random.choice((2, 3)),
+        clients=clients,
         keys=keys,
-        on_quorum_loss=random.choices(("fence", "serve", "read_only"), (5, 3, 1))[0],
         rough_s=random.uniform(2.0, 5.0),
         fault_every_s=random.choice((0.3, 0.6, 1.2)),
         call_every_s=random.choice((0.03, 0.08)),
@@ -321,7 +321,6 @@ def roomy_plan(plan: Plan, late: int = 0) -> Plan:
         nodes=3 + late,
         late=late,
         replicas=max(2, plan.replicas),
-        on_quorum_loss="fence",
         # A node that skips a map gives up its copies, and the owner may be out.
         snapshots=0.0,
         rough_s=6.0,
@@ -353,8 +352,7 @@ def moves_plan(plan: Plan) -> Plan:
 
 
 def mixed_plan(plan: Plan) -> Plan:
-    """The same faults, while users do all that they can do, with more than memory holds. A Redis
-    client is not told that a node in a minority has answered, so those answer nothing."""
+    """The same faults, while users do all that they can do, with more than memory holds."""
     random = Random(f"users' plan {plan.seed}")
     return replace(
         plan,
@@ -363,7 +361,6 @@ def mixed_plan(plan: Plan) -> Plan:
         is_roomy=False,
         is_direct=random.random() < 0.5,
         touches=True,
-        on_quorum_loss="fence",
         call_every_s=0.15,
         memory_bytes=32_000,  # hot and warm take values of up to a sixteenth of that
         largest_bytes=random.choice((200, 1800, 1800, 5000, 5000)),
@@ -503,8 +500,7 @@ def quotas_plan(plan: Plan) -> Plan:
 
 
 def locks_plan(plan: Plan) -> Plan:
-    """Clients use locks, and little else. Worlds with odd seeds have planned work only. No minority
-    serves, because both sides would grant."""
+    """Clients use locks, and little else. Worlds with odd seeds have planned work only."""
     random = Random(f"locks' plan {plan.seed}")
     plan = replace(
         rough_plan(plan.seed),
@@ -721,7 +717,6 @@ def directories_plan(plan: Plan) -> Plan:
         voters=voters,
         clients=2,
         replicas=plan.replicas,
-        on_quorum_loss=plan.on_quorum_loss,
         uses_wire=plan.uses_wire,
         rough_s=5.0,
         fault_every_s=1.5,
@@ -767,7 +762,6 @@ def rough_plan(seed: int, *faults: str, victims: tuple[str, ...] = ()) -> Plan:
         nodes=3,
         clients=3,
         keys=numbered_keys(6),
-        on_quorum_loss="fence",
         rough_s=8.0,
         fault_every_s=0.3,
         call_every_s=0.03,
@@ -803,7 +797,6 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
         host=host,
         zone=zone,
         allow_faults=True,
-        on_quorum_loss=plan.on_quorum_loss,
         replicas=plan.replicas,
         stop_grace_s=plan.stop_grace_s,
         stop_together_s=0.5,

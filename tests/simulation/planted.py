@@ -279,13 +279,6 @@ BUGS: dict[str, Bug] = (
             voters=3,
             trial="missed_change",
         ),
-        "a stop taken for silence": Bug(
-            set_to(ServingLease, "stalled", lambda self, now: None),
-            15,
-            only("alone is who hears nobody"),
-            ("pause",),
-            on_quorum_loss="serve",
-        ),
         "a member serves without a backfill": Bug(
             wrapped(machine, "_with_replication_state", _skips_backfill),
             0,

@@ -74,14 +74,6 @@ def _knows_of_no_gap(original: Any) -> Any:
     return lambda self, before, has_gap, old: original(self, before, False, old)
 
 
-def _as_if_nothing_was_lost(original: Any) -> Any:
-    def begin(self: ReplicationSender, node: str, to: str, now: float) -> None:
-        self._gapped.clear()
-        original(self, node, to, now)
-
-    return begin
-
-
 def _drops_what_is_there(original: Any) -> Any:
     def remove(self: Verbs, key: bytes, slot: int, *rest: Any) -> None:
         if not rest or rest[0]:  # all but a delete that found nothing
@@ -119,19 +111,9 @@ COPY_BUGS: dict[str, Bug] = {
         only(OLDER),
         ("scatter",),
         every_s=2.0,
-        on_quorum_loss="serve",
     ),
     "a node that is out of sync keeps its copies": Bug(
         wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5
-    ),
-    "a stream resumes as if it had no gap": Bug(
-        wrapped(ReplicationSender, "_begin", _as_if_nothing_was_lost),
-        0,
-        only(OLDER),
-        ("scatter",),
-        every_s=2.0,
-        on_quorum_loss="serve",
-        changes=LASTING,
     ),
     "an absent key is not dropped": Bug(
         wrapped(Verbs, "_remove", _drops_what_is_there),

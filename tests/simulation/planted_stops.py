@@ -36,7 +36,7 @@ STOP_BUGS = {
         wrapped(restart.Shutdown, "_to_save", _forgets_its_disk), 14, only(LOST), has_stops=True
     ),
     "a change that one holder lacks is not sent again after a stop": Bug(
-        set_to(ReplicationSender, "unreplicated", lambda self: ([], frozenset())),
+        set_to(ReplicationSender, "unreplicated", lambda self: []),
         2,
         only(OLDER),
         has_stops=True,

@@ -8,7 +8,6 @@ from typing import Any
 
 from tiercluster.node.control import failure_detector
 from tiercluster.node.control.quorum import NextVoters
-from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.tiermap import machine
 
 from .copies import OLDER
@@ -22,10 +21,6 @@ def _all_survive(original: Any) -> Any:
 
 def _by_most_members(original: Any) -> Any:
     return lambda member, grantors, tier_map: original(member, len(tier_map.present), tier_map)
-
-
-def _gives_up_all(original: Any) -> Any:
-    return lambda self, nodes: original(self, list(self._streams))
 
 
 STAYS_UP = set_to(failure_detector, "STUCK_S", math.inf)
@@ -45,14 +40,6 @@ VOTER_BUGS: dict[str, Bug] = {
     ),
     "only most members vote a member out": Bug(
         ONLY_MOST, 3, only(WELL), voters=3, trial="most_die"
-    ),
-    "a minority replicates to nobody": Bug(
-        wrapped(ReplicationSender, "suspend", _gives_up_all),
-        3,
-        only(OLDER),
-        voters=3,
-        trial="minority",
-        on_quorum_loss="serve",
     ),
     "a recovery that forgets nothing": Bug(
         REMEMBERS, 0, only(OLDER), voters=3, trial="recovery_after_a_cut"

@@ -101,7 +101,6 @@ class Bug(NamedTuple):
     every_s: float = 0.3
     lags: float = 0.03
     replicas: int = 2
-    on_quorum_loss: str = "fence"
     spikes: float | None = None
     is_roomy: bool = False
     late: int = 0
@@ -161,7 +160,6 @@ class Bug(NamedTuple):
             fault_every_s=self.every_s,
             lags=self.lags,
             replicas=self.replicas,
-            on_quorum_loss=self.on_quorum_loss,
             ends_partitioned=self.ends_partitioned,
             counts=self.counts,
             touches=self.touches,

@@ -91,7 +91,4 @@ class _Steps:
         self._client.begin(step, asked, STEP_S, self._step_ended)
 
     def _step_ended(self, step: Call) -> None:
-        if step.is_weak:
-            for part in self._call.parts:
-                part.is_weak = True
         self.go_on(step.error)

@@ -1,7 +1,7 @@
 """The promises to clients: no old values, writes applied once, versions that only grow.
 
-Each call is judged when it ends, against all calls that ended before it began. Calls that a node
-answered while it knew itself in a minority are outside the promise (``on_quorum_loss`` says so):
+Each call is judged when it ends, against all calls that ended before it began. Calls that a stray
+answered, which runs a cluster of its own (`directories`), are outside the promise:
 their reads prove nothing and their writes count as of unknown outcome.
 """
 
@@ -42,7 +42,7 @@ class Call:
     deadline: float = 0.0
     ended: float = INF
     outcome: str = "open"  # ok, unknown
-    is_weak: bool = False  # a node in a minority answered
+    is_astray: bool = False  # a stray answered
     may_have_died: bool = False  # applied before by a node that went down with all that it had
     is_repeated: bool = False  # it may have been applied more than once
     is_atomic: bool = False  # a read within a transaction, which must wait rather than miss
@@ -59,7 +59,7 @@ class Call:
     @property
     def latest(self) -> float:
         """The latest time at which it can have taken effect."""
-        if self.outcome == "ok" and not self.is_weak:
+        if self.outcome == "ok" and not self.is_astray:
             return self.ended
         return INF if self.outcome == "open" else max(self.deadline, self.ended) + UNKNOWN_S
 
@@ -68,9 +68,10 @@ class Call:
         said = {"get": f"read {read!r}", "incr": f"counted {self.number}"}
         what = said.get(self.kind, f"wrote {self.value[:12]!r}" if self.value else "")
         what += " persistent" * self.is_persistent
+        outcome = "astray" if self.is_astray else self.outcome
         return (
             f"{self.client} {self.kind} {self.key!r} {what} v{self.version:#x} at {self.node} "
-            f"[{self.began:.4f}, {self.ended:.4f}] {self.outcome}{' weak' if self.is_weak else ''}"
+            f"[{self.began:.4f}, {self.ended:.4f}] {outcome}"
         )
 
 
@@ -136,7 +137,7 @@ class Promises:
     def judge(self, call: Call) -> None:
         """A call has ended."""
         key = self._keys[call.key]
-        if call.outcome != "ok" or call.is_weak:
+        if call.outcome != "ok" or call.is_astray:
             return
         self.judged[call.kind] = self.judged.get(call.kind, 0) + 1
         match call.kind:
@@ -290,5 +291,5 @@ def _may_live(write: Call, touches: list[Call], at: float, slack_s: float) -> bo
 
 
 def _has_replaced(touch: Call, since: float, at: float) -> bool:
-    is_known = touch.outcome == "ok" and not touch.is_weak and touch.ended < at
+    is_known = touch.outcome == "ok" and not touch.is_astray and touch.ended < at
     return is_known and touch.number > 0 and touch.began > since

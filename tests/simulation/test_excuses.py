@@ -18,7 +18,7 @@ class Story:
     """n1, n2 and n3 are well, and nobody calls. n1 owns ``key``, and n2 replicates it."""
 
     def __init__(self, places: tuple[str, ...]) -> None:
-        plan = replace(plan_of(0), nodes=3, replicas=2, stop_grace_s=8.0, on_quorum_loss="serve")
+        plan = replace(plan_of(0), nodes=3, replicas=2, stop_grace_s=8.0)
         plan = replace(plan, is_roomy=False, late=0, clients=0, places=places)
         self.world = world = World(0, plan=plan)
         self.n1, self.n2, self.n3 = world.nodes

@@ -76,7 +76,7 @@ class Trials:
         self._prove()
 
     def minority(self) -> None:
-        """Most voters die. The others go on alone, and one of them dies before those return."""
+        """Most voters die. The others stop serving, and one of them dies before those return."""
         random = self._loop.random
         dead = random.sample(self._voters, (len(self._voters) + 1) // 2)
         for name in dead:

@@ -183,13 +183,13 @@ class ColdReady:
 
 @dataclass(frozen=True, slots=True)
 class ServingChanged:
-    """Whether the shard answers for its slots now, and if not, why. ``is_alone``: it has lost its
-    lease in a minority, and acts by ``on_quorum_loss``."""
+    """Whether the shard answers for its slots now, and if not, why. ``is_in_minority``: it has no
+    lease, because too few grantors answer."""
 
     serving: bool
     reason: str
     map_version: int
-    is_alone: bool = False
+    is_in_minority: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -75,7 +75,7 @@ class DetectorSettings:
     heartbeat_s: float = 0.1
     lease_s: float = 0.4
     down_after_s: float = 0.5
-    quorum_grace_s: float = 0.4
+    quorum_grace_s: float = 0.4  # without a lease or pongs, until the node reports a minority
     stall_s: float = 0.3  # a gap this long means that we were paused, not the others
     rejoin_max_s: float = 20.0  # the longest rejoin delay of a flapping node
 
@@ -143,7 +143,6 @@ class NodeSettings:
     scripts: bool = True  # run the Lua scripts of Redis clients
     insecure: bool = False  # allow non-loopback addresses without keys
     credentials: Path | None = None  # directory created by `tiercluster keygen`
-    on_quorum_loss: str = "serve"
     max_unavailable: float = 1 / 3
     replicas: int = DEFAULT_REPLICAS
     stop_grace_s: float = 5.0
@@ -228,8 +227,6 @@ class NodeSettings:
             check_node_id(node)  # they go into the map
         check_domain_name(self.host)
         check_domain_name(self.zone)
-        if self.on_quorum_loss not in ("serve", "read_only", "fence"):
-            raise ValueError("on_quorum_loss must be serve, read_only or fence")
         if not 0 < self.max_unavailable <= 1:
             raise ValueError("max_unavailable must be above 0 and at most 1")
         if not 1 <= self.replicas <= MAX_REPLICAS:

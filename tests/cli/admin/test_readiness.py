@@ -104,7 +104,7 @@ def test_a_node_that_still_syncs_is_not_said_to_be_done(run: Run, cluster: Stage
 def test_a_node_that_serves_nothing_is_not_said_to_serve_stale_reads(
     run: Run, cluster: StagedCluster
 ) -> None:
-    cluster.said = {"n2": {"serving": False, "is_alone": True}}
+    cluster.said = {"n2": {"serving": False, "is_in_minority": True}}
     said = run("status", *NOW).err
     assert "n2 can reach too few members" in said
     assert "stale" not in said

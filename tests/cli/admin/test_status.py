@@ -48,19 +48,9 @@ def test_without_a_quorum_status_exits_3_and_counts_only_members_that_answer(
     assert "nodes 1/3 UP" in ran.out if not flags else ran.json["quorum"] is False
 
 
-@pytest.mark.parametrize(
-    ("setting", "text"),
-    [
-        ("serve", "it still serves requests, but reads may be stale"),
-        ("read_only", "refuses writes"),
-        ("fence", "it refuses all requests"),
-    ],
-)
-def test_status_says_what_a_node_without_a_quorum_does(
-    run: Run, cluster: StagedCluster, setting: str, text: str
-) -> None:
-    cluster.said = {"n3": {"quorum": False, "is_alone": True, "on_quorum_loss": setting}}
-    assert text in run("status").out
+def test_status_says_what_a_node_without_a_quorum_does(run: Run, cluster: StagedCluster) -> None:
+    cluster.said = {"n3": {"quorum": False, "is_in_minority": True}}
+    assert "it refuses all requests" in run("status").out
 
 
 def test_status_shows_how_much_a_node_has_yet_to_copy(run: Run, cluster: StagedCluster) -> None:

@@ -104,8 +104,6 @@ def test_every_flag_reaches_the_node(run: Run, started: list[NodeSettings], tmp_
         "2",
         "--cluster-name",
         "prod",
-        "--on-quorum-loss",
-        "fence",
         "--credentials",
         str(keys),
         "--allow-faults",
@@ -116,7 +114,7 @@ def test_every_flag_reaches_the_node(run: Run, started: list[NodeSettings], tmp_
     tiers = (settings.hot, settings.warm, settings.cold)
     assert [tier.capacity_bytes >> 30 for tier in tiers] == [1, 2, 3]
     assert (settings.data, settings.credentials) == (tmp_path, keys)
-    assert (settings.weight, settings.cluster, settings.on_quorum_loss) == (2.0, "prod", "fence")
+    assert (settings.weight, settings.cluster) == (2.0, "prod")
     assert settings.allow_faults
     assert not settings.insecure
 

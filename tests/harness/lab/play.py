@@ -73,6 +73,6 @@ def _play_on(stage: Stage, scenario: Scenario, seed: int) -> Outcome:
     histories = clients.stop()
     broken += complaints(stage.cluster)
     cuts = [CutOff(away, since, until)]
-    verdict = judge(histories, cuts, is_excused=scenario.is_excused)
+    verdict = judge(histories, cuts)
     broken += [] if scenario.may_lose else verdict.missing
     return Outcome(scenario.name, seed, verdict, 0, back_s, 0.0, broken)

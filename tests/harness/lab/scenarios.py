@@ -15,23 +15,18 @@ from .process_faults import HOUR_S
 from .redis_clients import with_redis_ports
 from .stage import Scenario
 
-FENCE = ("--on-quorum-loss=fence",)
-
 SPLITS = (
     Scenario("partition", net.one_alone),
     Scenario("partition_unheard", net.unheard),
     Scenario("partition_deaf", net.deaf),
     Scenario("flapping_link", net.flapping, hold_s=0.0),
     Scenario("leader_alone", net.leader_alone),
-)
-STRICT = (
     Scenario("partition_one_pair", net.one_pair),
-    Scenario("partition_one_pair_fence", net.one_pair, flags=FENCE),
-    Scenario("partition_two_of_five_fence", net.two_of_five, nodes=5, flags=FENCE),
-    Scenario("leader_without_peers_fence", net.leader_without_peers, flags=FENCE),
+    Scenario("partition_two_of_five", net.two_of_five, nodes=5),
+    Scenario("leader_without_peers", net.leader_without_peers),
 )
 REDIS = tuple(
-    Scenario(f"redis_{name}", fault, prepare=with_redis_ports, flags=FENCE, load=Load(redis=True))
+    Scenario(f"redis_{name}", fault, prepare=with_redis_ports, load=Load(redis=True))
     for name, fault in {"cut_off": net.one_alone, "unheard": net.unheard}.items()
 )
 LINKS = (
@@ -87,9 +82,7 @@ DISKS = tuple(
 
 # A bad network can put several nodes out, one after the other, faster than they are backfilled.
 NETWORKS = (
-    *(replace(split, is_excused=True) for split in SPLITS),
-    *(replace(split, name=f"{split.name}_fence", flags=FENCE) for split in SPLITS),
-    *STRICT,
+    *SPLITS,
     *REDIS,
     *(replace(links, network=BadLinks) for links in LINKS),
 )

@@ -41,7 +41,6 @@ NEAR_CAPACITY = Load(
     pause_s=0.02,
     sizes=(("hot", "4MiB"), ("warm", "4MiB"), ("cold", "16MiB")),
 )
-FENCE = ("--on-quorum-loss=fence",)
 # else the hold-down doubles with each fault, and latches the tier after ten, as it should
 LONG_TIMEOUTS = {
     "TIERCLUSTER_RECOVERY_HOLD_DOWN_MAX_S": "2",
@@ -118,7 +117,7 @@ def soak(minutes: float, seed: int, directory: Path) -> SoakOutcome:
     nodes = ["n1", "n2", "n3"]
     network = Bridge([*nodes, "c1", "c2", "c3"], seed)
     sizes = dict(NEAR_CAPACITY.sizes)
-    cluster = LabCluster(directory, network, sizes=sizes, flags=FENCE, env=LONG_TIMEOUTS)
+    cluster = LabCluster(directory, network, sizes=sizes, env=LONG_TIMEOUTS)
     stage = Stage(cluster, network, random.Random(f"soak/{seed}"), directory)
     for node in nodes:
         disk.make_sick(stage, node)

@@ -87,9 +87,8 @@ def nothing(_: Stage) -> None:
 @dataclass(frozen=True, slots=True)
 class Scenario:
     """``prepare`` is called before the nodes start, ``fault`` while clients work; it holds for
-    ``hold_s``, and within ``back_s`` of its end all must be as before. ``is_excused``: the results
-    of cut-off clients fall under the documented exception. ``may_lose``: the fault can take all
-    copies of a key away, so a miss needs no other reason."""
+    ``hold_s``, and within ``back_s`` of its end all must be as before. ``may_lose``: the fault can
+    take all copies of a key away, so a miss needs no other reason."""
 
     name: str
     fault: Fault
@@ -100,7 +99,6 @@ class Scenario:
     flags: tuple[str, ...] = ()
     hold_s: float = 5.0
     back_s: float = 30.0
-    is_excused: bool = False
     may_lose: bool = False
     env: tuple[tuple[str, str], ...] = field(default=())
 

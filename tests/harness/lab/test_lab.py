@@ -197,19 +197,10 @@ def test_a_write_that_failed_may_show_or_not() -> None:
         assert judge([writer, history("c2", call("r", number, 2))]).violations == 0
 
 
-def test_only_the_cut_off_side_is_excused_and_only_while_it_lasts() -> None:
+def test_the_cut_off_side_is_judged_like_any_other() -> None:
     writer = history("c1", call("w", 1, 0), call("w", 2, 1))
-    split = CutOff(frozenset({"c2"}), 1.5, 3.0)
-    assert judge([writer, history("c2", call("r", 1, 2))], [split], is_excused=True).violations == 0
-    assert judge([writer, history("c3", call("r", 1, 2))], [split], is_excused=True).stale == 1
-    assert judge([writer, history("c2", call("r", 1, 4))], [split], is_excused=True).stale == 1
-
-
-def test_a_write_acknowledged_on_the_cut_off_side_is_not_a_promise() -> None:
-    writer = history("c1", call("w", 1, 0), call("w", 2, 1))
-    split = CutOff(frozenset({"c1"}), 0.5, 3.0)
-    assert judge([writer, history("c2", call("r", 1, 4))], [split], is_excused=True).violations == 0
-    assert judge([writer, history("c2", call("r", 1, 4))]).stale == 1
+    split = CutOff(frozenset({"c1", "c2"}), 0.5, 3.0)
+    assert judge([writer, history("c2", call("r", 1, 2))], [split]).stale == 1
 
 
 def test_keys_with_several_writers_must_be_linearizable() -> None:

@@ -3,10 +3,6 @@
 Keys with one writer: a read that started after write k was acknowledged returns k or more, or
 misses; after an acknowledged delete, more than its number. Keys that all write: one order of all
 calls explains the answers (`tiercluster.cli.lab.checks`).
-
-The documentation makes one exception (docs/operations.md, "Quorum lost"): clients on the side that
-has lost its quorum, with `on_quorum_loss = "serve"`. Their reads are not judged while a `CutOff`
-lasts, and their writes are of unknown outcome. Nothing else is excused.
 """
 
 from __future__ import annotations
@@ -18,7 +14,7 @@ from dataclasses import dataclass, field
 
 from tests.harness.figures import report
 from tests.harness.promise import MAX_KEPT_BREACHES
-from tiercluster.cli.lab.checks import INF, HistoryOp, TooConcurrent, check
+from tiercluster.cli.lab.checks import TooConcurrent, check
 
 from .records import Call, ClientHistory
 
@@ -57,7 +53,6 @@ class Verdict:
     invented: int = 0
     lost: int = 0
     clash: str = ""
-    excused: int = 0
     longest_s: float = 0.0
     examples: list[str] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
@@ -77,18 +72,16 @@ class Verdict:
         )
 
 
-def judge(
-    histories: Sequence[ClientHistory], cuts: Sequence[CutOff] = (), *, is_excused: bool = False
-) -> Verdict:
-    """``is_excused``: results that clients got while cut off are not checked."""
-    verdict, excused = Verdict(), Cuts(cuts if is_excused else ())
+def judge(histories: Sequence[ClientHistory], cuts: Sequence[CutOff] = ()) -> Verdict:
+    """``cuts`` count only for ``longest_s``: they excuse no result."""
+    verdict = Verdict()
     for history in histories:
         verdict.ops += len(history.calls) + len(history.ops)
         for error, count in history.errors.items():
             verdict.errors[error] = verdict.errors.get(error, 0) + count
         verdict.longest_s = max(verdict.longest_s, longest_window(history, cuts))
-    _judge_own(histories, excused, verdict)
-    _judge_shared(histories, excused, verdict)
+    _judge_own(histories, verdict)
+    _judge_shared(histories, verdict)
     return verdict
 
 
@@ -104,10 +97,10 @@ class Numbers:
         self._floors: list[int] = []
         self._there: list[int] = []
 
-    def wrote(self, call: Call, is_known: bool) -> None:
+    def wrote(self, call: Call) -> None:
         """Calls of one thread, in their order; number i + 1 is the i-th."""
         self._begun_at.append(call.start)
-        if is_known and call.number is not None:
+        if call.stored and call.number is not None:
             self._known_at.append(call.end)
             self._floors.append(call.number + (call.f == "d"))
             self._there.append(call.number if call.f == "w" else 0)
@@ -127,39 +120,35 @@ class Numbers:
         return bisect_right(self._begun_at, at)
 
 
-def _judge_own(histories: Sequence[ClientHistory], excused: Cuts, verdict: Verdict) -> None:
+def _judge_own(histories: Sequence[ClientHistory], verdict: Verdict) -> None:
     keys: dict[str, Numbers] = defaultdict(Numbers)
     for history in histories:
         for call in history.calls:
             if call.f != "r":
-                is_excused = excused.covers(history.name, call.start, call.end)
-                verdict.excused += is_excused
-                keys[call.key].wrote(call, call.stored and not is_excused)
+                keys[call.key].wrote(call)
     for history in histories:
         for call in history.calls:
             if call.f == "r" and call.number is not None:
-                _judge_read(history.name, call, keys[call.key], excused, verdict)
+                _judge_read(history.name, call, keys[call.key], verdict)
             elif call.f == "r" and not call.error:
-                _judge_miss(history.name, call, keys[call.key], excused, verdict)
+                _judge_miss(history.name, call, keys[call.key], verdict)
 
 
-def _judge_read(client: str, call: Call, numbers: Numbers, excused: Cuts, verdict: Verdict) -> None:
+def _judge_read(client: str, call: Call, numbers: Numbers, verdict: Verdict) -> None:
     assert call.number is not None
     floor, begun = numbers.floor(call.start), numbers.begun(call.end)
     if call.number > begun:
         verdict.invented += 1
         _example(verdict, f"{client} read {call} when {begun} was the last to be written")
-    elif excused.covers(client, call.start, call.end):
-        verdict.excused += 1
     elif call.number < floor:
         verdict.stale += 1
         _example(verdict, f"{client} read {call}, at least {floor} was due")
 
 
-def _judge_miss(client: str, call: Call, numbers: Numbers, excused: Cuts, verdict: Verdict) -> None:
+def _judge_miss(client: str, call: Call, numbers: Numbers, verdict: Verdict) -> None:
     there = numbers.there(call.start)
     is_newest = 0 < there == numbers.begun(call.end)
-    if is_newest and not excused.covers(client, call.start, call.end):
+    if is_newest:
         verdict.lost += 1
         if len(verdict.missing) < MAX_KEPT_BREACHES:
             verdict.missing.append(f"{client} missed {call}, {there} was there")
@@ -173,14 +162,8 @@ def _example(verdict: Verdict, text: str) -> None:
 # --- keys that all write ------------------------------------------------------------------------
 
 
-def _judge_shared(histories: Sequence[ClientHistory], excused: Cuts, verdict: Verdict) -> None:
-    ops = list[HistoryOp]()
-    for history in histories:
-        for op in history.ops:
-            if excused.covers(history.name, op.call, op.ret):
-                verdict.excused += 1
-                op = op._replace(out=None, ret=INF)
-            ops.append(op)
+def _judge_shared(histories: Sequence[ClientHistory], verdict: Verdict) -> None:
+    ops = [op for history in histories for op in history.ops]
     try:
         clash = check(ops)
     except TooConcurrent as error:

@@ -45,7 +45,7 @@ def test_a_value_that_no_tier_stores_is_not_reported_as_a_failed_condition(
     [
         (Status.BAD_REQUEST, errors.ProtocolError),
         (Status.FORBIDDEN, errors.Unauthorized),
-        (Status.READ_ONLY, errors.NoQuorum),
+        (Status.NO_QUORUM, errors.NoQuorum),
         (Status.REFUSED, errors.Refused),
     ],
 )

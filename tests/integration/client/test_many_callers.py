@@ -87,7 +87,7 @@ def test_a_new_loop_finds_the_cluster_when_its_seed_is_gone(triple: ServedCluste
 def test_a_node_that_refused_a_call_is_still_asked_for_the_map(
     single: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    single["n1"].script(Kind.DELETE, lambda _: (Status.READ_ONLY, Refusal("no quorum"), b""))
+    single["n1"].script(Kind.DELETE, lambda _: (Status.NO_QUORUM, Refusal("no quorum"), b""))
     monkeypatch.setattr(members, "RENEW_S", 3600.0)
     with Client(single.address, timeout=60) as client:
         client.ping()

@@ -22,7 +22,7 @@ from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 
 from .client_world import once
 
-REFUSAL = Status.READ_ONLY, Refusal("no quorum"), b""
+REFUSAL = Status.NO_QUORUM, Refusal("no quorum"), b""
 WRITES = (Kind.STORE, Kind.DELETE, Kind.TOUCH, Kind.DELETE_PREFIX)
 INVALIDATIONS: dict[str, Callable[[Any], object]] = {
     "delete": lambda client: client.delete("key"),

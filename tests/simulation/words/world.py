@@ -126,7 +126,6 @@ def words_plan(seed: int, scene: Scene) -> Plan:
         nodes=3 + has_non_voter,
         clients=1,
         keys=plan_of(seed).keys,
-        on_quorum_loss=random.choice(("fence", "serve")),
         rough_s=0.0,
         fault_every_s=1.0,
         call_every_s=0.04,

@@ -26,13 +26,12 @@ class CoreWorld:
     def __init__(
         self,
         tier_map: TierMap = WITH_N2,
-        on_quorum_loss: str = "fence",
         peers: tuple[tuple[str, str], ...] = (("n2", "b:2"),),
     ) -> None:
         self.now = 100.0
         self.replies: dict[tuple[bytes, int], Reply] = {}
         self.reports: list[ShardReport] = []
-        config = replace(settings(), on_quorum_loss=on_quorum_loss, peers=peers)
+        config = replace(settings(), peers=peers)
         self.core = ShardCore(config, TOKEN, self.now)
         self.step(Withhold(frozenset(), True))
         self.use(tier_map)

@@ -44,14 +44,14 @@ def key_of(owner: str, copy: str, number: int = 0) -> bytes:
 class World(CoreWorld):
     """n1 of three. Its messages to peers are in ``sent``."""
 
-    def __init__(self, tier_map: TierMap = ALL, on_quorum_loss: str = "fence") -> None:
+    def __init__(self, tier_map: TierMap = ALL) -> None:
         self.now = 100.0
         self.replies = {}
         self.sent: list[tuple[str, Fields]] = []
         self.turns: list[ShardTurn] = []
         self.cold: list[ColdCommand] = []
         peers = (("n2", "b:2"), ("n3", "b:3"))
-        config = replace(settings(), on_quorum_loss=on_quorum_loss, peers=peers)
+        config = replace(settings(), peers=peers)
         self.core = ShardCore(config, "boot", self.now)
         self.step(Withhold(frozenset(), True))
         self.use(tier_map)
@@ -151,7 +151,6 @@ def replicated(
         "boot#1",
         1,
         seq,
-        False,
         b"\0",
         (name,),
         (7,),

@@ -26,7 +26,7 @@ def test_an_invariant_is_checked_under_python_o() -> None:
 
 @pytest.mark.parametrize(("field", "text"), [("seq", "without gaps"), ("size", "no bytes")])
 def test_a_stream_notices_that_its_counts_are_wrong(field: str, text: str) -> None:
-    stream = Stream("n2", "i2", 1, 0.0, False)
+    stream = Stream("n2", "i2", 1, 0.0)
     stream.message(0.0)
     setattr(stream, field, 7)
     with pytest.raises(InvariantError, match=text):

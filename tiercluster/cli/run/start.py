@@ -22,7 +22,6 @@ from . import preflight
 from .config import load_or_stop
 from .machine import open_machine, supervise
 
-ON_QUORUM_LOSS = ("serve", "read_only", "fence")
 # Parameters whose name differs from that of their setting.
 _SETTING_OF = {"hot": "hot.size", "warm": "warm.size", "cold": "cold.size"}
 
@@ -138,11 +137,6 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
     "--cluster-name",
     metavar="NAME",
     help="Name of the cluster; nodes with a different name are rejected.",
-)
-@click.option(
-    "--on-quorum-loss",
-    type=click.Choice(ON_QUORUM_LOSS),
-    help="What to do when quorum is lost. [default: serve]",
 )
 @credentials_flag
 @click.option(

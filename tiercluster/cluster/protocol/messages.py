@@ -98,7 +98,6 @@ class Status(IntEnum):
     UNKNOWN_REF = 8
     UNKNOWN_OUTCOME = 9  # may have been applied
     FORBIDDEN = 10
-    READ_ONLY = 11  # not applied: quorum lost and on_quorum_loss = read_only
     MOVED = 12  # applied, but the key moved before its new owner confirmed the write
     DENIED = 13  # not applied: the credential lacks the right to a namespace
 
@@ -872,7 +871,7 @@ class Replicate(Fields):
     ``cleared`` slots, and the ``backfilled`` slots have been sent completely, as asked for with
     ``ticket``. ``kept``: versions of an `Offer` that are current after these ops, with their
     ``kept_ttls``. ``kept_spans`` has four numbers for each run of them: slot, first and last word,
-    and count. ``resync``: the receiver must discard its entries from this owner. ``sent_ms``: the
+    and count. ``sent_ms``: the
     time of sending on the receiver's clock, from which ``ttls`` count; 0 if unknown. ``position``:
     how many bytes the owner has queued for more than one replica so far; all replicas have those up
     to ``replicated``."""
@@ -882,7 +881,6 @@ class Replicate(Fields):
     to: str
     epoch: Unsigned
     seq: Unsigned
-    resync: bool
     kinds: bytes
     keys: ManyKeys
     versions: Int64s

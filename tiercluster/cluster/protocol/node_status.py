@@ -73,12 +73,11 @@ class NodeStatus:
     # Its keys.
     serving: bool = False
     serving_reason: str = ""
-    is_alone: bool = False  # it has lost its lease in a minority, and acts by ``on_quorum_loss``
+    is_in_minority: bool = False  # it has no lease, because too few grantors answer
     tiers: tuple[Annotated[TierReport, by_name(TierReport)], ...] = ()
     counters: Mapping[str, int] = field(default_factory=dict)
     # Its settings.
     allows_faults: bool = False
-    on_quorum_loss: str = ""
 
     def tier(self, name: str) -> TierReport:
         """The report of this tier; all zeros if there is none."""

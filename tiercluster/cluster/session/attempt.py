@@ -331,8 +331,6 @@ class Attempt:
                 self.fail(Refused(text))
             case Status.NO_QUORUM:
                 self.fail(NoQuorum(text or "too few voters can reach each other"))
-            case Status.READ_ONLY:
-                self.fail(NoQuorum(text or "quorum is lost, so the cluster is read-only"))
             case Status.UNKNOWN_REF:
                 self.fail(UnknownRef(text))
             case Status.DENIED:

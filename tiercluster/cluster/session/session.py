@@ -536,7 +536,7 @@ class Session:
             self._apply_map(link, reply)
         elif reply.status is Status.DEADLINE:
             link.offset_ms = reply.clock_ms - now * 1000
-        elif reply.status in (Status.RETRY, Status.READ_ONLY):
+        elif reply.status is Status.RETRY:
             self.members.ask_others_for_map(link, now)
         self._note_answer(link, attempt.operation)
         attempt.note_reply(subcall, reply, now)

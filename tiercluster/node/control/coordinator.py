@@ -162,7 +162,7 @@ class Coordinator:
             stats=self._stats,
             counters=(*sorted(self.counters.items()), *self._quorum.counters()),
             events=self._state.events,
-            is_alone=self._serving.is_alone,
+            is_in_minority=self._serving.is_in_minority,
             settings=self._settings,
         )
 

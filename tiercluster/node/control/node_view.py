@@ -26,7 +26,7 @@ class NodeView:
     stats: ShardStats | None
     counters: tuple[tuple[str, int], ...] = ()  # of the control worker
     events: tuple[Event, ...] = ()  # the last committed changes, oldest first
-    is_alone: bool = False
+    is_in_minority: bool = False
     settings: NodeSettings = field(default_factory=NodeSettings)
 
     def beside(
@@ -36,7 +36,7 @@ class NodeView:
         ``unasked`` names the members whose status is missing only because it was not requested."""
         reason = "starting" if self.serving and not self.ready else self.serving_reason
         serves = self.serving and self.ready
-        serving = ServingChanged(serves, reason, self.map.version, self.is_alone)
+        serving = ServingChanged(serves, reason, self.map.version, self.is_in_minority)
         own = node_status(self.settings, self.map, self.leader_status, serving, self.stats)
         return View(self.map, {**others, self.node: own}, unasked)
 

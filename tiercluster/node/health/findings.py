@@ -640,18 +640,12 @@ def _cause(record: TierRecord) -> _Cause:
 
 # --- a node, by its own word --------------------------------------------------------------------
 
-WHEN_ALONE = {
-    "serve": "it still serves requests, but reads may be stale (on_quorum_loss is serve)",
-    "read_only": "it refuses writes, and reads may be stale (read_only)",
-    "fence": "it refuses all requests until quorum is restored (fence)",
-}
-
 
 def _of_status(
     view: View, member: Member | None, node: str, status: NodeStatus
 ) -> Iterator[Finding]:
     yield from _of_serving(member, node, status)
-    if not status.hears_quorum or status.is_alone:
+    if not status.hears_quorum or status.is_in_minority:
         advice = "fix the network between it and the other members"
         yield Finding(FindingKind.CUT_OFF, node, _cut_off(node, status), advice)
     if status.version != view.map.version and node not in view.unasked:
@@ -672,9 +666,8 @@ def _of_status(
 def _of_serving(member: Member | None, node: str, status: NodeStatus) -> Iterator[Finding]:
     if member is not None and member.state is NodeState.UP and not member.serves:
         return  # `_of_role` says why
-    is_fenced = status.is_alone and status.on_quorum_loss == "fence"
-    if is_fenced or not status.serving:
-        why = "it is in a minority (fence)" if is_fenced else status.serving_reason
+    if not status.serving:
+        why = status.serving_reason
         advice = "wait a moment; if this persists, check its log"
         yield Finding(
             FindingKind.NOT_SERVING, node, f"{node} is not serving keys{_because(why)}", advice
@@ -685,8 +678,8 @@ def _cut_off(node: str, status: NodeStatus) -> str:
     parts = [f"{node} {'can reach too few members' if status.hears_quorum else 'sees no quorum'}"]
     if status.map_age_s:
         parts.append(f"its map is {short_time(status.map_age_s)} old")
-    if status.is_alone and (status.serving or status.on_quorum_loss == "fence"):
-        parts.append(WHEN_ALONE.get(status.on_quorum_loss, "it is in a minority"))
+    if status.is_in_minority:
+        parts.append("it refuses all requests until quorum is restored")
     elif status.serving:
         parts.append("it keeps serving, because it still holds its serving lease")
     return "; ".join(parts)

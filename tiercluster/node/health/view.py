@@ -121,11 +121,10 @@ def node_status(
         failed_frames=consensus.failed_frames,
         serving=serving.serving,
         serving_reason=serving.reason,
-        is_alone=serving.is_alone,
+        is_in_minority=serving.is_in_minority,
         tiers=_tiers(stats, consensus.latched) if stats else (),
         counters=dict(stats.counters) if stats else {},
         allows_faults=settings.allow_faults,
-        on_quorum_loss=settings.on_quorum_loss,
     )
 
 

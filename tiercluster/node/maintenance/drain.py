@@ -242,8 +242,7 @@ class Drains:
             and me.id not in member.out_of_sync
             for member in others
         )
-        is_copying = self._replicas.is_on and not self._replicas.is_suspended
-        return is_copying and bool(others) and are_fully_synced and self._has_turn(drain)
+        return self._replicas.is_on and bool(others) and are_fully_synced and self._has_turn(drain)
 
     def _are_parts_moved(self, drain: _Drain) -> bool:
         """Whether the disk's parts of large values are on members that stay. Those that no member

@@ -90,7 +90,7 @@ OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 # releases its lock when its last sync returns.
 _TRANSIENT = FailureKind.NO_SPACE, FailureKind.TIMEOUT
 
-Unreplicated = tuple[list[Change], frozenset[str]]  # see `ReplicationSender.unreplicated`
+Unreplicated = list[Change]  # see `ReplicationSender.unreplicated`
 Unpacked = dict[str, Any]  # a decoded index, ready for `restore`
 
 
@@ -170,7 +170,7 @@ class Shutdown:
         self._swept = self._moved = self._written = self._left_before = 0
         self._work: list[Evacuation] = []
         self._holding = Holding(TierMap(), "", frozenset(), frozenset(), frozenset())
-        self._unreplicated: Unreplicated = [], frozenset()
+        self._unreplicated: Unreplicated = []
         self.closed: StoreClosed | None = None
 
     @property
@@ -313,10 +313,9 @@ class Shutdown:
     @property
     def _is_replicated(self) -> bool:
         """Whether the next process has nothing to resend to the replicas of its own slots."""
-        changes, gapped = self._unreplicated
-        slots = {op.slot for _, ops, _ in changes for op in ops}
-        slots.update(*[clear[1] for _, _, clear in changes if clear])
-        return bool(self._holding.slots) and not gapped and slots.isdisjoint(self._holding.owned)
+        slots = {op.slot for _, ops, _ in self._unreplicated for op in ops}
+        slots.update(*[clear[1] for _, _, clear in self._unreplicated if clear])
+        return bool(self._holding.slots) and slots.isdisjoint(self._holding.owned)
 
     @property
     def _in_ledger(self) -> int:
@@ -373,7 +372,7 @@ class LedgerHeaders:
         if not self._holding:
             owned = frozenset(compress(range(SLOTS), is_owned))
             self._holding = _plain_holding(Holding(tier_map, incarnation, owned, owned, owned))
-        head = _head(self._store, self._holding, ([], frozenset()), self._wall.stamp(now), b"")
+        head = _head(self._store, self._holding, [], self._wall.stamp(now), b"")
         return tier_map, cbor2.dumps(head)
 
 
@@ -659,9 +658,8 @@ class Startup:
         # 1. A applies x = 2, and the cluster stops before its replica B has that.
         # 2. After the start a client reads x = 2 from A's disk.
         # 3. A dies, and B answers with x = 1 from its own.
-        changes, gapped = unreplicated
-        renamed = [(names.get(source, source), ops, clear) for source, ops, clear in changes]
-        self._sender.inherit(state.incarnation, renamed, gapped)
+        renamed = [(names.get(source, source), ops, clear) for source, ops, clear in unreplicated]
+        self._sender.inherit(state.incarnation, renamed)
         # But not in a slot whose owner may have gone on without us: it would undo later writes.
         self._sender.uncommitted.pop(set(range(SLOTS)) - saved.keys())
 
@@ -817,8 +815,8 @@ def _unreplicated_in(data: bytes, wall: WallClock, now: float) -> Unreplicated:
     """Read the unreplicated changes from a saved index, with expiry times on this process's
     clock."""
     shift_s = wall.shift_s(Stamp(*_leading_item(data, "stamp")), now)
-    plain, gapped = _leading_item(data, "unsettled")
-    changes: list[Change] = [
+    plain, _ = _leading_item(data, "unsettled")
+    return [
         (
             source,
             tuple(op._replace(expires=op.expires + shift_s) for op in map(Op._make, ops)),
@@ -826,7 +824,6 @@ def _unreplicated_in(data: bytes, wall: WallClock, now: float) -> Unreplicated:
         )
         for source, ops, clear in plain
     ]
-    return changes, frozenset(gapped)
 
 
 def _with_locks(data: bytes, locks: bytes) -> bytes:
@@ -925,10 +922,8 @@ def _plain_unreplicated(unreplicated: Unreplicated) -> tuple[object, ...]:
     def plain(op: Op) -> tuple[object, ...]:
         return tuple(op._replace(value=bytes(op.value)))
 
-    changes, gapped = unreplicated
-    return [(source, list(map(plain, ops)), clear) for source, ops, clear in changes], sorted(
-        gapped
-    )
+    changes = [(source, list(map(plain, ops)), clear) for source, ops, clear in unreplicated]
+    return changes, ()  # the format of the index has a second item here, which is unused
 
 
 def _part_header(part: Part) -> tuple[object, ...]:

@@ -405,8 +405,8 @@ class Heartbeats:
             self._ownership.confirm(message.node, message.incarnation, message.map_version, now)
 
     def pong_received(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
-        """Take the answer to a ping: extend the lease, record the contact, and resume replication
-        to the sender if that was suspended. A pong from another cluster is ignored."""
+        """Take the answer to a ping: extend the lease, and record the contact. A pong from
+        another cluster is ignored."""
         if are_strangers(pong.founded, self._view.map.founded):
             return
         if pong.map_version >= self._view.version + FORCED_RECONFIGURATION_GAP:
@@ -427,8 +427,6 @@ class Heartbeats:
             self.set_timeout_multiplier(self._timeout_multiplier)
         self._heard(pong, now)
         self._sender.contact.pong_received(node, now, pong.map_version)
-        if self._sender.is_suspended and pong.digest == self._view.map.digest:
-            self._sender.resume_to(node, pong.incarnation, now)
         self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
     def _announce_recovery(self, node: str, now: float) -> None:

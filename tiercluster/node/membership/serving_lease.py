@@ -4,6 +4,7 @@
       ^-------------grants--------------+  ^-------------an answer-------------+
 
 A node that is cut off stops serving when its lease ends, before the others give its slots away.
+WAITING and MINORITY differ only in what clients and operators are told.
 A pure core, the first of the three rules in docs/protocol.md. Times are monotonic seconds.
 """
 
@@ -18,13 +19,11 @@ from tiercluster.node.settings import DetectorSettings
 
 from .timeout_multiplier import MAX_MULTIPLIER
 
-RELINK_S = 1.0  # to reconnect; takes 0.05 to 0.3 s on a quiet machine
-
 
 class LeaseState(StrEnum):
     HELD = "held"
     WAITING = "waiting"  # the lease has lapsed, perhaps briefly: requests get RETRY
-    MINORITY = "minority"  # too few grantors answer: `on_quorum_loss` decides
+    MINORITY = "minority"  # the same, and the cause is known: too few grantors answer
 
 
 def grants_needed(grantors: int, is_grantor: bool) -> int:
@@ -147,15 +146,6 @@ class ServingLease:
             self._waiting_since = max(now, self._waiting_since)
         self._pinged_at = now
 
-    def stalled(self, now: float) -> None:
-        """This process was paused: ignore the peers' silence until they have had time to
-        reconnect."""
-        # 1. This process is frozen. The others vote it out, and close their connections to it.
-        # 2. It wakes up with no lease, and no pong for a long time: that looks like a minority.
-        # 3. With on_quorum_loss = "serve" it would answer the waiting requests from old data.
-        # So the grace begins anew, and only when the connections can have been reopened.
-        self._waiting_since = now + RELINK_S
-
     def is_missing_grantors(self, now: float) -> bool:
         """Whether this node has no lease, and too few grants are arriving, even late ones. It
         then looks for its cluster with extra messages at every heartbeat."""
@@ -167,7 +157,7 @@ class ServingLease:
 
     def state(self, now: float) -> LeaseState:
         """The state at ``now``. A node without a lease is WAITING as long as anything but a lost
-        quorum could explain that, because in a MINORITY it may be set to serve without one."""
+        quorum could explain that."""
         if now < self.held_until:
             return LeaseState.HELD
         grace_s = self._settings.quorum_grace_s * self.timeout_multiplier

@@ -1,9 +1,8 @@
 """Which slots this node may serve now. A gained slot waits until its last owner has stopped.
 
     NOT_MINE --ASSIGNED--> HANDOFF --CONFIRMED--> SERVED
-       ^                    |   ^                  |  |
-       |                    |   '--GRANTORS_BACK---'  |
-       '-----UNASSIGNED-----'-------------------------'
+       ^                    |                      |
+       '-----UNASSIGNED-----'----------------------'
 
 A node stops serving a slot as soon as it applies a map that names another owner. But nodes apply a
 map at different times, so the new owner first waits for the *lease handoff*: half of the grantors
@@ -40,7 +39,6 @@ class SlotEvent(StrEnum):
     ASSIGNED = auto()  # a new ring names this node as the owner
     UNASSIGNED = auto()  # it names another, or this node's incarnation no longer serves
     CONFIRMED = auto()  # enough grantors have confirmed the map
-    GRANTORS_BACK = auto()  # half of the grantors are UP again, after a time with fewer
 
 
 # Maps and peers cause these events, so each is legal in every state.
@@ -55,11 +53,6 @@ TRANSITIONS: Mapping[SlotEvent, Mapping[SlotState, SlotState]] = {
         SlotState.NOT_MINE: SlotState.NOT_MINE,
         SlotState.HANDOFF: SlotState.SERVED,
         SlotState.SERVED: SlotState.SERVED,
-    },
-    SlotEvent.GRANTORS_BACK: {
-        SlotState.NOT_MINE: SlotState.NOT_MINE,
-        SlotState.HANDOFF: SlotState.HANDOFF,
-        SlotState.SERVED: SlotState.HANDOFF,
     },
 }
 # The same table in the form that `bytearray.translate` takes: by event, indexed by state.
@@ -164,21 +157,11 @@ class SlotOwnership:
     def _use_grantors(self, new: TierMap) -> None:
         """Take the map's grantors. If they are different ones, a handoff in progress needs their
         confirmation of this very map."""
-        before, were_few = self._grantors, self._are_few
+        before = self._grantors
         self._grantors = ids = new.grantors
         self._grantors_up = [m for m in new.members if m.id in ids and m.state is NodeState.UP]
-        # A handoff that fewer than half of the grantors have confirmed was good only for serving in
-        # a minority, so it must be repeated.
-        if were_few and not self._are_few and SlotState.SERVED in self.slots:
-            self._move_all(SlotEvent.GRANTORS_BACK)
-            self._required = new.version
         if self._required and ids != before:
             self._required = new.version
-
-    @property
-    def _are_few(self) -> bool:
-        """Whether fewer than half of the grantors are UP. No node gets a lease under such a map."""
-        return len(self._grantors_up) < half_of(len(self._grantors))
 
     def _assign(self, new: TierMap) -> None:
         """Apply a new ring to every slot, and raise the map version that the handoff waits for."""
@@ -218,14 +201,13 @@ class SlotOwnership:
                 self._confirmed[node] = (incarnation, version)
 
     def _complete_handoff(self, now: float) -> None:
-        """Serve the slots in HANDOFF if half of the grantors have confirmed the map. If fewer are
-        UP, all of those are enough, so that ``on_quorum_loss = "serve"`` can work."""
+        """Serve the slots in HANDOFF if half of the grantors have confirmed the map."""
         # Nodes apply a map at different times:
         # 1. A map moves a slot from A to us. We apply it at once, and A a moment later.
         # 2. A client with the new map writes a key here, and is answered.
         # 3. A client with the old map reads that key at A, which has a lease and the old value.
         # A stops when it applies the map, or when its lease ends. The grantors know of both.
-        needed = min(half_of(len(self._grantors)), len(self._grantors_up))
+        needed = half_of(len(self._grantors))
         is_waiting = self._required or self._awaited
         if is_waiting and sum(map(self._has_confirmed, self._grantors_up)) >= needed:
             self._required, self._awaited, self.agreed_at = 0, 0, now

@@ -14,7 +14,6 @@ from typing import TypeAlias
 from tiercluster.errors import (
     AccessDenied,
     DeadlineExceeded,
-    NoQuorum,
     TierclusterError,
     Unavailable,
 )
@@ -68,8 +67,6 @@ def redis_error(error: TierclusterError, is_repeatable: bool) -> CommandError:
     themselves after CLUSTERDOWN, so that is said only if it ``is_repeatable``."""
     if isinstance(error, AccessDenied):
         return CommandError(f"NOPERM {error}")
-    if isinstance(error, NoQuorum):
-        return CommandError(f"READONLY {error}")
     if is_repeatable and isinstance(error, Unavailable | DeadlineExceeded):
         return CommandError(f"CLUSTERDOWN {error}")
     return CommandError(f"ERR {error}")

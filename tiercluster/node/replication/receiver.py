@@ -259,13 +259,6 @@ class ReplicationReceiver:
         if source is None or source.epoch != message.epoch:
             require(source is None or source.epoch < message.epoch, "stream epochs only rise")
             source = self._sources[message.node] = _Source(message.incarnation, message.epoch)
-            if message.resync:
-                self._replica_state.missed_writes(message.node, now)
-                self._store.set_min_epochs(
-                    self._replica_state.min_epochs, self._replica_state.epoch
-                )
-                self.use_min_epochs()
-                self._request_at, self.is_asking = 0.0, True
         if message.seq != source.applied + 1:  # `replicate` has refused or skipped any other
             raise InvariantError("a stream is applied in order, each message once")
         source.applied = message.seq

@@ -415,15 +415,6 @@ class ReplicaState:
         self.dedup_window.since[slot] = max(self.dedup_window.since[slot], now)
         self.note_time(now)
 
-    def missed_writes(self, owner: str, now: float) -> None:
-        """Start our copies of this owner's slots from scratch: it has acknowledged writes without
-        this node."""
-        self.epoch += 1
-        self.note_time(now)
-        for slot, kept_by in enumerate(self.table):
-            if kept_by and kept_by[0] == owner and self._node in kept_by[1:]:
-                self._begin(slot, CopyEvent.WRITES_MISSED)
-
 
 def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
     """Choose the one replica that keeps its copy of a slot when the new owner was not a holder. The

@@ -6,9 +6,7 @@ An answer about a key waits until every stream has confirmed what was queued for
 that key. That includes reads: a value that was read must not be lost with this node.
 
 A peer that confirms nothing does not block answers forever: the map will show it DOWN, or out of
-sync with this node. In a minority the map cannot change, so this node stops replicating to that
-peer (`suspend`). When replication resumes, the peer discards its copies of our entries
-(`ReplicaState.missed_writes`).
+sync with this node. Without a quorum the map cannot change, and the answers wait.
 
 A pure core. Times are monotonic seconds.
 
@@ -74,7 +72,6 @@ class OwnedSlots:
 class ReplicationSender:
     """Sends this node's changes to its replicas, and holds answers until they have them (I4).
 
-    - ``is_suspended``: this node is in a minority, and answers without some replica.
     - ``is_pressed``: some replica has reported that it is behind with storing entries.
     - ``uncommitted``: the changes that this node has, and another holder of their slot may lack.
     """
@@ -86,13 +83,10 @@ class ReplicationSender:
         self._ring_version = 0
         self.owned = OwnedSlots(node)
         self._streams: dict[str, Stream] = {}
-        self._suspended: dict[str, str] = {}  # replicas without a stream, and their incarnations
         self._epoch = 0  # of the newest stream; a receiver refuses messages of older ones
         self.uncommitted = UncommittedSuffix()
         self._position = 0  # bytes queued in slots with more than one replica
         self._replicated = 0  # of those, the ones before every unconfirmed message
-        self.is_suspended = False
-        self._gapped: set[str] = set()  # peers that lack writes of ours and do not know it yet
         self._pressure: dict[str, int] = {}  # of the peers that report any
         self._with_disk: set[str] = set()
         self.is_pressed = False
@@ -112,9 +106,7 @@ class ReplicationSender:
             self._answers.fail_all()
             self._strike(b"")
             self._streams.clear()
-            self._suspended.clear()
             self._replicated = self._position
-            self._gapped.clear()
             self.contact.clear(now)
             self._incarnation = incarnation
         before = self.owned
@@ -134,17 +126,12 @@ class ReplicationSender:
         self._give_up_moved(is_same_ring)
         up = {m.id: m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node}
         self.contact.use_members({node: up[node].incarnation for node in up}, tier_map.version, now)
-        peers = {node: stream.to for node, stream in self._streams.items()} | self._suspended
-        for node, to in peers.items():
-            if node not in up or up[node].incarnation != to:
-                self._end(node)
-                self._gapped.discard(node)  # its copies are gone, or invisible to it
-            elif node not in self.owned.peers:
+        for node, stream in list(self._streams.items()):
+            if node not in self.owned.peers or up[node].incarnation != stream.to:
                 self._end(node)
         for node in self.owned.peers:
-            if node not in self._streams and node not in self._suspended:
+            if node not in self._streams:
                 self._begin(node, up[node].incarnation, now)
-        self.is_suspended = bool(self._suspended)
         self._forget_moved()
         for node in self._pressure.keys() - self._streams.keys():
             self._set_pressure(node, 0)
@@ -154,10 +141,7 @@ class ReplicationSender:
         """Raise `InvariantError` if the streams do not fit the map. A replica without a stream
         would silently miss writes (I4), and an answer that waits for no message would wait
         forever."""
-        require(
-            sorted([*self._streams, *self._suspended]) == sorted(self.owned.peers),
-            "each replica either has a stream or is suspended",
-        )
+        require(self._streams.keys() == self.owned.peers.keys(), "each replica has a stream")
         is_waiting = self._answers.has_dirty or len(self._answers) > 0
         require(
             not is_waiting or any(stream.unconfirmed for stream in self._streams.values()),
@@ -175,16 +159,16 @@ class ReplicationSender:
                 for op in its:
                     self._queue(op)
 
-    def unreplicated(self) -> tuple[list[Change], frozenset[str]]:
+    def unreplicated(self) -> list[Change]:
         """What a clean stop must save for the next incarnation: the changes that another holder may
-        lack, and the replicas that have missed writes without knowing it."""
+        lack."""
         self._keep_unconfirmed(set(self.owned.replicas))
-        return self.uncommitted.changes(), frozenset(self._gapped)
+        return self.uncommitted.changes()
 
-    def inherit(self, incarnation: str, changes: Iterable[Change], gapped: Iterable[str]) -> None:
+    def inherit(self, incarnation: str, changes: Iterable[Change]) -> None:
         """Take over what the previous incarnation's `unreplicated` returned, before any stream
         begins."""
-        self._incarnation, self._gapped = incarnation, set(gapped)
+        self._incarnation = incarnation
         for source, ops, clear in changes:
             # Position 1: the owner sends the change again at position 0, and reports 1 or more once
             # all replicas have confirmed it.
@@ -200,31 +184,17 @@ class ReplicationSender:
             self.uncommitted.add(self._incarnation, 0, ops, clear)
 
     def _begin(self, node: str, to: str, now: float) -> None:
-        """Start a stream to incarnation ``to`` of a replica. If the replica has missed writes, the
-        stream tells it so first."""
+        """Start a stream to incarnation ``to`` of a replica."""
         require(node not in self._streams, "a stream ends before the next one to its peer begins")
         self._set_pressure(node, 0)
         self._epoch += 1
-        self._streams[node] = Stream(node, to, self._epoch, now, node in self._gapped)
+        self._streams[node] = Stream(node, to, self._epoch, now)
         self._streams[node].position = self._position
-        if node in self._gapped:
-            # The peer must know of its gap before any answer leaves:
-            # 1. In a minority we give up replica A, and acknowledge a write without it.
-            # 2. The majority returns. We answer a read with that value, and die.
-            # 3. A owns the key, knows of no gap, and answers with the value before.
-            # So the stream begins with an empty message, for which `must_wait` holds all answers.
-            gap = self._streams[node].message(now)
-            # That includes those that are held already, for another replica: when it confirms,
-            # they would leave like any other answer of a node that has its lease.
-            self._answers.hold_all_for(gap.held)
 
     def _end(self, node: str) -> None:
         """End the stream to a node, and stop waiting for its confirmations. That is safe because
-        the node is gone, has restarted, no longer replicates our slots, or will be told of the
-        gap."""
-        self._suspended.pop(node, None)
-        if stream := self._streams.pop(node, None):
-            self._mark_replicated(stream.abandon())
+        the node is gone, has restarted, or no longer replicates our slots."""
+        self._mark_replicated(self._streams.pop(node).abandon())
 
     def _give_up_moved(self, is_same_ring: bool) -> None:
         """Give up answers about keys that this node no longer owns. If the ring has changed,
@@ -250,9 +220,8 @@ class ReplicationSender:
         return bool(self._streams)
 
     def replicas_of(self, slot: int) -> Sequence[str]:
-        """The replicas of an owned slot that are not known to have missed writes."""
-        others = self.owned.replicas.get(slot, ())
-        return [node for node in others if node not in self._gapped] if self._gapped else others
+        """The replicas of an owned slot."""
+        return self.owned.replicas.get(slot, ())
 
     def can_keep(self, slot: int, needs_disk: bool) -> bool:
         """Whether a replica of the slot can hold an entry, so that a write can succeed although no
@@ -367,9 +336,8 @@ class ReplicationSender:
             if len(nodes) > 1:
                 self._position += cost_of(ops)
             for node in nodes:
-                if stream := self._streams.get(node):
-                    stream.put_all(ops, self.now)
-                    self._answers.queued(map(key_of, ops))
+                self._streams[node].put_all(ops, self.now)
+                self._answers.queued(map(key_of, ops))
 
     def drop(
         self,
@@ -397,7 +365,7 @@ class ReplicationSender:
         the slot. A replica applies a message in one step, so it never takes over with a part of
         them."""
         replicas = self.owned.replicas.get(slot, ())
-        streams = [self._streams[node] for node in replicas if node in self._streams]
+        streams = [self._streams[node] for node in replicas]
         for stream in streams:
             stream.message(self.now)
             stream.is_pinned = True
@@ -412,9 +380,8 @@ class ReplicationSender:
         if len(replicas) > 1:
             self._position += cost_of((op,))
         for node in nodes or replicas:
-            if stream := self._streams.get(node):
-                stream.put(op, self.now)
-                self._answers.queued((op.key,))
+            self._streams[node].put(op, self.now)
+            self._answers.queued((op.key,))
 
     def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
         """Replicate the removal of the entries with this prefix, up to this version."""
@@ -435,7 +402,7 @@ class ReplicationSender:
         value: bytes,
     ) -> None:
         """Send an existing entry to one replica, as part of its backfill."""
-        if node in self._streams and self.owned.is_kept_by(node, slot):
+        if self.owned.is_kept_by(node, slot):
             self._queue(
                 Op(_PUT, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY), (node,)
             )
@@ -476,14 +443,9 @@ class ReplicationSender:
         """Whether the answer to this request could show a change that a replica may lack."""
         if origin.kind in _OF_OWNERS:
             return False
-        if not origin.keys or (self._gapped and self._is_gap_unconfirmed):
+        if not origin.keys:
             return any(stream.unconfirmed for stream in self._streams.values())
         return self._answers.is_dirty(origin.keys)
-
-    @property
-    def _is_gap_unconfirmed(self) -> bool:
-        """Whether a peer may still trust its values from before replication was suspended."""
-        return not self._gapped.isdisjoint(self._streams)
 
     @property
     def is_busy(self) -> bool:
@@ -540,7 +502,6 @@ class ReplicationSender:
         if reply.pressure or node in self._pressure:
             self._set_pressure(node, reply.pressure)
         if messages:
-            self._gapped.discard(node)
             self._mark_replicated(messages)
 
     def _mark_replicated(self, messages: list[Message]) -> None:
@@ -577,14 +538,12 @@ class ReplicationSender:
             stream.waiting_since = now
 
     def awaited(self, since: float) -> list[str]:
-        """The replicas to keep pinging: those that have confirmed nothing new since ``since``, and
-        the suspended ones."""
-        late = [s.node for s in self._streams.values() if s.is_sending and s.waiting_since < since]
-        return [*late, *self._suspended]
+        """The replicas to keep pinging: those that have confirmed nothing new since ``since``."""
+        return [s.node for s in self._streams.values() if s.is_sending and s.waiting_since < since]
 
     def unreachable(self, now: float, after_s: float) -> frozenset[str]:
         """The members that have answered no ping, or confirmed nothing new, for ``after_s``. Writes
-        would wait for such a replica until the replica is marked out of sync, or suspended."""
+        would wait for such a replica until the replica is marked out of sync."""
         behind = {
             stream.node
             for stream in self._streams.values()
@@ -592,32 +551,6 @@ class ReplicationSender:
             and self.contact.is_overdue(stream.node, stream.waiting_since, now, after_s)
         }
         return frozenset(self.contact.silent(now, after_s) | behind)
-
-    def suspend(self, nodes: Iterable[str]) -> None:
-        """In a minority, stop replicating to these nodes, whose copies are invalid from now on. The
-        streams to other replicas go on, because any of those may be the next owner."""
-        for node in sorted(self._streams.keys() & nodes):
-            to = self._streams[node].to
-            self._strike(b"")
-            self._set_pressure(node, 0)
-            # A replica must not be told that it has a value which it lacks.
-            self._answers.give_up(lambda held: held.origin.kind is Kind.PEEK)
-            self._end(node)
-            self._gapped.add(node)
-            self._suspended[node], self.is_suspended = to, True
-
-    def resume(self, now: float) -> None:
-        """Start new streams to all suspended replicas, once this node has its lease again."""
-        for node, to in list(self._suspended.items()):
-            self.resume_to(node, to, now)
-
-    def resume_to(self, node: str, to: str, now: float) -> None:
-        """Replicate to a suspended replica again, if ``to`` is the incarnation that was suspended.
-        The new stream first tells the replica that it has missed writes."""
-        if self._suspended.get(node) == to:
-            del self._suspended[node]
-            self.is_suspended = bool(self._suspended)
-            self._begin(node, to, now)
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (

@@ -127,14 +127,12 @@ class Message:
 class Stream:
     """The queue of unconfirmed messages to the incarnation ``to`` of one replica.
 
-    - ``resync``: the replica has missed acknowledged writes, and must discard its copies.
     - ``seq``: the number of the newest message.
     - ``position``: the sender's count of queued bytes, as of its last flush.
     - ``is_pinned``: the open message may exceed the usual limits, to keep a transaction together.
     """
 
     __slots__ = (
-        "resync",
         "epoch",
         "is_pinned",
         "waiting_since",
@@ -150,9 +148,8 @@ class Stream:
         "unconfirmed",
     )
 
-    def __init__(self, node: str, to: str, epoch: int, now: float, resync: bool) -> None:
+    def __init__(self, node: str, to: str, epoch: int, now: float) -> None:
         self.node, self.to, self.epoch = node, to, epoch
-        self.resync = resync
         self.seq = self.position = 0
         self.open: Message | None = None
         self.is_pinned = False
@@ -282,7 +279,6 @@ class Stream:
             self.to,
             self.epoch,
             message.seq,
-            self.resync,
             bytes(kinds),
             keys,
             versions,
@@ -433,12 +429,6 @@ class HeldAnswers:
             others.append(held)
             held.waits += 1
         self._held[held] = None
-
-    def hold_all_for(self, waiting: list[HeldAnswer]) -> None:
-        """Make every held answer wait for one more message, whose ``held`` list is ``waiting``."""
-        for held in self._held:
-            waiting.append(held)
-            held.waits += 1
 
     def count_confirmation(self, answers: list[HeldAnswer]) -> None:
         """Count a confirmation for each of these answers, and release those that need no more."""

@@ -92,7 +92,7 @@ class ShardCore:
         self._lease = lease = ServingLease(detector)
         self._ownership = ownership = SlotOwnership(settings.id, token)
         self._sender = engine.sender
-        self._gate = gate = Gate(view, ownership, lease, settings.on_quorum_loss)
+        self._gate = gate = Gate(view, ownership, lease)
         self.reports = StatusReports(settings, token, view, now)
         engine.transactions.count_in(self.reports.counters)
         self._replies = replies = Replies(view, outbox)
@@ -169,7 +169,6 @@ class ShardCore:
         """This process was paused for ``gap_s``: do not blame the disk or peers for the silence."""
         self.engine.cold_queue.held_up(gap_s - LONG_TURN_S)
         if gap_s > self._stall_s:
-            self._lease.stalled(now)
             self._sender.stalled(now)
             self.engine.held_up(gap_s - self._stall_s)
             self.engine.locks.table.held_up(now - gap_s, now)
@@ -191,14 +190,14 @@ class ShardCore:
 
     def _tick(self, now: float) -> None:
         """Run everything that is due: pings, expiries, reports, the shard's background work."""
-        if not self._gate.takes_writes(now):
+        if not self._gate.is_passable(now):
             self.engine.locks.table.held_up(self._ticked_at, now)
         self._ticked_at = now
         if now >= self._pulse.due:
             self._pulse.beat(now)
             self._heartbeats.ping_due(now, self._pulse.due, self._is_fully_synced(now))
             self.engine.replica_reads.timeout_multiplier = self._lease.timeout_multiplier
-            self._check_replication(now)
+            self._report_turn(now)
             if self._ownership.is_handoff_complete:
                 self.engine.locks.table.handoff_completed(now)
             if now >= self._ownership.agreed_at:
@@ -241,16 +240,6 @@ class ShardCore:
         if self.engine.store.ledger.is_used:
             self.engine.ledger.tick(now)
 
-    def _check_replication(self, now: float) -> None:
-        """Resume replication when the lease is back. In a minority that is set to serve, suspend it
-        to the unreachable replicas, or every answer would wait for them."""
-        state = self._lease.state(now)
-        if state is LeaseState.HELD and self._sender.is_suspended:
-            self._requests.resume_replication(now)
-        elif state is LeaseState.MINORITY and self._settings.on_quorum_loss == "serve":
-            self.engine.suspend(self._unreachable(now))
-        self._report_turn(now)
-
     # --- requests ---------------------------------------------------------------------------------
 
     def _request(self, identity: bytes, request: Request, now: float, has_room: bool) -> None:
@@ -278,7 +267,7 @@ class ShardCore:
             case Route.HEARTBEATS:
                 self._answer_peer(origin, request, now)
             case Route.SUBSCRIBERS:
-                self._subscribers.subscribe(origin, request, self._is_alone(now), now)
+                self._subscribers.subscribe(origin, request, self._is_in_minority(now), now)
             case Route.NEAR_CACHE if request.kind is Kind.NEAR_LEASE:
                 self._requests.renew_near(origin, request, now)
             case Route.NEAR_CACHE:
@@ -506,20 +495,23 @@ class ShardCore:
             return False, what
         if not self._gate.open:
             return False, "stopping" if self.engine.store.is_sealed else self._awaited()
-        state = self._lease.state(now)
-        if state is LeaseState.WAITING:
-            return False, "waiting for heartbeats from its peers"
-        return (
-            True,
-            f"lease {state.value}{'' if self._ownership.is_handoff_complete else ', in handoff'}",
-        )
+        match self._lease.state(now):
+            case LeaseState.WAITING:
+                return False, "waiting for heartbeats from its peers"
+            case LeaseState.MINORITY:
+                return False, "it is in a minority"
+            case LeaseState.HELD:
+                is_complete = self._ownership.is_handoff_complete
+                return True, "lease held" if is_complete else "lease held, in handoff"
 
-    def _is_alone(self, now: float) -> bool:
+    def _is_in_minority(self, now: float) -> bool:
         """Whether this node would serve, but is in a minority."""
         return self._gate.open and self._lease.state(now) is LeaseState.MINORITY
 
     def _serving_report(self, now: float) -> ServingChanged:
-        return ServingChanged(*self.serving_state(now), self.view.version, self._is_alone(now))
+        return ServingChanged(
+            *self.serving_state(now), self.view.version, self._is_in_minority(now)
+        )
 
     def status(self, now: float) -> Result:
         """The answer to STATUS."""

@@ -259,14 +259,6 @@ class ShardEngine:
         self.shutdown.held_up(seconds)
         self._drains.held_up(seconds)
 
-    def suspend(self, nodes: frozenset[str]) -> None:
-        """In a minority, go on without these replicas. Incomplete slots that have no other replica
-        count as lost."""
-        replicas_of = self.sender.replicas_of
-        lacking = list(filter(replicas_of, self.store.completeness.incomplete))
-        self.sender.suspend(nodes)
-        self.replica_state.count_lost(slot for slot in lacking if not replicas_of(slot))
-
     @property
     def is_fully_synced(self) -> bool:
         """Whether this node lacks no entry of its slots, and is not about to."""

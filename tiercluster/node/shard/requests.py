@@ -70,10 +70,10 @@ WHOLE_NODE = kinds_for(Route.READ_ALL, Route.WRITE_ALL)
 
 _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
 _ITSELF = b"\0itself"  # in place of a connection; compared by identity
-_NOT_KNOWN = "the keys have another owner, or their replication was interrupted"
+_NOT_KNOWN = "the keys have another owner"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
 _REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a duplicate of this request was refused"), b"")
-_GET, _INSPECT = Kind.GET, Kind.INSPECT
+_GET = Kind.GET
 _MAY_ADD = Kind.STORE, Kind.INCR, Kind.TRANSACT
 _OVER_QUOTA = "the namespace is above its quota, and is written faster than it can be evicted"
 _SERVED = int(SlotState.SERVED)
@@ -139,15 +139,6 @@ class Requests:
         if admission is not PASS:
             self._reports.count_refused(admission.status)
             self._turn_down(origin, request, admission.status, admission.text, now)
-            return
-        is_in_minority = self._sender.is_suspended and not self.resume_replication(now)
-        if is_in_minority and request.kind is Kind.PEEK and request.client == _NOBODY:
-            # A replica audits its entries, but it may be one that this node has given up.
-            self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
-            return
-        if request.kind is _INSPECT and request.client == _NOBODY and now >= self._lease.held_until:
-            # A collector would remove parts whose manifest the majority may have by now.
-            self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
             return
         if not request.prior:
             self._apply(origin, request, slots, deadline, now)
@@ -261,15 +252,6 @@ class Requests:
 
     # --- answers ----------------------------------------------------------------------------------
 
-    def resume_replication(self, now: float) -> bool:
-        """Resume the streams that were suspended in a minority; False if the lease is not back
-        yet."""
-        if now >= self._lease.held_until:
-            return False
-        self._sender.resume(now)
-        self._sender.flush(now)  # a read may wait for these, and no other flush is due
-        return True
-
     def _answer(self, origin: Origin, answer: Answer, now: float) -> None:
         """Answer once the replicas have the data, so that the answer holds if this node dies, and
         once the ledger has it, so that it holds if all nodes do."""
@@ -278,8 +260,6 @@ class Requests:
         status, fields, body = answer
         if origin.done:
             fields = answer_for_all(fields, origin.done)
-        if self._sender.is_suspended:
-            self.resume_replication(now)
         # Reads wait, too:
         # 1. Client A writes x = 2. The change is on its way to the replica, and A's answer is held.
         # 2. Client B reads x, and gets 2 at once.
@@ -401,8 +381,7 @@ _HANDOFF = Admission(
     Status.RETRY, "this node is taking over these keys and is waiting for its peers"
 )
 _STALE = Admission(Status.STALE_MAP, "these keys have another owner in the newer map")
-_FENCED = Admission(Status.RETRY, "quorum is lost and on_quorum_loss is fence")
-_READ_ONLY = Admission(Status.READ_ONLY, "quorum is lost and on_quorum_loss is read_only")
+_FENCED = Admission(Status.RETRY, "quorum is lost")
 _NO_ROOM = Admission(
     Status.SHED, "it has reached the number of connections that its open file limit allows"
 )
@@ -412,13 +391,10 @@ class Gate:
     """Decides whether a data request may be handled now. A batch passes as a whole or not at all.
     ``open``: this incarnation is in the map, has caught up with it, and is not stopping."""
 
-    def __init__(
-        self, view: MapView, ownership: SlotOwnership, lease: ServingLease, on_quorum_loss: str
-    ) -> None:
+    def __init__(self, view: MapView, ownership: SlotOwnership, lease: ServingLease) -> None:
         self._view = view
         self._ownership = ownership
         self._lease = lease
-        self._on_quorum_loss = on_quorum_loss
         self.open = False
 
     def check(self, request: Request, slots: Sequence[int], now: float) -> Admission:
@@ -431,8 +407,8 @@ class Gate:
         if not self.open:
             tier_map = self._view.map
             return Admission(Status.RETRY, tier_map.why_stopped) if tier_map.is_stopped else _CLOSED
-        if now >= self._lease.held_until and (refusal := self._without_lease(request, now)):
-            return refusal
+        if now >= self._lease.held_until:
+            return _FENCED if self._lease.state(now) is LeaseState.MINORITY else _NO_LEASE
         if request.map_version > self._view.version:
             return _BEHIND
         if request.kind not in WHOLE_NODE:
@@ -455,25 +431,14 @@ class Gate:
                 return _STALE
         return PASS
 
-    def takes_writes(self, now: float) -> bool:
-        """Whether a write of a served slot would pass."""
-        if not self.open or now < self._lease.held_until:
-            return self.open
-        return self._on_quorum_loss == "serve" and self._lease.state(now) is LeaseState.MINORITY
+    def is_passable(self, now: float) -> bool:
+        """Whether a request for a served slot would pass."""
+        return self.open and now < self._lease.held_until
 
     def has_gained(self, slots: Sequence[int], version: int) -> bool:
         """True if this node gained one of these slots after the map of that version."""
         gained = self._ownership.gained
         return any(gained[slot] > version for slot in slots)
-
-    def _without_lease(self, request: Request, now: float) -> Admission | None:
-        if self._lease.state(now) is not LeaseState.MINORITY:
-            return _NO_LEASE
-        if self._on_quorum_loss == "fence":
-            return _FENCED
-        if self._on_quorum_loss == "read_only" and request.kind in WRITES:
-            return _READ_ONLY
-        return None
 
 
 # --- replies --------------------------------------------------------------------------------------

@@ -416,7 +416,7 @@ def test_a_header_of_millions_of_items_is_refused_before_they_are_built() -> Non
     count = wire.MAX_KEYS
     keys, zeros = tuple(b"\0\xff%300d" % number for number in range(count)), (0,) * count
     changes = bytes(count), keys, zeros, zeros, bytes(count), (1.5,) * count
-    fields = wire.Replicate("n2", "", "", 1, 1, False, *changes, b"", 0)
+    fields = wire.Replicate("n2", "", "", 1, 1, *changes, b"", 0)
     request = Request(Kind.REPLICATE, 1, 1, 0, b"12345678", False, fields)
     assert decode_request(encode_request(request)) == request
 
@@ -428,7 +428,7 @@ def test_a_header_of_millions_of_items_is_refused_before_they_are_built() -> Non
 def test_kept_versions_must_match_their_times_and_spans(
     ttls: tuple[None, ...], spans: tuple[int, ...]
 ) -> None:
-    empty = wire.Replicate("n2", "", "", 1, 1, False, b"", (), (), (), b"", (), b"", 0)
+    empty = wire.Replicate("n2", "", "", 1, 1, b"", (), (), (), b"", (), b"", 0)
     fields = replace(empty, kept=(7,), kept_ttls=ttls, kept_spans=spans)
     request = Request(Kind.REPLICATE, 1, 1, 0, b"12345678", False, fields)
     with pytest.raises(WireError, match="kept versions"):

@@ -146,7 +146,7 @@ def test_a_call_that_was_given_up_before_it_was_sent_is_not_sent() -> None:
     assert not link.sent
 
 
-@pytest.mark.parametrize("status", [Status.RETRY, Status.READ_ONLY])
+@pytest.mark.parametrize("status", [Status.RETRY])
 def test_while_a_member_refuses_calls_the_others_are_asked_for_the_map(status: Status) -> None:
     """It is cut off from them, so its own map stays the one in which it owns the key."""
     members = tuple(Member(f"n{i}", f"a:{i}", incarnation="x#1") for i in (1, 2, 3))

@@ -9,9 +9,9 @@ from tiercluster.node.health.findings import FindingKind
 from tiercluster.node.messages import ServingChanged
 
 
-def serving(*, is_alone: bool = False) -> World:
+def serving(*, is_in_minority: bool = False) -> World:
     world = World("n2")
-    world.tell(ServingChanged(True, "lease held", world.state.map.version, is_alone))
+    world.tell(ServingChanged(True, "lease held", world.state.map.version, is_in_minority))
     return world
 
 
@@ -25,7 +25,7 @@ def test_a_node_does_not_count_as_serving_before_it_is_ready() -> None:
 
 
 def test_a_node_in_a_minority_says_so_with_or_without_a_quorum() -> None:
-    world = serving(is_alone=True)
+    world = serving(is_in_minority=True)
     assert [one.kind for one in world.node.view().findings()] == [FindingKind.CUT_OFF]
     world.tell(LOST)
     assert [one.kind for one in world.node.view().findings()] == [

@@ -241,7 +241,7 @@ def test_a_slot_in_doubt_stays_in_doubt_when_it_moves_on() -> None:
 
 
 def test_a_doubt_that_is_handed_on_ends_only_by_time_that_is_served() -> None:
-    cluster = Cluster("n1", "n2", "n3")
+    cluster = Cluster("n1", "n2", "n3", "n4", "n5")
     key = owned(cluster, "n2")[0]
     cluster.crash("n2")
     cluster.release(key, 1)

@@ -61,9 +61,9 @@ def serve(world: CoreWorld, seconds: float) -> None:
         world.granted()
 
 
-@pytest.mark.parametrize("how", ["frozen", "fence", "read_only"])
+@pytest.mark.parametrize("how", ["frozen", "cut off"])
 def test_time_in_which_no_lock_can_be_put_back_does_not_end_the_doubt(how: str) -> None:
-    world = CoreWorld(on_quorum_loss="serve" if how == "frozen" else how)
+    world = CoreWorld()
     key = next(key for key in KEYS if Router(world.map).owner_of(key) == "n1")
     serve(world, 2.0)
     for seconds in [LOCK_GRACE_S] if how == "frozen" else [0.1] * round(LOCK_GRACE_S * 10):

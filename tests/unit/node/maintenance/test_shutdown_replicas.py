@@ -142,7 +142,6 @@ class Shutdown(World):
             "boot#1",
             1,
             seq,
-            False,
             bytes((OpKind.PUT,)),
             (name,),
             (version,),
@@ -167,13 +166,13 @@ def a_key(tier_map: TierMap, *kept_by: str) -> bytes:
 
 
 def started(committed: Committed, disk: FakeCold) -> World:
-    """All have left, n1 last. It returns, and the cluster resumes."""
+    """All have left, n1 last. It returns, the cluster resumes, and an empty n3 grants a lease."""
     before, me = committed.map, committed.map.member("n1")
     assert me is not None
     after = committed.join("n1", "again#1", me.incarnation, disk.marker is not None)
     world = World.__new__(World)
     world.now, world.replies, world.sent, world.turns, world.cold = 1000.0, {}, [], [], []
-    config = replace(settings(), on_quorum_loss="serve", peers=())
+    config = replace(settings(), peers=())
     world.core = ShardCore(config, "again", world.now)
     world.step(Withhold(frozenset(), True))
     world.step(Started())
@@ -182,10 +181,13 @@ def started(committed: Committed, disk: FakeCold) -> World:
     world.step(disk.opened())
     world.use(after)
     world.use(committed.commit(ResumeCluster, since=after.stop.since))
-    for _ in range(20):
+    n3 = committed.map.member("n3")
+    assert n3 is not None
+    world.use(committed.join("n3", "empty#1", n3.incarnation))
+    for _ in range(40):
         world.now += 0.1
         world.step(TurnBegan(world.now))
-        world.tick()
+        world.granted()
     return world
 
 

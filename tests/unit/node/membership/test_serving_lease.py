@@ -3,7 +3,6 @@
 import pytest
 
 from tiercluster.node.membership.serving_lease import (
-    RELINK_S,
     LeaseState,
     ServingLease,
     grants_needed,
@@ -90,13 +89,6 @@ def test_silence_of_all_peers_is_a_minority_only_after_the_grace():
     lease = granted(10.0)
     assert lease.state(10.79) is LeaseState.WAITING
     assert lease.state(10.81) is LeaseState.MINORITY
-
-
-def test_a_thawed_node_waits_for_answers_before_it_believes_in_a_minority():
-    lease = granted(10.0)
-    lease.stalled(20.0)
-    assert lease.state(20.3 + RELINK_S) is LeaseState.WAITING
-    assert lease.state(20.5 + RELINK_S) is LeaseState.MINORITY
 
 
 def test_a_node_too_busy_to_ask_does_not_believe_in_a_minority():

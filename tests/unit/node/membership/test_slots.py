@@ -103,9 +103,12 @@ def test_a_node_voted_out_serves_nothing():
     assert not any(ownership.slots)
 
 
-def test_slots_handed_off_among_too_few_grantors_repeat_the_handoff_when_more_are_back():
+def test_no_handoff_completes_until_half_of_the_grantors_are_back():
     down = [replace(m, state=NodeState.DOWN) for m in THREE[1:]]
-    ownership = after_handoff("n1", 1, (THREE[0], *down))
+    ownership = SlotOwnership("n1", "n1")
+    ownership.use_map(tier_map(1, THREE[0], *down), 0.0)
+    ownership.confirm("n1", "n1#0", 1, 0.0)
+    assert count(ownership, SlotState.HANDOFF) == SLOTS
     back = replace(THREE[1], incarnation="again#1", backfilling=True)
     ownership.use_map(replace(tier_map(1, THREE[0], back, down[1]), version=2), 1.0)
     ownership.confirm("n1", "n1#0", 2, 1.0)
@@ -212,7 +215,6 @@ def test_the_table_has_every_event_in_every_state_and_only_these_changes():
     assert changes == {
         ("NOT_MINE", "ASSIGNED", "HANDOFF"),
         ("HANDOFF", "CONFIRMED", "SERVED"),
-        ("SERVED", "GRANTORS_BACK", "HANDOFF"),
         ("HANDOFF", "UNASSIGNED", "NOT_MINE"),
         ("SERVED", "UNASSIGNED", "NOT_MINE"),
     }

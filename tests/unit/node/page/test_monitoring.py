@@ -13,7 +13,6 @@ from tiercluster.node.latency import IDLE, Pace
 from tiercluster.node.messages import PingReceived, ShardStats, TierStats
 from tiercluster.node.page.life import HUNG_S, Life
 from tiercluster.node.page.monitoring import readiness
-from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap.raft import RaftCounters
 
 
@@ -73,13 +72,12 @@ def test_a_finding_is_a_metric_before_the_map_shows_it(scraped: Monitored) -> No
     assert 'kind="silent"' not in scraped.metrics(), "it has not asked n2"
 
 
-@pytest.mark.parametrize(("setting", "code"), [("serve", 200), ("fence", 503)])
-def test_a_node_in_a_minority_with_a_failing_disk_is_ready_unless_it_answers_nothing(
-    scraped: Monitored, setting: str, code: int
+@pytest.mark.parametrize(("is_serving", "code"), [(True, 200), (False, 503)])
+def test_a_node_with_a_failing_disk_is_ready_unless_it_answers_nothing(
+    scraped: Monitored, is_serving: bool, code: int
 ) -> None:
     scraped.count("open")
-    settings = NodeSettings(on_quorum_loss=setting)
-    view = replace(scraped.node.view(), ready=True, serving=True, is_alone=True, settings=settings)
+    view = replace(scraped.node.view(), ready=True, serving=is_serving)
     assert readiness(view)[0] == code
 
 

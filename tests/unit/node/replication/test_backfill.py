@@ -296,15 +296,6 @@ def test_the_drain_of_a_whole_node_says_what_its_hand_over_has_lost(is_dead: boo
     assert left_behind(cluster, "n2") == {0, len(values) * is_dead}
 
 
-def test_a_node_that_gives_up_its_replicas_counts_the_slots_that_it_lacks() -> None:
-    cluster, _ = backfilled()
-    cluster.fail("n1", Tier.COLD)
-    engine = cluster["n1"].shard
-    for _ in range(2):
-        engine.suspend(frozenset({"n2", "n3"}))
-        assert cluster["n1"].counter("slots_lost") == len(engine.sender.owned.replicas)
-
-
 def test_a_dead_disk_is_drained_at_once_if_the_others_are_complete() -> None:
     cluster, _ = backfilled()
     cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING, health=Health.DOWN)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
-
 from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.routing import ring_of, slot_of
@@ -87,83 +85,3 @@ def test_a_new_incarnation_gives_up_all_held_answers() -> None:
     assert world.released() == [(1, False)]
     assert not world.streams.is_busy
     assert world.tick(1.0) == []
-
-
-def test_suspending_releases_answers_and_resuming_first_announces_the_gap() -> None:
-    world = World()
-    name, other = world.key_to("n2"), world.key_to("n3")
-    world.put(name)
-    world.hold(name)
-    world.streams.suspend(("n2", "n3"))
-    assert world.released() == [(1, True)]
-    world.put(name)
-    assert not world.must_wait(name)
-    assert world.tick(5.0) == []
-    world.streams.resume(world.now)
-    messages = world.flush()
-    assert {(node, m.resync, m.seq, m.keys) for node, m in messages} == {
-        ("n2", True, 1, ()),
-        ("n3", True, 1, ()),
-    }
-    # The peers lack the values that it answered with meanwhile: a read of those must not be lost
-    # either.
-    assert world.must_wait(other)
-    for message in messages:
-        world.confirm(message)
-    assert not world.must_wait(other)
-    world.put(name)
-    assert [m.seq for _, m in world.flush()] == [2]
-
-
-def test_an_answer_from_a_minority_that_is_still_held_waits_for_the_peer_that_missed_it() -> None:
-    world = World()
-    name = world.key_to("n2")
-    world.streams.suspend({"n3"})
-    world.put(name)
-    world.hold(name)
-    (write,) = world.flush()
-    world.streams.resume(world.now)
-    (gap,) = world.flush()
-    world.confirm(write)
-    assert world.released() == []
-    world.confirm(gap)
-    assert world.released() == [(1, True)]
-
-
-def test_in_a_minority_a_replica_that_answers_still_gets_every_write() -> None:
-    world = World()
-    near, far = world.key_to("n2"), world.key_to("n3")
-    world.streams.suspend({"n3"})
-    world.put(near)
-    world.put(far)
-    assert (world.must_wait(near), world.must_wait(far)) == (True, False)
-    assert [(node, m.resync, m.keys) for node, m in world.flush()] == [("n2", False, (near,))]
-    world.streams.resume_to("n3", "a later process", world.now)
-    assert world.flush() == []
-    world.streams.resume_to("n3", N3.incarnation, world.now)
-    assert [(node, m.resync) for node, m in world.flush()] == [("n3", True)]
-
-
-@pytest.mark.parametrize("is_gone_meanwhile", [True, False])
-def test_a_peer_that_lacks_writes_is_told_even_if_nothing_is_written(
-    is_gone_meanwhile: bool,
-) -> None:
-    world = World()
-    world.streams.suspend(("n2", "n3"))
-    if is_gone_meanwhile:
-        # n3 takes no part for a while; it is the same incarnation.
-        world.use(map_of(2, N1, N2, replace(N3, out_of_sync=("n1",))))
-        world.use(map_of(3, N1, N2, N3))
-    world.streams.resume(world.now)
-    assert {node: m.resync for node, m in world.flush()} == {"n2": True, "n3": True}
-
-
-def test_suspending_or_resuming_twice_announces_one_gap() -> None:
-    world = World()
-    world.streams.resume(world.now)
-    assert world.flush() == []
-    world.streams.suspend(("n2", "n3"))
-    world.streams.suspend(("n2", "n3"))
-    world.streams.resume(world.now)
-    world.streams.resume(world.now)
-    assert [m.seq for _, m in world.flush()] == [1, 1]

@@ -77,7 +77,6 @@ class World:
             to="boot#1",
             epoch=1,
             seq=seq,
-            resync=False,
             kinds=bytes([kind] * count),
             keys=tuple(keys),
             versions=(seq,) * count,
@@ -228,17 +227,6 @@ def test_a_new_stream_ends_the_older_one() -> None:
     answer = world.take(1, [name], b"old", epoch=1)
     assert (answer.epoch, answer.applied, bool(answer.why)) == (1, 0, True)
     assert world.value(name) == b"v"
-
-
-def test_a_stream_that_restarts_hides_the_earlier_entries() -> None:
-    world = World()
-    a, b = world.key_of("n1", "n3"), world.key_of("n2", "n3")
-    world.take(1, [a])
-    world.take(1, [b], node="n2", incarnation="i2")
-    assert world.take(1, epoch=2, resync=True).applied == 1
-    assert (world.value(a), world.value(b)) == (None, b"v")
-    world.take(2, [a], b"new", epoch=2, resync=True)
-    assert world.value(a) == b"new"
 
 
 # --- when the owner goes --------------------------------------------------------------------------

@@ -201,19 +201,6 @@ def test_a_node_is_fully_synced_once_every_owner_has_backfilled_its_slots() -> N
     assert replica_state.is_fully_synced
 
 
-def test_missed_writes_hide_the_earlier_entries_of_that_owner() -> None:
-    replica_state = state_after(map_of(1, *ALL))
-    for owner, slots in replica_state.wanted().items():
-        replica_state.backfilled(owner, tuple(slots))
-    copies = [s for s in range(SLOTS) if replica_state.table[s] == ("n1", "n3")]
-    others = [s for s in range(SLOTS) if keeps(replica_state, s) and s not in set(copies)]
-    epoch = replica_state.epoch
-    replica_state.missed_writes("n1", 200.0)
-    assert hidden(replica_state, copies, epoch) == set(copies)
-    assert not hidden(replica_state, others, epoch)
-    assert replica_state.wanted() == {"n1": copies}
-
-
 # --- newly kept slots -----------------------------------------------------------------------------
 
 
@@ -223,18 +210,6 @@ def test_a_slot_is_new_for_as_long_as_an_earlier_call_may_be_retried() -> None:
     slot = slots_where(replica_state, "n1", "n3")[0]
     assert replica_state.is_new([slot], 100.0 + NEW_S - 0.1)
     assert not replica_state.is_new([slot], 100.0 + NEW_S)
-
-
-@pytest.mark.parametrize("is_noted_at_once", [True, False])
-def test_a_slot_is_new_again_after_missed_writes(is_noted_at_once: bool) -> None:
-    replica_state = state_after(map_of(1, *ALL))
-    replica_state.note_time(100.0)
-    slot = slots_where(replica_state, "n1", "n3")[0]
-    replica_state.missed_writes("n1", 200.0)
-    if not is_noted_at_once:
-        replica_state.use_map(map_of(2, N1, down(N2, 2), N3, N4))
-        replica_state.note_time(201.0)
-    assert replica_state.is_new([slot], 202.0)
 
 
 # --- losses ---------------------------------------------------------------------------------------
@@ -355,4 +330,4 @@ def test_an_epoch_that_falls_is_noticed() -> None:
     replica_state = state_after(map_of(1, *ALL))
     replica_state.epoch -= 1
     with pytest.raises(InvariantError, match="higher epoch"):
-        replica_state.missed_writes("n1", 0.0)
+        replica_state.doubt(slots_where(replica_state, "n1", "n3"), 0.0)

@@ -203,18 +203,6 @@ def test_a_peer_that_answers_no_ping_is_unreachable_unless_this_node_stalled() -
     assert world.streams.unreachable(world.now, 0.5) == set()
 
 
-def test_a_replica_that_has_missed_writes_is_not_asked_until_it_knows() -> None:
-    world = World()
-    slot = slot_of(world.key_to("n2"))
-    world.streams.suspend(("n2", "n3"))
-    assert not world.streams.replicas_of(slot)
-    world.streams.resume(world.now)
-    assert not world.streams.replicas_of(slot)
-    for message in world.flush():
-        world.confirm(message)
-    assert list(world.streams.replicas_of(slot)) == ["n2"]
-
-
 def test_each_replica_gets_its_part_of_a_bulk_write_in_one_message_and_in_order() -> None:
     world = World()
     first, other, second = world.key_to("n2"), world.key_to("n3"), world.key_to("n2", number=1)

@@ -27,6 +27,7 @@ from tiercluster.node.entries.key_hashes import KeyHashes
 from tiercluster.node.redis import owner
 from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.replication import sender, stream
+from tiercluster.node.replication.replica_state import CopyEvent
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import MapState, NodeState, Tier
 
@@ -165,7 +166,9 @@ def test_an_owner_that_is_new_to_a_slot_gets_the_last_transaction_from_its_repli
     cluster, pair, _ = with_pair()
     transact(cluster, pair)
     shard = cluster["n2"].shard
-    shard.replica_state.missed_writes("n1", cluster.now)
+    shard.replica_state.epoch += 1
+    # No short history of maps makes an owner of a node that has just begun its copy anew.
+    shard.replica_state._begin(slot_of(pair[0]), CopyEvent.GAINED)  # noqa: SLF001
     shard.store.set_min_epochs(shard.replica_state.min_epochs, shard.replica_state.epoch)
     dies_and_nobody_backfills(cluster)
     change(cluster, pair[0], "set", at="n2")

@@ -17,7 +17,6 @@ from tiercluster.cluster.protocol.messages import (
     Incr,
     Kind,
     MapUpdate,
-    Peek,
     Pong,
     Propose,
     Refusal,
@@ -115,17 +114,19 @@ def test_an_answer_to_a_ping_that_was_never_sent_gives_no_lease_without_an_end()
     assert world.ask(8, store(b"1"), b"1").status is Status.RETRY
 
 
-def test_a_node_stopped_in_the_middle_of_a_turn_is_not_alone_when_it_goes_on() -> None:
+def test_a_node_stopped_in_the_middle_of_a_turn_answers_nothing_until_it_has_a_lease() -> None:
     """The signal comes between the start of a turn and its requests: the first of those after it
     must not be answered from this node's old data, since the others may have voted it out."""
-    world = CoreWorld(on_quorum_loss="serve")
+    world = CoreWorld()
     assert world.ask(1, store(b"1"), b"1").status is Status.OK
     world.step(TurnBegan(world.now))
     world.now += 5.0
     assert world.ask(2, Get((key("k"),), False)).status is Status.RETRY
     for _ in range(20):
         world.pass_by(0.1)
-    assert world.ask(3, Get((key("k"),), False)).status is Status.OK
+    assert world.ask(3, Get((key("k"),), False)).status is not Status.OK
+    world.granted()
+    assert world.ask(4, Get((key("k"),), False)).status is Status.OK
 
 
 def test_a_request_that_was_refused_once_may_still_come_again_under_another_id() -> None:
@@ -207,7 +208,7 @@ def test_that_the_keys_had_moved_is_said_once() -> None:
 def test_a_node_in_a_minority_tells_its_subscribers() -> None:
     n3 = Member("n3", "a:3", incarnation="y")
     three = replace(WITH_N2, version=3, ring_version=3, members=(*WITH_N2.members, n3), replicas=2)
-    world, said = CoreWorld(three, "serve"), []
+    world, said = CoreWorld(three), []
     for rid in range(1, 14):
         world.step(Requested(b"c", Request(Kind.SUBSCRIBE, rid, 0, 0, CLIENT, False, Subscribe(0))))
         update = world.replies[b"c", rid].fields
@@ -215,24 +216,6 @@ def test_a_node_in_a_minority_tells_its_subscribers() -> None:
         said.append(update.is_alone)
         world.pass_by(0.1)
     assert (said[0], said[-1]) == (False, True)
-
-
-def test_in_a_minority_the_audit_of_a_peer_is_refused() -> None:
-    """It would take its copies for stale; a client is answered."""
-    n3 = Member("n3", "a:3", incarnation="y")
-    three = replace(WITH_N2, version=3, ring_version=3, members=(*WITH_N2.members, n3), replicas=2)
-    world = CoreWorld(three, "serve")
-    pong = Pong("n3", "y", int(world.now * 1000), 3, "", 0)  # n2 has confirmed the map already
-    world.step(PeerReplied("n3", Reply(Kind.PEER_PING, 0, 3, 0, Status.OK, pong)))
-    for _ in range(12):
-        world.pass_by(0.1)
-    assert world.core.engine.sender.is_suspended
-    mine = next(
-        k for k in map(key, map(str, range(99))) if world.core.engine.sender.owned.has_all([k])
-    )
-    peek = Peek((mine,))
-    assert world.ask(1, peek, client=bytes(CLIENT_ID_BYTES)).status is Status.RETRY
-    assert world.ask(2, peek).status is Status.OK
 
 
 def test_a_voter_that_is_not_in_the_map_reports_whom_it_waits_for() -> None:

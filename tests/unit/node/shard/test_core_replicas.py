@@ -15,7 +15,6 @@ from tiercluster.cluster.protocol.messages import (
     Delete,
     DeletePrefix,
     OpKind,
-    Peek,
     Replicate,
     Status,
     Stored,
@@ -134,64 +133,8 @@ def test_writes_are_shed_while_a_copy_lags_too_far_behind_and_refused_for_good()
     assert status(second) is Status.OK
 
 
-def test_a_minority_answers_without_its_replicas_and_later_tells_them_of_the_gap() -> None:
-    world = World(on_quorum_loss="serve")
-    name = key_of("n1", "n2")
-    world.pass_by(0.1)
-    written = world.begin(1, put(name), b"v")
-    for _ in range(20):
-        world.step(TurnBegan(world.now))
-        world.pass_by(0.1)
-    assert status(written) is Status.OK
-    assert status(world.begin(2, put(name), b"w")) is Status.OK
-    world.sent.clear()
-    world.granted()
-    world.pass_by(0.1)
-    told = [f for _, f in world.sent if isinstance(f, Replicate)]
-    assert {f.to for f in told} == {"i2", "i3"}
-    assert all(f.resync for f in told)
-    read = world.get(3, name)
-    assert read() is None
-    world.confirm()
-    assert status(read) is Status.OK
-
-
-def test_a_held_audit_is_refused_when_replication_is_suspended() -> None:
-    """The peer would compare its copy with a write that it was never sent."""
-    world = World(on_quorum_loss="serve")
-    name = key_of("n1", "n2")
-    world.pass_by(0.1)
-    written, audit = world.begin(1, put(name), b"v"), world.begin(2, Peek((name,)))
-    for _ in range(20):
-        world.step(TurnBegan(world.now))
-        world.pass_by(0.1)
-    assert (status(written), status(audit)) == (Status.OK, Status.RETRY)
-
-
-def test_a_read_that_ends_a_minority_does_not_wait_for_the_next_timer() -> None:
-    """It restarts the streams to the replicas, and waits for their confirmations."""
-    world = World(on_quorum_loss="serve")
-    name = key_of("n1", "n2")
-    for _ in range(20):
-        world.step(TurnBegan(world.now))
-        world.pass_by(0.1)
-    assert status(world.begin(1, put(name), b"v")) is Status.OK, "nobody else is asked"
-    world.step(TurnEnded(False))
-    world.sent.clear()
-    world.answer_pings()
-    world.step(TurnEnded(True))
-    assert world.core.due > world.now
-    read = world.get(2, name)
-    world.step(TurnEnded(False))
-    assert {asked.to for _, asked in world.sent if isinstance(asked, Replicate)} == {"i2", "i3"}
-    assert read() is None
-    world.confirm()
-    assert status(read) is Status.OK
-
-
-@pytest.mark.parametrize("mode", ["fence", "read_only"])
-def test_a_minority_that_takes_no_writes_does_not_suspend_replication(mode: str) -> None:
-    world = World(on_quorum_loss=mode)
+def test_a_write_waits_for_its_replica_even_in_a_minority() -> None:
+    world = World()
     written = world.begin(1, put(key_of("n1", "n2")), b"v")
     for _ in range(20):
         world.step(TurnBegan(world.now))

@@ -125,7 +125,6 @@ def told_by(
         "boot#1",
         1,
         seq,
-        False,
         b"\0",
         (name,),
         (version,),

@@ -58,7 +58,6 @@ def told(world: World, name: bytes, value: bytes, version: int, *, to: str = "bo
         to,
         1,
         1,
-        False,
         bytes((OpKind.PUT,)),
         (name,),
         (version,),
