@@ -51,10 +51,10 @@ class DeadlineExceeded(TierclusterError, TimeoutError):
     A write may or may not have been applied."""
 
 
-class NoQuorum(TierclusterError):
-    """Too few voters can reach each other to commit a change to the tier map.
+class NoQuorum(Unavailable):
+    """Too few voters can reach each other, so the cluster cannot serve the keys or change its map.
 
-    Writes raise it only if the cluster is configured to refuse them without a quorum."""
+    Nodes that reach no majority refuse requests, because their values may be outdated."""
 
 
 class Refused(TierclusterError):

@@ -1,16 +1,16 @@
-"""Two of three voters are gone: data is still served, and decisions are refused quickly."""
+"""Two of three voters are gone: nothing is served, and callers are told why."""
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
 
-from tests.harness.cluster import ClusterUnderTest
+from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.figures import report
 from tests.harness.promise import Oracle
 from tests.harness.traffic import owned_by, read, write
+from tiercluster.errors import NoQuorum
 
 NO_QUORUM_S = 2.0
 
@@ -23,33 +23,32 @@ def quorum_lost(tmp_path: Path) -> float:
         cluster.client() as client,
     ):
         cluster.wait_until_stable()
-        keys = owned_by(client, "n1", 50)
+        keys = [key for node in cluster.ids for key in owned_by(client, node, 1)]
         assert all(write(client, oracle, key) for key in keys)
         cluster.kill("n2", "n3")
-        began = time.monotonic()
-        with cluster.client("n1") as survivor:
-            first = [read(survivor, oracle, key) for key in keys]
-            served_after_s = time.monotonic() - began
-            assert all(number is not None for number in first)
-            assert all(write(survivor, oracle, key) for key in keys)
-            assert all(read(survivor, oracle, key) is not None for key in keys)
+        wait_until(lambda: "in a minority" in cluster.cli("status", at="n1").out, "n1 knows it")
+        with cluster.client("n1", timeout=0.3) as newcomer:
+            for key in keys:
+                with pytest.raises(NoQuorum, match="quorum is lost: n1 cannot reach a majority"):
+                    newcomer.get(key)
+        assert cluster.status("n1")["quorum"] is False
         drain = cluster.cli("tier", "drain", "n1/cold", at="n1")
-        status = cluster.cli("status", "--json", at="n1")
+        cluster.restart("n2")
+        wait_until(lambda: write(client, oracle, "another"), "a majority serves again")
+        assert read(client, oracle, keys[0]) is not None
     report(
         "quorum_lost",
-        served_after_s=served_after_s,
         drain_exit=drain.code,
         drain_s=drain.seconds,
         stale=len(oracle.breaches),
     )
     assert drain.code == 3, (drain.out, drain.err)
     assert "quorum" in drain.err
-    assert status.json["quorum"] is False
     assert oracle.is_kept
     return drain.seconds
 
 
-def test_without_a_quorum_the_last_owner_serves_and_a_drain_is_refused(tmp_path: Path) -> None:
+def test_without_a_quorum_calls_say_so_and_a_drain_is_refused(tmp_path: Path) -> None:
     quorum_lost(tmp_path)
 
 

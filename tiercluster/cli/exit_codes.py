@@ -39,7 +39,6 @@ class Stop(click.ClickException):
 
 # The first match wins, so a subclass comes before its base.
 _CODES: tuple[tuple[type[Exception], Code], ...] = (
-    (errors.NoQuorum, Code.UNREACHABLE),
     (errors.Unavailable, Code.UNREACHABLE),
     (errors.DeadlineExceeded, Code.UNREACHABLE),
     (errors.UnknownRef, Code.NOT_FOUND),

@@ -30,7 +30,7 @@ from tiercluster.cluster.session.session import Pool
 from tiercluster.cluster.session.steps import Step, run
 from tiercluster.common.clock import monotonic
 from tiercluster.common.credentials import one_directory
-from tiercluster.errors import DeadlineExceeded, Refused, Unavailable, UnknownRef
+from tiercluster.errors import DeadlineExceeded, NoQuorum, Refused, Unavailable, UnknownRef
 from tiercluster.tiermap import (
     Command,
     Event,
@@ -129,6 +129,8 @@ class Admin:
                 break
             try:
                 return _decided(self._request(node, Kind.PROPOSE, asked, left))
+            except NoQuorum:
+                raise
             except Unavailable as unavailable:
                 error = unavailable
         raise error or DeadlineExceeded("no member reached a decision in time")

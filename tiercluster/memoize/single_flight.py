@@ -39,7 +39,6 @@ from tiercluster.errors import (
     AccessDenied,
     DeadlineExceeded,
     LockLost,
-    NoQuorum,
     TierclusterError,
     Unavailable,
 )
@@ -228,7 +227,7 @@ class Loader:
         while True:
             try:
                 return (yield from self._store(value, metadata, is_retry=until < inf))
-            except (Unavailable, DeadlineExceeded, NoQuorum):
+            except (Unavailable, DeadlineExceeded):
                 until = min(until, monotonic() + timeout_s)
                 if monotonic() + STORE_RETRY_S > until or self.api.is_closed:
                     raise

@@ -98,6 +98,7 @@ class Status(IntEnum):
     UNKNOWN_REF = 8
     UNKNOWN_OUTCOME = 9  # may have been applied
     FORBIDDEN = 10
+    FENCED = 11  # not applied: like RETRY, and the cause is that the node has lost its quorum
     MOVED = 12  # applied, but the key moved before its new owner confirmed the write
     DENIED = 13  # not applied: the credential lacks the right to a namespace
 
@@ -421,13 +422,13 @@ class Welcome(Result):
 
 @message
 class MapUpdate(Result):
-    """A snapshot, or the difference from ``base`` (0: snapshot). ``is_alone``, in the answer to a
-    Subscribe: the member is in a minority, so others may have a newer map. ``events``, only for a
-    subscriber that asks for a replay: those that have led to this map."""
+    """A snapshot, or the difference from ``base`` (0: snapshot). ``has_lost_quorum``, in the
+    answer to a Subscribe or in a push: the member reaches no majority, so others may have a newer
+    map. ``events``, only for a subscriber that asks for a replay: those that led to this map."""
 
     base: int
     data: bytes
-    is_alone: bool = False
+    has_lost_quorum: bool = False
     events: Annotated[tuple[bytes, ...], Size(MAX_KEYS)] = ()
 
 

@@ -5,7 +5,7 @@ Each part of the operation (the keys of one owner) is a `Subcall`, and goes thro
     waiting --send--> asked --OK--> done
        ^                |
        |                +-- STALE_MAP: not applied; is planned again
-       |                +-- RETRY: not applied; waits for the node, is planned again
+       |                +-- RETRY, FENCED: not applied; waits for the node, is planned again
        |                +-- SHED: not applied; waits a moment, is planned again (a retry)
        |                +-- the node is DOWN in a newer map: planned again, as a new request (but
        |                    never applied twice by a node that restarted with its data)
@@ -40,7 +40,7 @@ from tiercluster.errors import (
     Unavailable,
     UnknownRef,
 )
-from tiercluster.tiermap import Member, NodeState, Tier
+from tiercluster.tiermap import Member, NodeState, Tier, TierMap
 
 from .operations import KeyIndices, MapOp, Operation
 
@@ -59,7 +59,8 @@ MAX_SAVED = 100.0  # the most retries saved up: those of a thousand calls
 POLL_S = 0.02
 
 _NUMBERS = count(1)  # unlike an `id`, a number does not pass to a later call
-_NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.SHED})  # by the node asked last
+# By the node asked last.
+_NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.FENCED, Status.SHED})
 
 Reach = Callable[[str], int | None]  # epoch of the connection to a node, None: not usable now
 
@@ -313,7 +314,7 @@ class Attempt:
             case Status.STALE_MAP:
                 delay = 0.0 if subcall.tries < 2 else self._backoff(subcall)
                 self._replan(subcall, "the map was stale", now + delay)
-            case Status.RETRY:
+            case Status.RETRY | Status.FENCED:
                 self._replan(subcall, text or "not ready", now + self._backoff(subcall))
             case Status.SHED:
                 self._shed(subcall, now, text)
@@ -400,6 +401,8 @@ class Attempt:
         waited = f"waited {allowed_s:.3g} s" if allowed_s else "earlier steps used up the timeout"
         if router is None:
             return DeadlineExceeded(f"no member responded in time ({waited})")
+        if fenced := next((s.fenced_by for s in self.subcalls if s.fenced_by), None):
+            return lost_quorum_error(fenced, router.tier_map)
         asked = {subcall.node for subcall in self.subcalls if subcall.node is not None}
         why = next((subcall.reason for subcall in self.subcalls if subcall.reason), "")
         refused = why and f"timed out after {allowed_s:.3g} s: {why}"
@@ -411,6 +414,17 @@ class Attempt:
             return Unavailable(refused)
         node = self.target(self.subcalls[0], router)
         return DeadlineExceeded(f"could not connect in time to {node} ({waited})")
+
+
+def lost_quorum_error(node: str, tier_map: TierMap) -> NoQuorum:
+    """The error of a call that has failed because ``node`` has lost its quorum."""
+    needed = (
+        "etcd, or a majority of the nodes" if tier_map.is_on_etcd else "a majority of the voters"
+    )
+    return NoQuorum(
+        f"quorum is lost: {node} cannot reach {needed}. Start the missing nodes, or repair the "
+        "network between them; `tiercluster doctor` names them"
+    )
 
 
 class Sent(NamedTuple):
@@ -432,6 +446,7 @@ class Subcall:
         "_incarnation",
         "_was_up",
         "began",
+        "fenced_by",
         "hopped",
         "link_epoch",
         "node",
@@ -470,6 +485,7 @@ class Subcall:
         self.shed = 0
         self.unknown_at: tuple[str | None, ...] = ()  # the node of each UNKNOWN_OUTCOME
         self.polls = False  # a node was not ready
+        self.fenced_by: str | None = None  # the node whose last answer was FENCED
         self.reason = ""  # why the last one was not applied
         self.not_before = 0.0
 
@@ -479,6 +495,7 @@ class Subcall:
         piece._doubt, piece.prior, piece.began = self._doubt, self.prior, self.began
         piece.tries, piece.shed, piece.unknown_at = self.tries, self.shed, self.unknown_at
         piece.polls, piece.reason, piece.not_before = self.polls, self.reason, self.not_before
+        piece.fenced_by = self.fenced_by
         return piece
 
     def note_incarnation(self, member: Member | None) -> None:
@@ -499,9 +516,11 @@ class Subcall:
         self.repeat_at = repeat_at
 
     def note_status(self, status: Status) -> None:
+        if status is not Status.DEADLINE:  # the last of many retries is often late
+            self.fenced_by = self.node if status is Status.FENCED else None
         if status is Status.SHED:
             self.shed += 1
-        elif status is Status.RETRY:
+        elif status in (Status.RETRY, Status.FENCED):
             self.polls = True
         elif status is Status.UNKNOWN_OUTCOME:
             self.unknown_at += (self.node,)

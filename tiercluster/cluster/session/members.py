@@ -43,7 +43,7 @@ from tiercluster.tiermap import (
     process_of,
 )
 
-from .attempt import SILENCE_S, Attempt
+from .attempt import SILENCE_S, Attempt, lost_quorum_error
 from .operations import MapOp
 
 RENEW_S = 2.0  # between renewals of the subscription to map changes
@@ -113,6 +113,7 @@ class Members:
         self._needed_by = math.inf  # when a waiting call has used half of its time
         self.conflict: TierclusterError | None = None  # the seeds are of different clusters
         self._subscribed: Link | None = None
+        self._without_quorum: Link | None = None  # if the last member to speak of it has none
         self.renew_at = 0.0
         self._elsewhere_at, self._elsewhere_turn = 0.0, 0
 
@@ -319,8 +320,16 @@ class Members:
         if self.feed.router is not None and link not in self._own.values():
             self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
 
+    def note_quorum(self, link: Link, reply: Reply, now: float) -> None:
+        """Take a member's word on its quorum, from a push or the answer to a subscription."""
+        if not isinstance(reply.fields, MapUpdate):
+            return
+        self._without_quorum = link if reply.fields.has_lost_quorum else None
+        if reply.fields.has_lost_quorum:
+            self.ask_others_for_map(link, now)
+
     def ask_others_for_map(self, refusing: Link, now: float) -> None:
-        """Ask the other members for the map, in turn. One that refuses calls, or is in a minority,
+        """Ask the other members for the map, in turn. One that refuses calls, or has no quorum,
         may be cut off, as may the member that we subscribe to: then neither learns of its keys' new
         owners."""
         if now < self._elsewhere_at:
@@ -399,6 +408,8 @@ class Members:
         self._own = {rid: k for rid, k in self._own.items() if k is not link}
         if self._subscribed is link:
             self._subscribed = None
+        if self._without_quorum is link:
+            self._without_quorum = None
 
     def open_more(self) -> None:
         """Connect to further members and seeds, in search of one that is alive."""
@@ -444,10 +455,23 @@ class Members:
     # --- members that a call cannot reach -------------------------------------------------------
 
     def refusal(self, attempt: Attempt) -> TierclusterError | None:
-        """The refusal from a member that the call needs, or the reason why there is no map yet."""
+        """A better reason for a timeout: the refusal from a member that the call needs, a lost
+        quorum, or why there is no map yet."""
         if self.feed.router is None:
             return _first_refusal(self) or self._no_map_error()
-        return _first_refusal(filter(None, self._needed(attempt).values()))
+        links = self._needed(attempt).values()
+        is_unanswered = any(link is None or not link.is_ready for link in links) or any(
+            subcall.node is not None and not subcall.polls for subcall in attempt.subcalls
+        )
+        return _first_refusal(filter(None, links)) or (self._no_quorum() if is_unanswered else None)
+
+    def _no_quorum(self) -> TierclusterError | None:
+        """The error for a member that does not answer, if a lost quorum keeps the others from
+        taking over its keys."""
+        link, router = self._without_quorum, self.feed.router
+        if link is None or router is None or not link.is_ready:
+            return None
+        return lost_quorum_error(link.node, router.tier_map)
 
     def absent(self, attempt: Attempt) -> list[str]:
         """The members that the call needs, if none of them is connected; ANYBODY if no member
@@ -478,7 +502,8 @@ class Members:
     def unreachable_error(self, absent: list[str]) -> TierclusterError:
         """The error of a call that does not wait for these members."""
         if absent != [ANYBODY]:
-            return Unavailable(f"no connection to {', '.join(absent)}, which the map says is up")
+            text = f"no connection to {', '.join(absent)}, which the map says is up"
+            return self._no_quorum() or Unavailable(text)
         where = ", ".join(self.links)
         why = next((f": it responds, but {link.objection}" for link in self if link.objection), "")
         if not why and self._has_only_one_address():

@@ -35,7 +35,6 @@ from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     OK,
     Kind,
-    MapUpdate,
     Refusal,
     Reply,
     Request,
@@ -45,7 +44,13 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand, fork_lock, process
-from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
+from tiercluster.errors import (
+    DeadlineExceeded,
+    NoQuorum,
+    ProtocolError,
+    TierclusterError,
+    Unavailable,
+)
 
 from .attempt import Attempt, RetryBudget, Sent, Subcall
 from .members import ANYBODY, HURRIED_RENEW_S, PROBE_S, RENEW_S, Members, Outages
@@ -516,11 +521,11 @@ class Session:
             self._handle_answer(link, reply, *pending, now)
         elif reply.rid == 0:
             self._handle_push(link, reply)
+            self.members.note_quorum(link, reply, now)
         elif self.members.pop_own(reply.rid):
             self._apply_map(link, reply)
             self._complete_map_calls(link, reply.rid)
-            if isinstance(reply.fields, MapUpdate) and reply.fields.is_alone:
-                self.members.ask_others_for_map(link, now)
+            self.members.note_quorum(link, reply, now)
         else:
             self.counts.late_answers += 1
         if reply.map_version > self.feed.version:
@@ -536,7 +541,7 @@ class Session:
             self._apply_map(link, reply)
         elif reply.status is Status.DEADLINE:
             link.offset_ms = reply.clock_ms - now * 1000
-        elif reply.status is Status.RETRY:
+        elif reply.status in (Status.RETRY, Status.FENCED):
             self.members.ask_others_for_map(link, now)
         self._note_answer(link, attempt.operation)
         attempt.note_reply(subcall, reply, now)
@@ -677,7 +682,8 @@ class Session:
 
 def _give_up(attempt: Attempt, error: TierclusterError) -> None:
     if attempt.operation.is_write and attempt.rids:
-        error = Unavailable(f"it is not known whether this was applied: {error}")
+        kind = NoQuorum if isinstance(error, NoQuorum) else Unavailable
+        error = kind(f"it is not known whether this was applied: {error}")
     attempt.fail(error)
 
 

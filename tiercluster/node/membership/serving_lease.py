@@ -19,6 +19,8 @@ from tiercluster.node.settings import DetectorSettings
 
 from .timeout_multiplier import MAX_MULTIPLIER
 
+ELECTION_S = 2.0  # for so long, the lack of a quorum may only mean that a leader is being elected
+
 
 class LeaseState(StrEnum):
     HELD = "held"
@@ -48,6 +50,7 @@ class ServingLease:
         self._needed = 1
         self._is_on_etcd = self.has_quorum = False
         self._version = 0
+        self._no_quorum_since = math.inf
         self._granted: dict[str, float] = {}  # by grantor: when its grant ends
         self._early: dict[str, tuple[int, float]] = {}  # grants under maps not applied here yet
         self._granting: dict[str, float] = {}  # by grantor: its last grant's arrival plus length
@@ -92,10 +95,11 @@ class ServingLease:
         if node in self._early and self._early[node][0] < version:
             del self._early[node]
 
-    def use_quorum(self, has_quorum: bool) -> None:
+    def use_quorum(self, has_quorum: bool, now: float) -> None:
         """Record whether this node receives every new map. On etcd, that decides how many grants
         the lease needs."""
         self.has_quorum = has_quorum
+        self._no_quorum_since = math.inf if has_quorum else min(self._no_quorum_since, now)
         if self._is_on_etcd:
             self._recompute()
 
@@ -154,6 +158,11 @@ class ServingLease:
         # 2. All members lose their leases, and send the grantors many times the usual messages.
         # 3. The pings queue behind those messages, so the next grants are later still.
         return now >= self.held_until and now >= self._enough_since(self._granting)
+
+    def has_lost_quorum(self, now: float) -> bool:
+        """Whether this node is in a minority, or has long been unable to change the map. In the
+        second case it may still have its lease, but no dead member can be replaced."""
+        return now > self._no_quorum_since + ELECTION_S or self.state(now) is LeaseState.MINORITY
 
     def state(self, now: float) -> LeaseState:
         """The state at ``now``. A node without a lease is WAITING as long as anything but a lost

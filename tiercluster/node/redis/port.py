@@ -53,7 +53,9 @@ IDENTITY = b""  # of this port's requests at the core; that of a connection is n
 FIRST_RID = 1 << 40  # above those of the session, which has the same client id
 _ONE: KeyIndices = (0,)
 _NO_LEASE = NearGrant(0, 0, 0)
-_NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.SHED, Status.DEADLINE})
+_NOT_APPLIED = frozenset(
+    {Status.STALE_MAP, Status.RETRY, Status.FENCED, Status.SHED, Status.DEADLINE}
+)
 
 Serve = Callable[[bytes, Request, float], None]  # gives this node's core a request at this time
 

@@ -203,6 +203,7 @@ class ShardCore:
             if now >= self._ownership.agreed_at:
                 self.engine.replica_state.dedup_window.owners_agreed(now)
             self._report_serving(now)
+            self._subscribers.push_quorum(self._lease.has_lost_quorum(now), now)
         if now >= self._next_stats:
             self._next_stats = now + STATS_PERIOD_S
             self._count_caps()
@@ -267,7 +268,7 @@ class ShardCore:
             case Route.HEARTBEATS:
                 self._answer_peer(origin, request, now)
             case Route.SUBSCRIBERS:
-                self._subscribers.subscribe(origin, request, self._is_in_minority(now), now)
+                self._subscribers.subscribe(origin, request, now)
             case Route.NEAR_CACHE if request.kind is Kind.NEAR_LEASE:
                 self._requests.renew_near(origin, request, now)
             case Route.NEAR_CACHE:
@@ -384,7 +385,7 @@ class ShardCore:
                     self._replies.send(origin, status, fields, b"", now)
             case ConsensusReport():
                 self.reports.leader_status = order
-                self._lease.use_quorum(order.quorum)
+                self._lease.use_quorum(order.quorum, now)
             case LendDisk(max_bytes):
                 self.engine.parts.lend(max_bytes)
             case HandOver():
@@ -504,14 +505,9 @@ class ShardCore:
                 is_complete = self._ownership.is_handoff_complete
                 return True, "lease held" if is_complete else "lease held, in handoff"
 
-    def _is_in_minority(self, now: float) -> bool:
-        """Whether this node would serve, but is in a minority."""
-        return self._gate.open and self._lease.state(now) is LeaseState.MINORITY
-
     def _serving_report(self, now: float) -> ServingChanged:
-        return ServingChanged(
-            *self.serving_state(now), self.view.version, self._is_in_minority(now)
-        )
+        is_in_minority = self._gate.open and self._lease.state(now) is LeaseState.MINORITY
+        return ServingChanged(*self.serving_state(now), self.view.version, is_in_minority)
 
     def status(self, now: float) -> Result:
         """The answer to STATUS."""

@@ -57,7 +57,7 @@ from tiercluster.node.effects import (
 )
 from tiercluster.node.locks import is_about_locks
 from tiercluster.node.map_view import MapView
-from tiercluster.node.membership.serving_lease import LeaseState, ServingLease
+from tiercluster.node.membership.serving_lease import ServingLease
 from tiercluster.node.membership.slots import SlotOwnership, SlotState
 from tiercluster.node.near_cache import NEAR_LEASE_S, watched
 
@@ -381,7 +381,7 @@ _HANDOFF = Admission(
     Status.RETRY, "this node is taking over these keys and is waiting for its peers"
 )
 _STALE = Admission(Status.STALE_MAP, "these keys have another owner in the newer map")
-_FENCED = Admission(Status.RETRY, "quorum is lost")
+_FENCED = Admission(Status.FENCED, "quorum is lost")
 _NO_ROOM = Admission(
     Status.SHED, "it has reached the number of connections that its open file limit allows"
 )
@@ -404,11 +404,8 @@ class Gate:
         # 3. The first message arrives. Applied now, it would bring the older value back.
         if request.deadline_ms and now * 1000 > request.deadline_ms:
             return _LATE
-        if not self.open:
-            tier_map = self._view.map
-            return Admission(Status.RETRY, tier_map.why_stopped) if tier_map.is_stopped else _CLOSED
-        if now >= self._lease.held_until:
-            return _FENCED if self._lease.state(now) is LeaseState.MINORITY else _NO_LEASE
+        if not self.open or now >= self._lease.held_until:
+            return self._refusal(now)
         if request.map_version > self._view.version:
             return _BEHIND
         if request.kind not in WHOLE_NODE:
@@ -416,6 +413,14 @@ class Gate:
         if request.map_version < self._ownership.ring_version:
             return _STALE  # a client that asks every member must know them all
         return PASS if self._ownership.is_handoff_complete else _HANDOFF
+
+    def _refusal(self, now: float) -> Admission:
+        """Why this node serves no request at all."""
+        if self._view.map.is_stopped:
+            return Admission(Status.RETRY, self._view.map.why_stopped)
+        if self._lease.has_lost_quorum(now):
+            return _FENCED
+        return _NO_LEASE if self.open else _CLOSED
 
     def _check_slots(self, slots: Sequence[int], version: int) -> Admission:
         states, gained = self._ownership.slots, self._ownership.gained

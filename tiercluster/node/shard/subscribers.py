@@ -37,9 +37,10 @@ class Subscribers:
         self._replay_subscribers: set[bytes] = set()  # the connections that also get the events
         self._changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
         self._events: deque[tuple[int, bytes]] = deque(maxlen=MAX_EVENTS)  # version, encoded event
+        self._has_lost_quorum = False
         self.refused = 0
 
-    def subscribe(self, origin: Origin, request: Request, is_alone: bool, now: float) -> None:
+    def subscribe(self, origin: Origin, request: Request, now: float) -> None:
         """Send the map to this connection, and every change from now on.
 
         A member first gets the changes that it has missed, because a node that skips a map may have
@@ -61,7 +62,8 @@ class Subscribers:
             answer = MapUpdate(0, whole, events=self._events_since(args.version))
         else:
             answer = self._replies.whole_map()
-        self._replies.send(origin, Status.OK, replace(answer, is_alone=is_alone), b"", now)
+        answer = replace(answer, has_lost_quorum=self._has_lost_quorum)
+        self._replies.send(origin, Status.OK, answer, b"", now)
 
     def _events_since(self, version: int) -> tuple[bytes, ...]:
         return tuple(event for of_version, event in self._events if of_version > version)
@@ -90,6 +92,17 @@ class Subscribers:
             self._push(
                 identity, with_events if identity in self._replay_subscribers else update, now
             )
+
+    def push_quorum(self, is_lost: bool, now: float) -> None:
+        """Tell the clients when this node loses or regains its quorum. A call that waits for a dead
+        member can then say why no other has taken over."""
+        if is_lost == self._has_lost_quorum:
+            return
+        self._has_lost_quorum = is_lost
+        update = replace(self._replies.whole_map(), has_lost_quorum=is_lost)
+        for identity in self._until:
+            if identity not in self._replay_subscribers:
+                self._push(identity, update, now)
 
     def _push(self, identity: bytes, update: MapUpdate, now: float) -> None:
         self._replies.send(Origin(identity, 0, Kind.MAP_PUSH), Status.OK, update, b"", now)

@@ -24,6 +24,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.members import PROBE_EVERY_S
 from tiercluster.cluster.session.operations import IncrOp, MapOp
 from tiercluster.cluster.session.session import Session
+from tiercluster.errors import NoQuorum, Unavailable
 from tiercluster.tiermap import Member, TierMap, encode_map
 
 from .fake_connection import FakeConnection
@@ -146,7 +147,7 @@ def test_a_call_that_was_given_up_before_it_was_sent_is_not_sent() -> None:
     assert not link.sent
 
 
-@pytest.mark.parametrize("status", [Status.RETRY])
+@pytest.mark.parametrize("status", [Status.RETRY, Status.FENCED])
 def test_while_a_member_refuses_calls_the_others_are_asked_for_the_map(status: Status) -> None:
     """It is cut off from them, so its own map stays the one in which it owns the key."""
     members = tuple(Member(f"n{i}", f"a:{i}", incarnation="x#1") for i in (1, 2, 3))
@@ -203,17 +204,69 @@ def test_the_search_for_a_live_member_reaches_all_hosts_and_the_seeds(zones: str
     assert hosts == {"127.0.0.1", "127.0.0.2", "127.0.0.3", "127.0.0.4"}
 
 
-@pytest.mark.parametrize(("is_alone", "hosts"), [(False, set()), (True, {"n2", "n3"})])
+@pytest.mark.parametrize(("is_lost", "hosts"), [(False, set()), (True, {"n2", "n3"})])
 def test_a_client_that_follows_a_minority_asks_the_other_hosts_for_the_map(
-    is_alone: bool, hosts: set[str]
+    is_lost: bool, hosts: set[str]
 ) -> None:
-    """The minority serves its keys, so no call shows that the majority has taken them over."""
+    """Its map stays the old one, although the majority may have taken its keys over."""
     router = of_large_hosts("abc")
     followed, *others = (FakeConnection(m.id, m.address) for m in router.members)
     session = connected(router, followed, *others)
-    update = MapUpdate(0, encode_map(router.tier_map), is_alone)
+    update = MapUpdate(0, encode_map(router.tier_map), is_lost)
     for now in (10.0, 20.0, 30.0):
         session.pump(now)
         rid = sent(followed, Kind.SUBSCRIBE)[-1].rid
         deliver(session, followed, Reply(Kind.SUBSCRIBE, rid, 5, 0, Status.OK, update), now)
     assert {link.node[:2] for link in others if link.sent} - {"n1"} == hosts
+
+
+def owner_and_other() -> tuple[Session, FakeConnection, FakeConnection]:
+    members = tuple(Member(f"n{i}", f"a:{i}", incarnation="x#1") for i in (1, 2))
+    router = Router(TierMap("c", 5, 5, members))
+    links = {member.id: FakeConnection(member.id, member.address) for member in members}
+    owner = links.pop(router.owner_of(b"\0k") or "")
+    (other,) = links.values()
+    return connected(router, other, owner), owner, other
+
+
+def tell_of_quorum(session: Session, link: FakeConnection, is_lost: bool, now: float) -> None:
+    update = MapUpdate(0, b"", is_lost)
+    deliver(session, link, Reply(Kind.MAP_PUSH, 0, 5, 0, Status.OK, update), now)
+
+
+def error_at(session: Session, now: float) -> Exception | None:
+    attempt = session.begin(incr(), now, now + 1.0)
+    session.pump(now + 1.0)
+    session.end(attempt)
+    return attempt.error
+
+
+@pytest.mark.parametrize("is_connected", [False, True], ids=["dead", "frozen"])
+def test_a_call_that_waits_for_an_owner_in_vain_is_told_of_a_lost_quorum(
+    is_connected: bool,
+) -> None:
+    session, owner, other = owner_and_other()
+    owner.is_up = owner.is_ready = is_connected
+    tell_of_quorum(session, other, True, 10.0)
+    for now in (10.0, 20.0, 20.1):  # at last, calls for a dead owner fail without waiting
+        error = error_at(session, now)
+        assert isinstance(error, NoQuorum)
+        assert f"quorum is lost: {other.node} cannot reach a majority" in str(error)
+    tell_of_quorum(session, other, False, 30.0)
+    assert not isinstance(error_at(session, 30.0), NoQuorum)
+
+
+@pytest.mark.parametrize(
+    ("status", "kind"), [(Status.FENCED, NoQuorum), (Status.RETRY, Unavailable)]
+)
+def test_a_refused_call_is_retried_and_ends_with_the_reason_of_its_owner(
+    status: Status, kind: type[Exception]
+) -> None:
+    session, owner, other = owner_and_other()
+    tell_of_quorum(session, other, status is Status.RETRY, 10.0)
+    attempt = session.begin(incr(), 10.0, 11.0)
+    rid = sent(owner, Kind.INCR)[-1].rid
+    deliver(session, owner, Reply(Kind.INCR, rid, 5, 0, status, Refusal("not now")), 10.0)
+    assert not attempt.is_done
+    session.pump(11.0)
+    assert type(attempt.error) is kind

@@ -166,9 +166,9 @@ def test_a_node_cut_off_from_etcd_needs_grants_from_all_others(
     lease.use_map(1, names[:up], grants_needed(up + out + 1, True), 0.0, is_on_etcd=True)
     for name in names[:grants]:
         lease.pong(name, 10.0, LEASE_S, 1, 10.0, trusted=True)
-    lease.use_quorum(True)
+    lease.use_quorum(True, 0.0)
     assert (lease.state(10.1) is LeaseState.HELD) is with_etcd
-    lease.use_quorum(False)
+    lease.use_quorum(False, 0.0)
     assert (lease.state(10.1) is LeaseState.HELD) is without
 
 

@@ -26,7 +26,8 @@ from tiercluster.cluster.protocol.messages import (
     Store,
     Subscribe,
 )
-from tiercluster.node.messages import ServingChanged
+from tiercluster.node.membership.serving_lease import ELECTION_S
+from tiercluster.node.messages import ConsensusReport, ServingChanged
 from tiercluster.node.shard import core, retries
 from tiercluster.node.shard.events import PeerReplied, Requested, TurnBegan, TurnEnded
 from tiercluster.node.shard.retries import RequestDedup, SavedAnswer
@@ -124,7 +125,7 @@ def test_a_node_stopped_in_the_middle_of_a_turn_answers_nothing_until_it_has_a_l
     assert world.ask(2, Get((key("k"),), False)).status is Status.RETRY
     for _ in range(20):
         world.pass_by(0.1)
-    assert world.ask(3, Get((key("k"),), False)).status is not Status.OK
+    assert world.ask(3, Get((key("k"),), False)).status is Status.FENCED
     world.granted()
     assert world.ask(4, Get((key("k"),), False)).status is Status.OK
 
@@ -213,7 +214,7 @@ def test_a_node_in_a_minority_tells_its_subscribers() -> None:
         world.step(Requested(b"c", Request(Kind.SUBSCRIBE, rid, 0, 0, CLIENT, False, Subscribe(0))))
         update = world.replies[b"c", rid].fields
         assert isinstance(update, MapUpdate)
-        said.append(update.is_alone)
+        said.append(update.has_lost_quorum)
         world.pass_by(0.1)
     assert (said[0], said[-1]) == (False, True)
 
@@ -222,3 +223,21 @@ def test_a_voter_that_is_not_in_the_map_reports_whom_it_waits_for() -> None:
     world = CoreWorld(TierMap())
     said = [report.reason for report in world.reports if isinstance(report, ServingChanged)]
     assert said == ["waiting for the other voters: n2"]
+
+
+def test_clients_are_told_when_the_map_has_long_been_unable_to_change() -> None:
+    world = CoreWorld()
+    world.step(Requested(b"c", Request(Kind.SUBSCRIBE, 1, 0, 0, CLIENT, False, Subscribe(0))))
+
+    def pushed_after(has_quorum: bool, seconds: float) -> bool | None:
+        world.step(ConsensusReport(None, has_quorum, True, ""))
+        for _ in range(round(seconds * 10)):
+            world.pass_by(0.1)
+            world.granted()
+        push = world.replies.pop((b"c", 0), None)
+        return push.fields.has_lost_quorum if push and isinstance(push.fields, MapUpdate) else None
+
+    assert pushed_after(False, ELECTION_S / 2) is None
+    assert pushed_after(False, ELECTION_S) is True
+    assert world.ask(2, Get((key("k"),), False)).status is Status.OK
+    assert pushed_after(True, 0.3) is False

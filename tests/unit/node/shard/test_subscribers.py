@@ -37,7 +37,7 @@ class World:
 
     def subscribe(self, identity: bytes, now: float, args: Subscribe | None = None) -> None:
         request = Request(Kind.SUBSCRIBE, 1, 0, 0, bytes(8), False, args or Subscribe(0))
-        self.subscribers.subscribe(Origin(identity, 1, Kind.SUBSCRIBE), request, False, now)
+        self.subscribers.subscribe(Origin(identity, 1, Kind.SUBSCRIBE), request, now)
 
     def change_map(self, recovered_in: int = 0) -> list[bytes]:
         """The connections that are told of the change."""
