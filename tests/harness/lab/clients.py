@@ -27,7 +27,9 @@ REDIS = "r"  # the prefix of Redis clients' names
 class Load:
     """The clients' load. ``keys`` and ``threads`` are per client, which has that many threads for
     its own keys and as many for the shared ones. ``redis``: the number of Redis clients on each
-    node's host; they also write the shared keys."""
+    node's host; they also write the shared keys. ``locks``: how many the clients contend for.
+    ``has_client_on_both_sides``: one more client runs on the operator's host, which no cut
+    affects."""
 
     keys: int = 100
     value_bytes: int = 200
@@ -35,10 +37,13 @@ class Load:
     pause_s: float = 0.008
     timeout_s: float = 0.5
     redis: bool = False
+    locks: int = 0
+    has_client_on_both_sides: bool = False
     sizes: tuple[tuple[str, str], ...] = (("hot", "8MiB"), ("warm", "8MiB"), ("cold", "64MiB"))
 
 
 LIGHT = Load()
+FOR_SPLITS = Load(locks=12, has_client_on_both_sides=True)
 # A node's memory tiers hold a tenth of this, so most of it is on disk, where a failed read is
 # noticed.
 ON_DISK = Load(
@@ -82,6 +87,7 @@ class Clients:
                 all_own=all_own,
                 shared=tuple(f"s{i}" for i in range(SHARED_KEYS)),
                 counters=tuple(f"n{i}" for i in range(COUNTERS)),
+                locks=tuple(f"l{i}" for i in range(load.locks)),
                 value_bytes=load.value_bytes,
                 threads=load.threads,
                 pause_s=load.pause_s,

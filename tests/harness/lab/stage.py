@@ -18,6 +18,7 @@ from .cluster import LabCluster
 from .network import Bridge, Network
 
 METRICS_S = 5.0
+ON_BOTH_SIDES = "c0"  # the client on the operator's host
 MUST_BE_ZERO = (
     "digest_mismatches",
     "raft_digest_mismatches",
@@ -66,14 +67,20 @@ class Stage:
     def start_clients(self, load: Load, seed: int) -> Clients:
         """One on each client host, and perhaps Redis clients on the nodes' own, when they work."""
         beside = {f"{REDIS}{node[1:]}": node for node in self.cluster.ids if load.redis}
+        uncut = [ON_BOTH_SIDES] if load.has_client_on_both_sides else []
+
+        def program(client: str) -> list[str]:
+            entry = [] if client in uncut else self.network.entry(beside.get(client, client))
+            return [*entry, sys.executable]
+
         return Clients(
-            [*self.clients, *beside],
+            [*self.clients, *beside, *uncut],
             load,
             seed,
             nodes=self.cluster.addresses,
             keys=self.cluster.client_keys,
             directory=self.directory,
-            program=lambda c: [*self.network.entry(beside.get(c, c)), sys.executable],
+            program=program,
         )
 
 
