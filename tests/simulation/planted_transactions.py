@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -94,10 +95,11 @@ def _in_first_database(original: Any) -> Any:
 
 
 def _reads_without_lease(original: Any) -> Any:
-    def without_lease(self: Any, request: Any, now: float) -> Any:
-        return None if request.kind is Kind.TRANSACT_READ else original(self, request, now)
+    def check(self: Any, request: Any, slots: Any, now: float) -> Any:
+        is_read = request.kind is Kind.TRANSACT_READ
+        return original(self, request, slots, -math.inf if is_read else now)
 
-    return without_lease
+    return check
 
 
 def _bug(plant: Plant, seed: int, found: str, *faults: str, **more: Any) -> Bug:
@@ -141,7 +143,7 @@ TRANSACTION_BUGS = {
         wrapped(batches, "prefixed", _in_first_database), 0, WATCHED, "depose"
     ),
     "a transaction that only reads needs no lease": _bug(
-        wrapped(Gate, "_without_lease", _reads_without_lease), 16, STALE, "pause", every_s=1.5
+        wrapped(Gate, "check", _reads_without_lease), 16, STALE, "pause", every_s=1.5
     ),
     "a backfill overwrites divergent writes one by one": _bug(
         set_to(UncommittedSuffix, "tear", lambda self, source, ops: None),
