@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 from urllib.request import urlopen
 
 import pytest
@@ -27,7 +30,10 @@ from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.codec import decode_reply, encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import KINDS, Reply, Request, Status
 from tiercluster.errors import AccessDenied
+from tiercluster.large import transfer
+from tiercluster.large.channels import Channel, connect
 from tiercluster.memoize import catalog
+from tiercluster.node.cold.parts import PIECE_S
 from tiercluster.node.entries.key_hashes import KeyHashes
 from tiercluster.node.workers.saved_map import examine
 from tiercluster.tiermap import LimitNamespace, decode_map
@@ -98,6 +104,14 @@ def squares(numbers: list[int]) -> list[tuple[int, bytes]]:
 def is_denied(call: Any, *args: Any) -> bool:
     with suppress(AccessDenied, redis.exceptions.NoPermissionError):
         call(*args)
+        return False
+    return True
+
+
+def is_cut(channel: Channel) -> bool:
+    """Sends a byte, so the channel is never idle."""
+    with suppress(OSError):
+        channel.send(b".")
         return False
     return True
 
@@ -269,6 +283,25 @@ def test_open_connections_and_near_caches_follow_a_change(cluster: Cluster) -> N
         cluster.reload()
         wait_until(lambda: not is_denied(job.get, "k"), "the right is back")
         assert is_denied(job.delete, "k")
+
+
+@pytest.mark.slow
+def test_revocation_ends_a_channel_and_a_lock(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1) as cluster, cluster.of("web", "ci") as web:
+        with cluster.of("ci", "ci") as ci:
+            lock = ci.lock("door", ttl=86_400, wait=WAIT_TIMEOUT_S)
+            assert lock.acquire()
+            with (
+                patch.object(transfer, "connect", Mock(side_effect=EOFError)) as asked,
+                suppress(EOFError),
+            ):
+                ci.set("k", LARGE)
+        with connect(*asked.call_args.args[:2], WAIT_TIMEOUT_S) as channel:
+            shutil.rmtree(cluster.keys / "clients" / "ci")
+            cluster.reload()
+            wait_until(partial(is_cut, channel), "the channel is cut", timeout_s=PIECE_S / 2)
+        with web.lock("door", wait=WAIT_TIMEOUT_S) as second:
+            assert second.fence > lock.fence > 0
 
 
 def test_an_open_redis_connection_and_its_tracking_follow_a_change(cluster: Cluster) -> None:

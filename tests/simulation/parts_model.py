@@ -20,6 +20,7 @@ from tiercluster.large.tickets import MAGIC, read_ticket
 from tiercluster.node.cold_messages import (
     ColdAnswer,
     ColdCreatePart,
+    ColdCutChannels,
     ColdFailed,
     ColdListParts,
     ColdMovePart,
@@ -76,6 +77,7 @@ class PartsModel:
         return not self._threads
 
     def carry_out(self, command: ColdPartCommand, failure: Failure | None) -> None:
+        assert not isinstance(command, ColdCutChannels), "no world has credentials"
         if failure is not None:
             self._answer(command, failure)
             self._hang_up(command.token)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hmac
 import socket
+import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
 MAX_OPENING_S = 1.0  # for each step; a firewall that drops packets costs this long
 SEND_BYTES = 2**18  # within one timeout
+_NO_LINGER = struct.pack("ii", 1, 0)
 
 
 class NotOpened(OSError):
@@ -89,6 +91,12 @@ class Channel:
         with suppress(OSError):
             # `SSLSocket.shutdown` would first turn the encryption off for the thread that sends.
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+
+    def discard_unsent(self) -> None:
+        """Make `close` reset the connection. Otherwise the system would go on sending what it has
+        buffered, which may be megabytes. Any thread may call this, until `close`."""
+        with suppress(OSError):
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
 
     def close(self) -> None:
         self._socket.close()

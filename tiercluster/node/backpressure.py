@@ -6,12 +6,15 @@ are told to.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
 from tiercluster.cluster.protocol.framing import LARGE_BYTES, Body
+from tiercluster.cluster.protocol.messages import TRUSTED
+
+from .access.shares import may_take
 
 SLOW_S = 30.0  # time for a client to read an answer, or to authenticate
 
@@ -21,7 +24,7 @@ PORT_TURN_S = 0.004  # after this much of a turn, a port begins no more work
 MAX_OUTPUT_BYTES = 2**20  # above it, no more requests of the connection begin
 MAX_JOINED_BYTES = 2 * LARGE_BYTES  # copying so much output costs less than a second send
 MAX_HELD_BYTES = 256 * 2**20  # of requests, batches and unsent answers, of all clients of a port
-FAIR_BYTES = 2**18  # a client that holds less is never dropped for the others
+FAIR_BYTES = 2**18  # a client that holds less causes no other to be dropped
 # Input that is read before its requests can begin; see `ConnectionLimits.may_read`.
 AHEAD_BYTES = 32 * 2**20  # while all clients of the port hold less
 MAX_AHEAD_BYTES = 192 * 2**20  # while one that does not read its answers holds less
@@ -149,17 +152,19 @@ class ConnectionProtocol(Protocol):
 class Connection:
     """The state that `ConnectionLimits` keeps for one connection.
 
+    ``application``: the one whose credential the client has shown.
     ``unsent``: bytes taken from the output that the socket has not accepted yet.
     ``counted_bytes``: the connection's memory at the last count.
     ``progress_at``: when the client connected or, once authenticated, last accepted output.
     ``is_stuck``: the client has accepted no output for STUCK_S. Input then counts as progress.
     """
 
-    __slots__ = ("counted_bytes", "is_stuck", "progress_at", "protocol", "unsent")
+    __slots__ = ("application", "counted_bytes", "is_stuck", "progress_at", "protocol", "unsent")
 
     protocol: ConnectionProtocol
 
     def __init__(self, now: float) -> None:
+        self.application = TRUSTED
         self.unsent: bytes | memoryview = b""
         self.counted_bytes = 0
         self.progress_at = now
@@ -240,15 +245,27 @@ class ConnectionLimits(Generic[C]):
 
     def count_memory(self, connection: C) -> None:
         """Update the connection's memory count. While the port is above MAX_HELD_BYTES, drop the
-        largest connections, unauthenticated ones first."""
+        largest connections: unauthenticated ones, then those of the application that holds most."""
         held = self._recount(connection, connection.protocol.held_bytes + connection.unsent_bytes)
         if held <= FAIR_BYTES or self._held_bytes <= MAX_HELD_BYTES:
             return
         self._recount_closed()
-        while self._held_bytes > MAX_HELD_BYTES and connection in self._open:
-            large = (other for other in self._open if other.counted_bytes > FAIR_BYTES)
-            worst = max(large, key=lambda one: (not one.protocol.is_identified, one.counted_bytes))
-            self._drop(worst, "memory")
+        for worst in self._worst_first():
+            if self._held_bytes <= MAX_HELD_BYTES or connection not in self._open:
+                return
+            if worst in self._open:
+                self._drop(worst, "memory")
+
+    def _worst_first(self) -> list[C]:
+        held = Counter[int]()
+        for one in self._open:
+            held[one.application] += one.counted_bytes
+
+        def blame(one: C) -> tuple[bool, int, int]:
+            is_large_stranger = not one.protocol.is_identified and one.counted_bytes > FAIR_BYTES
+            return is_large_stranger, held[one.application], one.counted_bytes
+
+        return sorted([one for one in self._open if one.counted_bytes], key=blame, reverse=True)
 
     def mark_stuck(self, now: float) -> list[C]:
         """The connections whose answers have got stuck since the last call."""
@@ -317,7 +334,7 @@ class Strangers(Generic[C]):
 SMALL_BYTES = 2**10  # smaller answers are not counted: a connection's queue holds 256 KiB of them
 RECEIPT_BYTES = 2**19  # of answers between two receipts
 CLOGGED_BYTES = 16 * 2**20  # of answers to one connection; above it, its reads wait
-CROWDED_BYTES = 256 * 2**20  # of answers to all connections; above it, all reads wait
+CROWDED_BYTES = 256 * 2**20  # of all answers; above its share, an application's reads wait
 CROWDED_SLOW_S = 2.0  # in place of SLOW_S then
 # Above it, large answers to reads that had already begun are dropped.
 MAX_UNREAD_ANSWER_BYTES = 2 * CROWDED_BYTES
@@ -342,27 +359,39 @@ class _Answers:
     ``progress_at``: when the last one was done."""
 
     progress_at: float
+    application: int
     receipts: deque[tuple[Receipt, int]] = field(default_factory=deque)
     size_bytes: int = 0
 
 
 class UnreadAnswers:
     """The answers that have not left the node yet. ``identities``: of the connections that have
-    sent requests, by descriptor.
+    sent requests, by descriptor. ``application_of`` takes such an identity.
 
     ZeroMQ says when it is done with a buffer that it was lent. That receipt costs as much as a
     request, so only one answer in RECEIPT_BYTES gets one: when it has left, so have those before.
     """
 
-    def __init__(self, identities: dict[int, bytes], hang_up: HangUp) -> None:
+    def __init__(
+        self,
+        identities: dict[int, bytes],
+        hang_up: HangUp,
+        application_of: Callable[[bytes], int] = lambda _: TRUSTED,
+    ) -> None:
+        self._application_of = application_of
+        self._held = Counter[int]()  # bytes, by application
         self._identities = identities
         self._hang_up = hang_up
         self._queues: dict[bytes, _Answers] = {}
         self._uncounted: dict[bytes, int] = {}  # bytes since the last receipt
         self.size_bytes = 0
 
-    def has_room_for(self, size: int) -> bool:
-        return size < RECEIPT_BYTES or self.size_bytes <= MAX_UNREAD_ANSWER_BYTES
+    def has_room_for(self, identity: bytes, size: int) -> bool:
+        return size < RECEIPT_BYTES or self._is_within(identity, MAX_UNREAD_ANSWER_BYTES)
+
+    def _is_within(self, identity: bytes, limit: int) -> bool:
+        """Whether the connection's application is within its share of this limit."""
+        return may_take(self._held, self._application_of(identity), limit, 0)
 
     def needs_receipt(self, identity: bytes, size: int) -> bool:
         return size + self._uncounted.get(identity, 0) >= RECEIPT_BYTES
@@ -370,10 +399,11 @@ class UnreadAnswers:
     def sent(self, identity: bytes, size: int, receipt: Receipt | None, now: float) -> None:
         size += self._uncounted.pop(identity, 0)
         if receipt is not None:
-            queue = self._queues.setdefault(identity, _Answers(now))
+            queue = self._queues.setdefault(identity, _Answers(now, self._application_of(identity)))
             queue.receipts.append((receipt, size))
             queue.size_bytes += size
             self.size_bytes += size
+            self._held[queue.application] += size
             return
         self._uncounted[identity] = size
         if len(self._uncounted) > 2 * len(self._identities):  # most are of closed connections
@@ -383,23 +413,26 @@ class UnreadAnswers:
     def is_clogged(self, identity: bytes) -> bool:
         """Whether this connection's reads must wait, as of the last `recount`."""
         queue = self._queues.get(identity)
-        return self.size_bytes > CROWDED_BYTES or (
+        return not self._is_within(identity, CROWDED_BYTES) or (
             queue is not None and queue.size_bytes > CLOGGED_BYTES
         )
 
     def recount(self, now: float) -> None:
         """Forget the answers that have left, and hang up on clients that do not read."""
-        slow_s = CROWDED_SLOW_S if self.size_bytes > CROWDED_BYTES else SLOW_S
+        crowded = [one for one in self._held if not may_take(self._held, one, CROWDED_BYTES, 0)]
         for identity, queue in tuple(self._queues.items()):
+            slow_s = CROWDED_SLOW_S if queue.application in crowded else SLOW_S
             while queue.receipts and queue.receipts[0][0].done:
                 _, size = queue.receipts.popleft()
                 queue.size_bytes, queue.progress_at = queue.size_bytes - size, now
                 self.size_bytes -= size
+                self._held[queue.application] -= size
             if not queue.receipts:
                 del self._queues[identity]
             elif now > queue.progress_at + slow_s:
                 queue.progress_at = now
                 self._drop(identity, queue.size_bytes)
+        self._held = +self._held  # without the zeros
 
     def _drop(self, identity: bytes, held_bytes: int) -> None:
         for descriptor in [fd for fd, known in self._identities.items() if known == identity]:

@@ -147,6 +147,14 @@ class ColdMovePart:
 
 
 @dataclass(frozen=True, slots=True)
+class ColdCutChannels:
+    """Close the channels of the transfers with these tokens. Each is then answered as usual."""
+
+    token: int
+    transfers: Annotated[tuple[int, ...], Form(tuple)]
+
+
+@dataclass(frozen=True, slots=True)
 class ColdRemoveParts:
     """Unlink these files; spaces separate their names."""
 
@@ -185,7 +193,14 @@ class ColdLoad:
     slots: _Copied = field(repr=False)
 
 
-ColdPartCommand = ColdCreatePart | ColdMovePart | ColdRemoveParts | ColdListParts | ColdSyncParts
+ColdPartCommand = (
+    ColdCreatePart
+    | ColdMovePart
+    | ColdCutChannels
+    | ColdRemoveParts
+    | ColdListParts
+    | ColdSyncParts
+)
 ColdLedgerCommand = ColdCommit | ColdLoad
 ColdCommand = (
     ColdWrite

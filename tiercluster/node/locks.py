@@ -10,11 +10,15 @@ the first request for one of its locks:
 
 That is enough for any TTL, because a holder renews a lock that would last longer than
 LOCK_GRACE_S (`calls/holds.py`). Versions grow across owners, and so does `fence`.
+
+A lock counts against the share of the application that took it, and ends with that application's
+right to take it (decision 0074).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from math import inf
 from typing import NamedTuple, TypeGuard
@@ -26,6 +30,7 @@ from tiercluster.cluster.protocol.messages import (
     EVER,
     IN_DOUBT,
     LOCK_GRACE_S,
+    TRUSTED,
     Delete,
     Fields,
     Flags,
@@ -43,6 +48,8 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
+from tiercluster.node.access.admitted import Admitted
+from tiercluster.node.access.shares import may_take
 from tiercluster.node.entries.store import Directory
 from tiercluster.node.membership.slots import SlotOwnership, SlotState
 from tiercluster.tiermap import Member, NodeState, process_of
@@ -58,13 +65,14 @@ _VERBS = Store, Delete, Peek
 _MALFORMED = Status.BAD_REQUEST, Refusal("not a way to take, extend or renew a lock"), b""
 _MIXED = Status.BAD_REQUEST, Refusal("locks and other keys in one request"), b""
 _ASKING = Status.RETRY, Refusal("asking the other members for the locks they granted"), b""
-_FULL = Status.SHED, Refusal("this node holds too many locks"), b""
+_FULL = Status.SHED, Refusal("this node, or this application on it, holds too many locks"), b""
 
 MAX_LOCKS = 100_000  # held at one time; more are refused
 ASK_S = 0.25  # between two questions to a member that does not answer
 TIMEOUT_S = 2.0  # after asking for this long, go on as if it had crashed
 SWEEP_S = 0.25  # between two sweeps for expired locks
 SWEEP_SLOTS = 64  # in one sweep
+REVIEWED_LOCKS = 5000  # after so many, a sweep reviews no further slot
 
 REFUSED = 0  # in place of a version
 
@@ -98,6 +106,7 @@ class LockRequests:
     def handle(self, request: Request, slots: Sequence[int], origin: Origin, now: float) -> Answer:
         """As `Verbs.handle`, for a request that `is_about_locks`."""
         args, body = request.fields, request.body
+        application = request.sender.application
         assert is_about_locks(args)
         if not all(map(is_lock, args.keys)):
             return _MIXED
@@ -107,33 +116,46 @@ class LockRequests:
             return _ASKING
         match args:
             case Store(mode=Mode.REPLACE):
-                return self._renew(args, slots, body, now)
+                return self._renew(args, slots, body, application, now)
             case Store():
-                return self._grant(args, slots[0], body, now)
+                return self._grant(args, slots[0], body, application, now)
             case Delete():
                 return self._delete(args, slots, now)
             case Peek():
                 return self._peek(args, slots, now)
 
-    def _grant(self, args: Store, slot: int, body: bytes, now: float) -> Answer:
+    def _grant(self, args: Store, slot: int, body: bytes, application: int, now: float) -> Answer:
         key, ttl = args.keys[0], args.ttls[0] or 0.0
         if args.mode == Mode.CAS:
-            version: int | None = self.table.extend(key, slot, args.versions[0], ttl, now)
+            version: int | None = self.table.extend(
+                key, slot, args.versions[0], ttl, now, application
+            )
         else:
-            version = self.table.add(key, slot, CLAIM.unpack(body)[0] if body else 0, ttl, now)
+            holder = CLAIM.unpack(body)[0] if body else 0
+            version = self.table.add(key, slot, holder, ttl, now, application)
         return _FULL if version is None else (Status.OK, Stored((version,)), b"")
 
-    def _renew(self, args: Store, slots: Sequence[int], body: bytes, now: float) -> Answer:
+    def _renew(
+        self, args: Store, slots: Sequence[int], body: bytes, application: int, now: float
+    ) -> Answer:
         rows = zip(args.keys, slots, args.ttls, CLAIM.iter_unpack(body), strict=True)
-        return Status.OK, Stored(tuple([self._renew_one(*row, now) for row in rows])), b""
+        versions = [self._renew_one(*row, application, now) for row in rows]
+        return Status.OK, Stored(tuple(versions)), b""
 
     def _renew_one(
-        self, key: bytes, slot: int, ttl: float | None, claim: tuple[int, int, bool], now: float
+        self,
+        key: bytes,
+        slot: int,
+        ttl: float | None,
+        claim: tuple[int, int, bool],
+        application: int,
+        now: float,
     ) -> int:
         holder, version, may_put_back = claim
         if ttl is None or ttl <= 0:
             return self.table.release(key, slot, lambda held: held.holder == holder, now)
-        return self.table.renew(key, slot, Held(version, holder, now + ttl), may_put_back, now)
+        own = Held(version, holder, now + ttl, application)
+        return self.table.renew(key, slot, own, may_put_back, now)
 
     def _delete(self, args: Delete, slots: Sequence[int], now: float) -> Answer:
         def matches(held: Held) -> bool:
@@ -211,6 +233,10 @@ class LockTable:
         self._served = [inf] * SLOTS  # since when
         self._since = [inf] * SLOTS  # since when no change of a lock is unknown; see `prepare`
         self._open: dict[int, dict[bytes, Held]] = {}
+        self._counts = Counter[int]()  # of the locks in open slots, by application
+        self._slot_counts = defaultdict[int, Counter[int]](Counter)
+        self._admitted: Admitted | None = None  # None: there are no credentials
+        self._unreviewed: dict[int, frozenset[int]] = {}  # slots, each with `Admitted.replaced`
         self._queries: dict[str, tuple[int, float, float]] = {}  # slot, first and last time
         self._inherited: tuple[Locks, float] | None = None  # from an earlier process, and its time
         self._is_stopped = False
@@ -220,7 +246,7 @@ class LockTable:
 
     @property
     def count(self) -> int:
-        return sum(map(len, self._open.values()))
+        return self._counts.total()
 
     def keys(self, slot: int, now: float) -> list[bytes]:
         """The locks that are held in a slot, as far as this node has been asked about them."""
@@ -228,24 +254,34 @@ class LockTable:
 
     # --- requests, each after `prepare` ---------------------------------------------------------
 
-    def add(self, key: bytes, slot: int, holder: int, ttl: float, now: float) -> int | None:
+    def add(
+        self, key: bytes, slot: int, holder: int, ttl: float, now: float, application: int = TRUSTED
+    ) -> int | None:
         """Take a lock and return its version, also if ``holder`` already has the lock. REFUSED if
-        another client holds it or the slot is in doubt; None if the table is full."""
+        another client holds it or the slot is in doubt; None if there is no room for it."""
         if (held := self._find(key, slot, now)) is not None:
             return held.version if holder and held.holder == holder else REFUSED
         if self._is_in_doubt(slot, now):
             self.refused += 1
             return REFUSED
-        if self._is_full(slot):
+        if not self._has_room(slot, application):
             return None
-        return self._put(key, slot, Held(self._next_version(), holder, now + ttl))
+        return self._put(key, slot, Held(self._next_version(), holder, now + ttl, application))
 
-    def extend(self, key: bytes, slot: int, version: int, ttl: float, now: float) -> int:
+    def extend(
+        self,
+        key: bytes,
+        slot: int,
+        version: int,
+        ttl: float,
+        now: float,
+        application: int = TRUSTED,
+    ) -> int:
         """The new version; REFUSED unless the lock is known here with that version."""
         held = self._find(key, slot, now)
         if held is None or held.version != version:
             return REFUSED
-        return self._put(key, slot, Held(self._next_version(), held.holder, now + ttl))
+        return self._put(key, slot, Held(self._next_version(), held.holder, now + ttl, application))
 
     def renew(self, key: bytes, slot: int, own: Held, may_put_back: bool, now: float) -> int:
         """Renew the lock ``own``, as its holder knows it, and return the version, or REFUSED.
@@ -258,7 +294,7 @@ class LockTable:
             if own.version < held.version:  # extended since this renewal was sent
                 return held.version
             return self._put(key, slot, own if own.expires > held.expires else held)
-        has_place = held.version < own.version if held is not None else not self._is_full(slot)
+        has_place = held.version < own.version if held else self._has_room(slot, own.application)
         is_taken = may_put_back and has_place and self._is_in_doubt(slot, now)
         return self._put(key, slot, own) if is_taken else REFUSED
 
@@ -270,7 +306,10 @@ class LockTable:
         # 3. The last owner wakes up and reports. Opened from that record, the slot would have the
         #    lock again, for its whole TTL.
         locks, held = self._open.setdefault(slot, {}), self._find(key, slot, now)
-        return locks.pop(key).version if held is not None and matches(held) else REFUSED
+        if held is None or not matches(held):
+            return REFUSED
+        self._count(slot, locks.pop(key), -1)
+        return held.version
 
     def peek(self, key: bytes, slot: int, now: float) -> tuple[int, float]:
         """Version and seconds left; IN_DOUBT while it may have a holder; (0, 0.0) if it is free."""
@@ -285,14 +324,68 @@ class LockTable:
         return held if held is not None and held.expires > now else None
 
     def _put(self, key: bytes, slot: int, held: Held) -> int:
-        self._open.setdefault(slot, {})[key] = held
+        locks = self._open.setdefault(slot, {})
+        if key in locks:
+            self._count(slot, locks[key], -1)
+        locks[key] = held
+        self._count(slot, held, 1)
         return held.version
+
+    def _count(self, slot: int, held: Held, change: int) -> None:
+        for counts in self._counts, self._slot_counts[slot]:
+            counts[held.application] += change
+            if not counts[held.application]:
+                del counts[held.application]
+
+    def _set_locks(self, slot: int, locks: dict[bytes, Held]) -> None:
+        """Open a slot with these locks, in place of any that it has."""
+        self._open[slot] = locks
+        self._counts -= self._slot_counts[slot]
+        self._slot_counts[slot] = Counter([held.application for held in locks.values()])
+        self._counts += self._slot_counts[slot]
 
     def _is_in_doubt(self, slot: int, now: float) -> bool:
         return self._serving_time(now) - self._since[slot] < LOCK_GRACE_S
 
-    def _is_full(self, slot: int) -> bool:
-        return len(self._open.get(slot, ())) >= MAX_REPORTED or self.count >= MAX_LOCKS
+    def _has_room(self, slot: int, application: int) -> bool:
+        is_free_here = may_take(self._slot_counts[slot], application, MAX_REPORTED)
+        return is_free_here and may_take(self._counts, application, MAX_LOCKS)
+
+    # --- revocation -----------------------------------------------------------------------------
+
+    def keep_only(self, admitted: Admitted) -> None:
+        """End the locks that these credentials could not take. All at once would stall the shard,
+        so a slot is reviewed by a sweep, or before its next request."""
+        self._admitted = admitted
+        for slot in range(SLOTS):
+            self._unreviewed[slot] = admitted.replaced.union(self._unreviewed.get(slot, ()))
+
+    def _review(self, slot: int, now: float) -> int:
+        """Apply `keep_only` to a slot and its record. Returns how many locks they have."""
+        replaced = self._unreviewed.pop(slot)
+        record = self._records.of[slot]
+        self._records.of[slot] = record._replace(locks=self._reviewed(record.locks, replaced, now))
+        if locks := self._open.get(slot, {}):
+            self._set_locks(slot, self._reviewed(locks, replaced, now))
+        return len(record.locks) + len(locks)
+
+    def _reviewed(
+        self, locks: Mapping[bytes, Held], replaced: Container[int], now: float
+    ) -> dict[bytes, Held]:
+        """The locks, of which those of revoked credentials can no longer be renewed, and last for
+        at most LOCK_GRACE_S."""
+        # They must not end at once:
+        # 1. A holder renews its lock. It may now rely on it for LOCK_GRACE_S (`Hold.safe_until`).
+        # 2. Its credential is revoked. Its connections are closed, so nobody can tell it.
+        # 3. Another client would get the lock while the first is still sure that it has it.
+        reviewed = dict(locks)
+        if (admitted := self._admitted) is None:
+            return reviewed
+        for key, held in locks.items():
+            if held.application in replaced or not admitted.may_write(held.application, key):
+                expires = min(held.expires, now + LOCK_GRACE_S)
+                reviewed[key] = Held(held.version, 0, expires, held.application)
+        return reviewed
 
     # --- what earlier owners granted ------------------------------------------------------------
 
@@ -303,6 +396,8 @@ class LockTable:
         If the locks cannot be known, the slot is in doubt. It then stays unopened until a lock
         changes, because a member that was only frozen may still send its report.
         """
+        if slot in self._unreviewed:
+            self._review(slot, now)
         if slot in self._open:
             return True
         self._served[slot] = min(self._served[slot], self._serving_time(now))
@@ -312,7 +407,7 @@ class LockTable:
         clear_s = record.clear_s if record.through >= needed else 0.0
         self._since[slot] = self._served[slot] - clear_s
         if record.exact >= needed:
-            self._open[slot] = dict(record.locks)
+            self._set_locks(slot, self._reviewed(record.locks, (), now))
         return True
 
     def _needed(self, slot: int, now: float) -> int | None:
@@ -437,6 +532,7 @@ class LockTable:
         served_s, self._served[slot] = max(at - self._served[slot], 0.0), inf
         if slot in self._open:
             record = SlotRecord(version, self._open.pop(slot), version, at - self._since[slot])
+            self._counts -= self._slot_counts.pop(slot, Counter())
         if gained <= record.exact < version:
             record = record._replace(exact=version)
         if gained <= record.through < version:
@@ -470,7 +566,10 @@ class LockTable:
             self._swept = slot = (self._swept + 1) % SLOTS
             self._records.sweep(slot, now)
             if self._open.get(slot):
-                self._open[slot] = alive(self._open[slot], now)
+                self._set_locks(slot, alive(self._open[slot], now))
+        reviewed = 0
+        while self._unreviewed and reviewed < REVIEWED_LOCKS:
+            reviewed += self._review(next(iter(self._unreviewed)), now)
 
 
 def _gained(slots: Sequence[int], gained: Sequence[int]) -> dict[int, int]:
@@ -484,6 +583,7 @@ class Held:
     version: int
     holder: int
     expires: float
+    application: int = TRUSTED
 
 
 class SlotRecord(NamedTuple):
@@ -595,6 +695,7 @@ class Records:
             holders=tuple([held.holder for _, held in locks]),
             # Rounded up: the next owner must not treat a held lock as expired.
             left_ms=tuple([_ms(held.expires - now + 0.001) for _, held in locks]),
+            applications=tuple([held.application for _, held in locks]),
         )
 
     def sweep(self, slot: int, now: float) -> None:
@@ -613,13 +714,15 @@ def _ms(seconds: float) -> int:
 def _is_consistent(report: Locks) -> bool:
     of_slots = {*map(len, (report.slots, report.exact, report.through, report.clear_ms))}
     of_locks = {*map(len, (report.keys, report.versions, report.holders, report.left_ms))}
+    of_locks.add(len(report.applications or report.keys))
     return len(of_slots) == len(of_locks) == 1 and all(0 <= slot < SLOTS for slot in report.slots)
 
 
 def _by_slot(report: Locks, reported_at: float) -> dict[int, dict[bytes, Held]]:
     slots: dict[int, dict[bytes, Held]] = {}
-    rows = zip(report.keys, report.versions, report.holders, report.left_ms, strict=True)
-    for key, version, holder, left_ms in rows:
+    applications = report.applications or [TRUSTED] * len(report.keys)
+    columns = report.keys, report.versions, report.holders, report.left_ms, applications
+    for key, version, holder, left_ms, application in zip(*columns, strict=True):
         expires = reported_at + min(left_ms / 1000, MAX_TTL_S)
-        slots.setdefault(slot_of(key), {})[key] = Held(version, holder, expires)
+        slots.setdefault(slot_of(key), {})[key] = Held(version, holder, expires, application)
     return slots

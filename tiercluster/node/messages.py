@@ -14,6 +14,7 @@ from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.tiermap import TierMap
 from tiercluster.tiermap.types import TIERS, Evidence, MapState, Tier
 
+from .access.admitted import Admitted
 from .failures import Failure, FailureKind
 from .latency import IDLE, Pace
 from .security import NodeKeys, RedisSecrets
@@ -363,6 +364,13 @@ class UseKeys:
 
 
 @dataclass(frozen=True, slots=True)
+class UseCredentials:
+    """What the core needs to know of `UseKeys`, to end what revoked credentials hold."""
+
+    admitted: Admitted
+
+
+@dataclass(frozen=True, slots=True)
 class KeysNotRenewed:
     """A reload was refused, so the keys in use are not those in the directory."""
 
@@ -376,6 +384,7 @@ class UseRedisSecrets:
 
 ShardOrder = (
     UseKeys
+    | UseCredentials
     | KeysNotRenewed
     | UseRedisSecrets
     | UseMap

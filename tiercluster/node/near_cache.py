@@ -13,6 +13,7 @@ time, so a bucket may name a client that no longer watches the key.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from itertools import islice
 from typing import NamedTuple
@@ -21,6 +22,7 @@ from xxhash import xxh3_64_intdigest
 
 from tiercluster.cluster.protocol.messages import (
     MISS,
+    TRUSTED,
     Invalidated,
     Result,
     Values,
@@ -30,6 +32,8 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.values.serialization import TO_ENCODINGS
 
+from .access.admitted import Admitted
+from .access.shares import may_take
 from .effects import Watching
 
 # How long a near copy may be served after its client asked this node. Never longer than the node's
@@ -39,7 +43,7 @@ _SUBSCRIPTION_BITS = 40
 
 MAX_WATCHERS = 1000
 MAX_A_WATCHER = 100_000  # keys; above it the client is told to drop everything
-MAX_WATCHES = 200_000  # of all clients; above it the one with the most must drop everything
+MAX_WATCHES = 200_000  # of all clients; above it one must drop everything (`_largest`)
 MAX_INVALIDATED_KEYS = 1000  # per message
 MAX_PREFIX_KEYS = 5000  # watched, of one prefix delete; above it all clients must drop everything
 TIDY_KEYS = 2000  # dropped watches that leave the buckets in one `expire`
@@ -56,9 +60,19 @@ class InvalidationBatch(NamedTuple):
 class Watcher:
     """One client: its connection, its keys, and the changes to report."""
 
-    __slots__ = ("changed", "everything", "identity", "keys", "seq", "subscription", "until")
+    __slots__ = (
+        "application",
+        "changed",
+        "everything",
+        "identity",
+        "keys",
+        "seq",
+        "subscription",
+        "until",
+    )
 
-    def __init__(self, identity: bytes, subscription: int) -> None:
+    def __init__(self, identity: bytes, subscription: int, application: int) -> None:
+        self.application = application
         self.identity = identity
         self.subscription = subscription
         self.until = 0.0
@@ -100,6 +114,7 @@ class InvalidationTable:
         self.has_invalidations = False
         self._subscription = subscription
         self._watchers: dict[bytes, Watcher] = {}
+        self._counts = Counter[int]()  # of the watchers, by application
         # Most keys have one watcher, some have several. By slot, like the directory.
         self._buckets: tuple[_Bucket, ...] = tuple(_Bucket() for _ in range(SLOTS))
         self._open: dict[Watcher, None] = {}  # those with something to report
@@ -108,17 +123,25 @@ class InvalidationTable:
 
     # --- clients --------------------------------------------------------------------------------
 
-    def renew(self, client: bytes, identity: bytes, subscription: int, now: float) -> Watching:
+    def renew(
+        self,
+        client: bytes,
+        identity: bytes,
+        subscription: int,
+        now: float,
+        application: int = TRUSTED,
+    ) -> Watching:
         """Renew a client's ``subscription``, or start a new one. Returns the subscription now in
         force and the number of its last message; NOT_WATCHING if there are too many clients."""
         watcher = self._watchers.get(client)
         if watcher is None or watcher.subscription != subscription or watcher.identity != identity:
             self._leave(client)
-            if len(self._watchers) >= MAX_WATCHERS:
+            if not may_take(self._counts, application, MAX_WATCHERS):
                 self.refused += 1
                 return NOT_WATCHING
             self._subscription += 1
-            watcher = self._watchers[client] = Watcher(identity, self._subscription)
+            watcher = self._watchers[client] = Watcher(identity, self._subscription, application)
+            self._counts[application] += 1
         watcher.until = now + WATCHER_S
         self._seal(watcher)
         return Watching(watcher.subscription, watcher.seq)
@@ -129,9 +152,15 @@ class InvalidationTable:
             self._leave(client)
         self._tidy(TIDY_KEYS)
 
+    def keep_only(self, admitted: Admitted) -> None:
+        """Forget the clients of revoked applications."""
+        for client in [c for c, w in self._watchers.items() if not admitted.knows(w.application)]:
+            self._leave(client)
+
     def _leave(self, client: bytes) -> None:
         watcher = self._watchers.pop(client, None)
         if watcher is not None:
+            self._counts[watcher.application] -= 1
             self._unwatch_all(watcher)
             self._open.pop(watcher, None)
 
@@ -155,7 +184,14 @@ class InvalidationTable:
             self._drop(watcher)
         while self.count + more > MAX_WATCHES and self.count:
             self.emptied += 1
-            self._drop(max(self._watchers.values(), key=lambda w: len(w.keys)))
+            self._drop(self._largest())
+
+    def _largest(self) -> Watcher:
+        """The client with the most watches, of the application with the most."""
+        held = Counter[int]()
+        for watcher in self._watchers.values():
+            held[watcher.application] += len(watcher.keys)
+        return max(self._watchers.values(), key=lambda w: (held[w.application], len(w.keys)))
 
     def _add(self, watcher: Watcher, key: bytes, slot: int) -> bool:
         if key in watcher.keys:

@@ -28,7 +28,7 @@ import re
 import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from tiercluster.cluster.net.curve_keys import (
@@ -96,7 +96,8 @@ class NodeKeys:
     def credentials(self) -> Mapping[bytes, Credential]:
         """Whose each public key is."""
         nodes = {public: Credential(f"(node {node})", Role.NODE) for node, public in self.nodes}
-        return {**self.clients, **dict.fromkeys(self.admins, OPERATOR), **nodes}
+        found = {**self.clients, **dict.fromkeys(self.admins, OPERATOR), **nodes}
+        return {key: replace(one, public_key=key) for key, one in found.items()}
 
     @property
     def restrictions(self) -> Mapping[str, Rights]:

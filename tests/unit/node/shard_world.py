@@ -8,6 +8,7 @@ from dataclasses import replace
 from unittest.mock import patch
 
 from tiercluster.cluster.protocol.messages import (
+    UNBOUND,
     Counter,
     Delete,
     Fault,
@@ -142,6 +143,7 @@ class World:
         self.reports: list[ShardReport] = []
         self.invalidations: list[InvalidationBatch] = []
         self.rid = 0
+        self.sender = UNBOUND  # of the next requests
         self.incarnation = 1
         self.map = TierMap("c", 1, 1, (Member(ME, "a:1"), Member(OTHER, "a:2")), "")
         self.shard.wall.offset_s = 1_000_000.0
@@ -266,6 +268,7 @@ class World:
         self.rid += 1
         kind = kind or KINDS[type(fields).__name__]
         request = Request(kind, self.rid, self.map.version, 0, CLIENT, False, fields, body)
+        request = replace(request, sender=self.sender)
         keys = fields.keys if isinstance(fields, Transact) else ()
         origin = Origin(b"me", self.rid, kind, deadline, keys=keys)
         answered = handle(self.shard, request, origin, self.now)

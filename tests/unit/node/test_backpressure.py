@@ -11,6 +11,9 @@ import pytest
 from tiercluster.node import backpressure
 from tiercluster.node.backpressure import (
     AHEAD_BYTES,
+    CLOGGED_BYTES,
+    CROWDED_BYTES,
+    CROWDED_SLOW_S,
     FAIR_BYTES,
     HEARTBEAT_BYTES_PER_S,
     MAX_AHEAD_BYTES,
@@ -40,8 +43,11 @@ class TcpWorld:
         cast(Mock, connection.protocol).held_bytes = self.running_bytes
         self.limits.remove(connection)
 
-    def connect(self, *, is_identified: bool = True, held_bytes: int = 0) -> Connection:
+    def connect(
+        self, *, is_identified: bool = True, held_bytes: int = 0, application: int = 0
+    ) -> Connection:
         connection = Connection(0.0)
+        connection.application = application
         connection.protocol = Mock(
             is_identified=is_identified, held_bytes=held_bytes, output=Output()
         )
@@ -140,11 +146,32 @@ def test_a_client_that_reads_again_has_to_wait_again() -> None:
 def test_only_large_answers_are_refused_when_too_many_are_unread() -> None:
     unread, receipt = UnreadAnswers({1: b"c"}, Mock()), Mock(done=False)
     unread.sent(b"c", MAX_UNREAD_ANSWER_BYTES + 1, receipt, 0.0)
-    assert unread.has_room_for(RECEIPT_BYTES - 1)
-    assert not unread.has_room_for(RECEIPT_BYTES)
+    assert unread.has_room_for(b"c", RECEIPT_BYTES - 1)
+    assert not unread.has_room_for(b"c", RECEIPT_BYTES)
     receipt.done = True
     unread.recount(0.0)
-    assert unread.has_room_for(RECEIPT_BYTES)
+    assert unread.has_room_for(b"c", RECEIPT_BYTES)
+
+
+def test_the_unread_answers_of_one_application_hold_up_only_its_own_reads() -> None:
+    identities = {fd: bytes((1, fd)) for fd in range(CROWDED_BYTES // CLOGGED_BYTES + 1)}
+    identities[99], hang_up = b"\2", Mock()
+    unread = UnreadAnswers(identities, hang_up, lambda identity: identity[0])
+    for identity in identities.values():
+        unread.sent(identity, CLOGGED_BYTES, Mock(done=False), 0.0)
+    assert [unread.is_clogged(one) for one in (b"\1new", b"\2")] == [True, False]
+    unread.recount(CROWDED_SLOW_S + 1)
+    assert list(identities) == [99]
+
+
+def test_many_small_connections_of_one_application_give_way_to_a_large_one_of_another() -> None:
+    world = TcpWorld()
+    small = [
+        world.connect(held_bytes=FAIR_BYTES, application=1)
+        for _ in range(MAX_HELD_BYTES // FAIR_BYTES)
+    ]
+    world.connect(held_bytes=2 * FAIR_BYTES, application=2)
+    assert world.dropped == [(one, "memory") for one in small[:2]]
 
 
 class RequestsWorld:

@@ -102,6 +102,12 @@ class Places:
         self._open.pop(fd, None)
         self.keys.pop(fd, None)
 
+    def hand_over(self, old: int, new: int) -> None:
+        """Give the place of one connection to another, and forget the first."""
+        del self._open[new]
+        self._open = {new if fd == old else fd: None for fd in self._open}
+        self.keys.pop(old, None)
+
     def clear(self) -> None:
         self._open.clear()
         self.keys.clear()
@@ -156,6 +162,13 @@ class Connections:
         for fd in self._places:
             if self.keys.get(fd, b"") not in keys:
                 self.shut(fd)
+
+    def displace(self, old: int, new: int) -> None:
+        """Close a connection, and give its place to one that is `without_room`."""
+        self._places.hand_over(old, new)
+        self.without_room = self._places.without_room()
+        self.hung_up += 1
+        self.shut(old)
 
     def shut(self, fd: int) -> None:
         """Close a connection. ZeroMQ cannot do it, so the system shuts it down, and ZeroMQ's thread

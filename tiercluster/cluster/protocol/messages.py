@@ -41,6 +41,7 @@ MAX_TRANSACTION_COMMANDS = 1000
 MAX_TRANSACTION_BYTES = 16 * 2**20  # of its commands; of the values that it writes; of its answers
 MAX_KEPT_ANSWER_BYTES = 1024  # of a transaction; the retry of one with a longer answer is "unknown"
 CLIENT_ID_BYTES = 8
+TRUSTED = 0  # in place of an application: a node, the operator, or anybody without credentials
 PRIOR_S = 8.0  # a call that began longer ago names no `prior` request
 IDEMPOTENCY_KEY_BYTES = 20  # in a Replicate: client, request id, ms for which the answer is kept
 MISS = -1  # in place of a value's size
@@ -860,6 +861,7 @@ class Locks(Fields, Result):
     versions: Int64s = ()
     holders: Int64s = ()
     left_ms: Int64s = ()
+    applications: Int64s = ()  # may be empty: all are TRUSTED
 
 
 @message
@@ -1067,6 +1069,24 @@ REPEATABLE_WRITES = frozenset((Kind.DELETE, Kind.TOUCH, Kind.DELETE_PREFIX))
 # --- Whole messages -------------------------------------------------------------------------------
 
 
+@dataclass(frozen=True, slots=True)
+class Sender:
+    """What a node knows of a request's credential.
+
+    Attributes:
+        application: A number for its name, which is the same on all nodes and outlasts a rotation.
+        public_key: The key that it has shown; empty without credentials.
+        may_read: Whether the answer may name a namespace; None: it may name all.
+    """
+
+    application: int = TRUSTED
+    public_key: bytes = b""
+    may_read: Callable[[bytes | None], bool] | None = None
+
+
+UNBOUND = Sender()
+
+
 @message
 class Request:
     """Times here and in a Reply are on the answering node's monotonic clock; deadline 0: none.
@@ -1078,7 +1098,7 @@ class Request:
     such request was sent, on the receiver's clock, or earlier.
 
     ``words`` is never sent: the body of a `Transact`, if the node has unpacked it already. Nor is
-    ``may_read``, which says whether the answer may name a namespace; None: it may name all."""
+    ``sender``, which the node fills in for the kinds that need it (`node/access/check.py`)."""
 
     kind: Kind
     rid: int
@@ -1091,7 +1111,7 @@ class Request:
     prior: int = 0
     began_ms: int = 0
     words: Sequence[bytes] | None = None
-    may_read: Callable[[bytes | None], bool] | None = None
+    sender: Sender = UNBOUND
 
 
 @message

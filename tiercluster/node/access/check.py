@@ -9,7 +9,7 @@ The reasons are in docs/decisions/0069-rights.md.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from hashlib import blake2b
 from typing import Any
@@ -17,6 +17,7 @@ from typing import Any
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     KINDS,
+    TRUSTED,
     WRITES,
     DeletePrefix,
     Fields,
@@ -28,6 +29,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Role,
     Route,
+    Sender,
     Status,
     Subscribe,
     WatchGet,
@@ -48,6 +50,7 @@ Need = tuple[Right, Sequence[bytes]]  # a right, to each of these encoded keys o
 Verdict = tuple[Status, Refusal] | None  # None: the request may go on
 
 _READ, _WRITE = Right.READ, Right.WRITE
+_MOVE = Kind.MOVE_PART
 
 
 def _need_to_find(find: FindParts) -> Need:
@@ -87,16 +90,29 @@ NEEDS: dict[Kind, Callable[[Any], Need]] = {
     ),
 }
 _AUDITED = frozenset((Kind.PROPOSE, Kind.DELETE_PREFIX))
-BOUND = WRITES | kinds_for(Route.NEAR_CACHE) | {Kind.SUBSCRIBE, Kind.USAGE}  # see `bind`
+# See `bind`.
+BOUND = WRITES | kinds_for(Route.NEAR_CACHE) | {Kind.SUBSCRIBE, Kind.USAGE, Kind.MOVE_PART}
 
 
 @dataclass(frozen=True)
 class Credential:
-    """The sender of a request. ``name`` is empty on a node without credentials."""
+    """The sender of a request. ``name`` and ``public_key`` are empty without credentials."""
 
     name: str
     role: Role
     rights: Rights = UNRESTRICTED
+    public_key: bytes = field(default=b"", compare=False)
+
+    @cached_property
+    def application(self) -> int:
+        """See `Sender`."""
+        if self.role is not Role.CLIENT:
+            return TRUSTED
+        return 1 + int.from_bytes(blake2b(encode_text(self.name), digest_size=7).digest())
+
+    @cached_property
+    def as_sender(self) -> Sender:
+        return Sender(self.application, self.public_key, self.rights.allows_reading)
 
     @cached_property
     def forbidden(self) -> frozenset[Kind]:
@@ -111,7 +127,7 @@ class Credential:
     @cached_property
     def checked(self) -> frozenset[Kind]:
         """The kinds for which `AccessCheck` or `bind` has anything to do."""
-        bound = BOUND if self.role is Role.CLIENT else ()
+        bound = BOUND if self.role is Role.CLIENT else {Kind.MOVE_PART}
         return self.forbidden.union(self.restricted, bound, _AUDITED if self.name else ())
 
 
@@ -187,21 +203,21 @@ def _described(command: bytes) -> str:
 
 
 def bind(sender: Credential, request: Request) -> Request:
-    """Confine an application's request to what is its own.
+    """Note the request's sender, and confine that of an application to what is its own.
 
     Saved answers and near-cache subscriptions are found by the client id, which the sender chooses.
     So each credential has ids of its own. That includes those without restrictions: otherwise a
     write that is retried while its credential gets some would be applied twice."""
     if sender.role is not Role.CLIENT:
-        return request
-    fields, may_read = request.fields, sender.rights.allows_reading
+        return replace(request, sender=sender.as_sender) if request.kind is _MOVE else request
+    fields = request.fields
     if type(fields) is WatchGet:
         fields = WatchGet(fields.keys, _own_id(sender, fields.watcher), fields.is_peek)
     elif type(fields) is Subscribe:
         fields = replace(fields, replay=False)  # a replay is for members, and names namespaces
     r, client = request, _own_id(sender, request.client)  # `replace` takes five times as long
     head = r.kind, r.rid, r.map_version, r.deadline_ms, client, r.retry
-    return Request(*head, fields, r.body, r.prior, r.began_ms, r.words, may_read)
+    return Request(*head, fields, r.body, r.prior, r.began_ms, r.words, sender.as_sender)
 
 
 def _own_id(sender: Credential, client: bytes) -> bytes:

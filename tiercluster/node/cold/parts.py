@@ -32,6 +32,7 @@ from tiercluster.node.cold_messages import (
     MAX_TRANSFERS,
     ColdAnswer,
     ColdCreatePart,
+    ColdCutChannels,
     ColdFailed,
     ColdListParts,
     ColdMovePart,
@@ -76,6 +77,9 @@ class PartWorkers:
         threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
 
     def carry_out(self, command: ColdPartCommand, connection: socket | None) -> None:
+        if isinstance(command, ColdCutChannels):
+            self._cut(command)
+            return
         if not isinstance(command, ColdMovePart):
             thread = self._syncing if isinstance(command, ColdSyncParts) else self._in_order
             thread.submit(self._change_directory, command)
@@ -89,6 +93,12 @@ class PartWorkers:
                 self._has_begun.set()
                 return
         transfer.refuse()
+
+    def _cut(self, command: ColdCutChannels) -> None:
+        for transfer in self._transfers:
+            if transfer.token in command.transfers:
+                transfer.cut()
+        self.send(ColdPartDone(command.token))
 
     def finish(self) -> None:
         """End all transfers, and wait until no file is open."""
@@ -189,6 +199,7 @@ class _Transfer:
         self._lock = threading.Lock()  # so that a channel is not closed while it is interrupted
         self._is_answered = self._is_at_disk = self._is_flushing = self._is_interrupted = False
         self._waited_s = 0.0
+        self.token = order.token
         self.thread = threading.Thread(target=self._run, name="transfer", daemon=True)
 
     # --- for other threads ------------------------------------------------------------------------
@@ -211,6 +222,12 @@ class _Transfer:
             self._is_interrupted = True
             if self._channel is not None:
                 self._channel.interrupt()
+
+    def cut(self) -> None:
+        with self._lock:
+            if self._channel is not None:
+                self._channel.discard_unsent()
+        self.interrupt()
 
     def _answer(self, outcome: ColdPartDone | Failure) -> None:
         with self._lock:

@@ -6,9 +6,12 @@ from the moment it is added. It goes when `Purge` has removed them all.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 
+from tiercluster.cluster.protocol.messages import TRUSTED
+from tiercluster.node.access.shares import may_take
 from tiercluster.node.ledger.table import Cut
 
 from .packed_index import Part
@@ -20,7 +23,8 @@ MAX_MARKS = 1024  # further prefix deletes wait until some have gone
 class Mark:
     """``cut``, ``ledger_cut``: the rows of a whole namespace, which left the indexes at once.
     ``count``: the removed entries that no caller knows of yet.
-    ``due``: when the next walk for it may begin."""
+    ``due``: when the next walk for it may begin.
+    ``application``: the one that has asked this node for it."""
 
     prefix: bytes
     slots: bytearray  # 1 for each that it covers
@@ -30,6 +34,7 @@ class Mark:
     count: int = 0
     due: float = 0.0
     is_counted: bool = False
+    application: int = TRUSTED
 
     @property
     def namespace(self) -> bytes:
@@ -46,6 +51,9 @@ class Clears:
 
     def __iter__(self) -> Iterator[Mark]:
         return (mark for marks in self.by_prefix.values() for mark in marks)
+
+    def has_room(self, application: int) -> bool:
+        return may_take(Counter([mark.application for mark in self]), application, MAX_MARKS)
 
     def add(self, mark: Mark) -> None:
         self.by_prefix.setdefault(mark.prefix, []).append(mark)

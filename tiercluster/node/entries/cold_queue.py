@@ -142,10 +142,12 @@ class ColdQueue:
         finish: Finish,
         now: float,
         deadline_s: float = SERVICE_DEADLINE_S,
-    ) -> None:
+    ) -> int:
         """Send a probe or a change of the store itself; the breaker does not count it. ``command``
-        gets the token."""
-        self._outbox.cold(command(self._begin(finish, now + deadline_s, _SERVICE)))
+        gets the token, which is also returned."""
+        token = self._begin(finish, now + deadline_s, _SERVICE)
+        self._outbox.cold(command(token))
+        return token
 
     def close_store(self, now: float) -> None:
         """Close the store without waiting for it. If that fails, the next probe finds out."""

@@ -143,7 +143,7 @@ class Verbs:
             case Scan():
                 return self.scan(args, origin, now)
             case DeletePrefix():
-                return self.delete_prefix(args, origin, now)
+                return self.delete_prefix(args, request.sender.application, origin, now)
             case _:
                 return Status.BAD_REQUEST, Refusal(f"{request.kind.name} is not a verb"), b""
 
@@ -675,16 +675,20 @@ class Verbs:
         self._walk.keys(listing, listed, now, everywhere=args.to_delete)
         return None
 
-    def delete_prefix(self, args: DeletePrefix, origin: Origin, now: float) -> Answer | None:
+    def delete_prefix(
+        self, args: DeletePrefix, application: int, origin: Origin, now: float
+    ) -> Answer | None:
         """With cursor 0, delete the keys here and on the replicas. With the cursor that this
         returns, count them, a page at a time. Entries that cannot be read are not counted."""
         if args.cursor:
             return self._count(args, origin, now) if args.cursor > 0 else _NO_CURSOR
         store, slots = self._store, self._owned(args.prefix)
-        if store.clears.count >= MAX_MARKS or self._replication.pressure(slots) & Pressure.MARKS:
+        has_room = store.clears.has_room(application)
+        if not has_room or self._replication.pressure(slots) & Pressure.MARKS:
             return _MANY_MARKS
         version = store.directory.next_version()
-        self._counting[version] = self._purge.clear(args.prefix, slots, version, now)
+        self._counting[version] = mark = self._purge.clear(args.prefix, slots, version, now)
+        mark.application = application
         if len(self._counting) > 2 * MAX_MARKS:
             del self._counting[next(iter(self._counting))]
         store.invalidation.invalidate_prefix(args.prefix, slots)

@@ -8,14 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from math import inf
+from typing import NamedTuple
 
-from tiercluster.cluster.protocol.messages import PartState
+from tiercluster.cluster.protocol.messages import UNBOUND, PartState, Sender
 from tiercluster.large.parts import Part
 from tiercluster.large.placement import Placement, takes_parts
+from tiercluster.node.access.admitted import Admitted
+from tiercluster.node.access.rights import Right
 from tiercluster.node.cold_messages import (
     ColdCreatePart,
+    ColdCutChannels,
     ColdListParts,
     ColdMovePart,
     ColdPartDone,
@@ -41,11 +46,19 @@ SYNC_LAG_S = 0.7  # a local client begins no file while one has been unsynced fo
 ABANDONED_S = 10.0  # without a write; then the reservation of a part ends
 
 
+class Moving(NamedTuple):
+    """A transfer that the cold process is carrying out, and the right that its sender needs."""
+
+    sender: Sender
+    needed: Right
+    part: Part
+
+
 class PartFiles:
     """Keeps the table of parts and the files on the disk in step.
 
     ``is_starting``: whether it is still open what the disk holds. ``moving``: the transfers
-    under way. ``are_shared``: clients write and map the files themselves."""
+    under way, by token. ``are_shared``: clients write and map the files themselves."""
 
     def __init__(
         self,
@@ -61,7 +74,7 @@ class PartFiles:
         self.is_starting, self._are_shared = is_starting, are_shared
         self._placement: Placement | None = None
         self._list_at, self._is_syncing = 0.0, False
-        self.moving = 0
+        self.moving: dict[int, Moving] = {}
 
     # --- what this node can do now ----------------------------------------------------------------
 
@@ -93,17 +106,30 @@ class PartFiles:
 
     # --- one part ---------------------------------------------------------------------------------
 
-    def create(self, held: HeldPart, done: Done, now: float) -> None:
+    def create(self, held: HeldPart, done: Done, now: float, sender: Sender) -> None:
         """Create the file of a part that was just reserved. ``done`` is as for `move`."""
         self.unlink(now)
-        self._submit(ColdCreatePart(0, held.part.pack()), held, True, done, now)
+        self._submit(ColdCreatePart(0, held.part.pack()), held, True, done, now, sender)
 
-    def move(self, held: HeldPart, order: ColdMovePart, done: Done, now: float) -> bool:
+    def move(
+        self, held: HeldPart, order: ColdMovePart, done: Done, now: float, sender: Sender = UNBOUND
+    ) -> bool:
         """A `Call` that reads or writes. Its result is a `ColdPartDone`; None if the disk has
         failed, or the part was removed meanwhile."""
         if is_possible := held in self._table and self.is_readable:
-            self._submit(order, held, order.is_write, done, now)
+            self._submit(order, held, order.is_write, done, now, sender)
         return is_possible
+
+    def keep_only(self, admitted: Admitted, now: float) -> None:
+        """Cut the channels that these credentials could not open."""
+        revoked = [
+            token
+            for token, (sender, needed, part) in self.moving.items()
+            if not admitted.allows(sender, needed, part.key)
+        ]
+        if revoked:
+            cut = partial(ColdCutChannels, transfers=tuple(revoked))
+            self._queue.submit(cut, lambda *_: None, now, DIRECTORY_S)
 
     def _submit(
         self,
@@ -112,12 +138,14 @@ class PartFiles:
         is_write: bool,
         done: Done,
         now: float,
+        sender: Sender,
     ) -> None:
         epoch, shrinks = self._tier.breaker.epoch, self._recovery.begun(COLD)
         operation = FailedOperation(is_write, epoch, shrinks, isinstance(order, ColdCreatePart))
 
         def finish(outcome: ColdResult, now: float) -> None:
-            self.moving, held.writes = self.moving - 1, held.writes - is_write
+            del self.moving[token]
+            held.writes -= is_write
             held.written_at = now if is_write else held.written_at
             if held in self._table and isinstance(outcome, Failure):
                 self._failed(held, outcome, operation, now)
@@ -126,10 +154,11 @@ class PartFiles:
                 return done(outcome, now)
             return done(None, now)
 
-        self.moving, held.writes = self.moving + 1, held.writes + is_write
+        held.writes += is_write
         has_channel = isinstance(order, ColdMovePart) and order.ticket
         deadline_s = TRANSFER_S if has_channel else DIRECTORY_S
-        self._queue.submit(lambda token: replace(order, token=token), finish, now, deadline_s)
+        token = self._queue.submit(lambda its: replace(order, token=its), finish, now, deadline_s)
+        self.moving[token] = Moving(sender, Right.WRITE if is_write else Right.READ, held.part)
 
     def _succeeded(
         self,

@@ -4,12 +4,15 @@
 2. the log's dead bytes, and what it has beyond its share (`ColdTier.log_share`)
 3. live values, by their priority (`table.py`); the other members are told, and drop them too
 
+A value that is being written is spared, unless there is no other way and its writer has reserved
+more than the one that asks (`node/access/shares.py`).
+
 Before that, a namespace with a quota makes room within its share, from its own values.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from math import inf
 from operator import attrgetter
@@ -23,6 +26,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.large.parts import Part
 from tiercluster.large.placement import slot_of_part
+from tiercluster.node.access.shares import holding_more, may_take
 from tiercluster.node.effects import Outbox, ToPeer
 from tiercluster.node.entries.accounts import Account
 from tiercluster.node.entries.store import NOBODYS, EntryStore
@@ -153,11 +157,12 @@ class Room:
     ) -> PartState | None:
         """Evict live values for a part of this one, or say why not."""
         table, excess = self._table, self._disk.file_bytes - max_bytes
-        victims = table.victims(excess, now, value) if evicts != Evicts.NEVER else []
-        if sum([victim.size_bytes for victim in victims]) < excess:
+        victims = self._victims(value, needed, max_bytes, now) if evicts != Evicts.NEVER else []
+        if _size_of(victims) < excess:
             return PartState.NO_ROOM
         is_huge = HUGE_SHARE * (value.size_bytes + needed) > self._disk.capacity
-        is_cheap = any(table.worth(one) > WORTH_FACTOR * table.new_worth(value) for one in victims)
+        worths = [table.worth(one) for one in victims if not one.is_being_written(now)]
+        is_cheap = max(worths, default=0.0) > WORTH_FACTOR * table.new_worth(value)
         # The clock does not pass the newcomer, which by its priority should have gone instead:
         # 1. A cheap value evicts one of many equally costly ones, and the clock rises to theirs.
         # 2. The next cheap value ranks above all of them, and evicts another. And so on.
@@ -169,6 +174,27 @@ class Room:
         if not self._disk.is_shrunk:  # a sick disk must not empty the healthy ones
             self._drop_everywhere([victim.id for victim in victims])
         return None
+
+    def _victims(
+        self, value: LargeValue, needed: int, max_bytes: int, now: float
+    ) -> list[LargeValue]:
+        """The values that a part of this one may displace. They may not free enough."""
+        table, excess = self._table, self._disk.file_bytes - max_bytes
+        uploads = [
+            one for one in table.unfinished if one is not value and one.is_being_written(now)
+        ]
+        reserved = Counter[int]()
+        for upload in uploads:
+            reserved[upload.writer] += upload.size_bytes
+        wanted = value.size_bytes + needed
+        victims = table.victims(excess, now, value)
+        if not may_take(reserved, value.writer, max_bytes + needed, wanted):
+            victims = [one for one in victims if one.writer == value.writer]
+        if _size_of(victims) >= excess:
+            return victims
+        larger = holding_more(reserved, value.writer, wanted)
+        theirs = [one for writer in larger for one in reversed(uploads) if one.writer == writer]
+        return _first_of(theirs + victims, excess)
 
     def _evict(self, victims: list[LargeValue]) -> None:
         self._table.counts["large_values_evicted"] += len(victims)
@@ -268,3 +294,16 @@ class Room:
             self._evict(victims)
             self._drop_everywhere([victim.id for victim in victims])
         return freed
+
+
+def _size_of(values: list[LargeValue]) -> int:
+    return sum([value.size_bytes for value in values])
+
+
+def _first_of(values: list[LargeValue], size_bytes: int) -> list[LargeValue]:
+    """As many as it takes to reach this size, or all."""
+    for count, value in enumerate(values, 1):
+        size_bytes -= value.size_bytes
+        if size_bytes <= 0:
+            return values[:count]
+    return values

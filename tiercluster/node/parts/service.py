@@ -12,10 +12,13 @@ These requests need no lease and no ownership: a part never changes, so any copy
 from __future__ import annotations
 
 import hmac
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import (
+    TRUSTED,
     Ack,
     DropValues,
     Evicts,
@@ -25,6 +28,7 @@ from tiercluster.cluster.protocol.messages import (
     PartState,
     PartStates,
     Refusal,
+    Sender,
     Status,
     Use,
     Via,
@@ -32,6 +36,8 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.errors import SerializationError
 from tiercluster.large.parts import PART_PIECES, Part, bytes_of, read_part
 from tiercluster.large.tickets import NUMBER_BYTES, ChannelTicket
+from tiercluster.node.access.admitted import Admitted
+from tiercluster.node.access.shares import may_take
 from tiercluster.node.cold_messages import MAX_TRANSFERS, ColdMovePart, ColdPartDone
 from tiercluster.node.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.entries.accounts import Account
@@ -44,7 +50,7 @@ from .collector import Collector
 from .files import PartFiles
 from .replicator import WRITER_S, Replicator, UsualHolders
 from .room import Room
-from .table import HeldPart
+from .table import HeldPart, LargeValue
 
 TICKET_S = 3.0  # within which its connection must arrive
 COUNTERS = (
@@ -64,6 +70,15 @@ class ChannelOffer:
     secret: bytes = field(default=b"", repr=False)
     fingerprint: bytes = b""
     identity: bytes = field(default=b"", repr=False)
+
+
+class _Ticket(NamedTuple):
+    """A transfer whose connection has yet to arrive."""
+
+    expires: float
+    held: HeldPart
+    order: ColdMovePart
+    sender: Sender
 
 
 class PartService:
@@ -90,7 +105,7 @@ class PartService:
             view, store, self._collector, outbox, settings.cold.capacity_bytes, self._are_moving
         )
         self._offer = ChannelOffer()
-        self._tickets: dict[bytes, tuple[float, HeldPart, ColdMovePart]] = {}  # the oldest first
+        self._tickets: dict[bytes, _Ticket] = {}  # the oldest first
         self._issued = 0
 
     @property
@@ -101,6 +116,21 @@ class PartService:
     def use_offer(self, offer: ChannelOffer) -> None:
         """Earlier tickets become void, because their holders' credentials may have been revoked."""
         self._offer, self._tickets = offer, {}
+
+    def keep_only(self, admitted: Admitted, now: float) -> None:
+        """End the transfers and the uploads that these credentials could not begin."""
+        self._files.keep_only(admitted, now)
+        for value in list(self._table.unfinished):
+            if not (admitted.knows(value.writer) and admitted.may_write(value.writer, value.key)):
+                self._end_upload(value)
+        self._files.unlink(now)
+
+    def _end_upload(self, value: LargeValue) -> None:
+        """Disregard its lease. Its stored parts are left to the collector, because its manifest may
+        have been stored a moment ago."""
+        self._table.note_finished(value)
+        for held in [one for one in value.parts.values() if not one.is_stored]:
+            self._table.remove(held)
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (
@@ -118,7 +148,7 @@ class PartService:
     @property
     def moving(self) -> int:
         """The transfers that the cold process is carrying out."""
-        return self._files.moving
+        return len(self._files.moving)
 
     @property
     def is_idle(self) -> bool:
@@ -151,7 +181,12 @@ class PartService:
     # --- requests ---------------------------------------------------------------------------------
 
     def handle(
-        self, args: FindParts | MovePart | DropValues, body: bytes, origin: Origin, now: float
+        self,
+        args: FindParts | MovePart | DropValues,
+        body: bytes,
+        sender: Sender,
+        origin: Origin,
+        now: float,
     ) -> Answer | None:
         """None if the answer will follow."""
         try:
@@ -159,7 +194,7 @@ class PartService:
                 case FindParts():
                     return self._find(args, list(map(read_part, args.parts)), now)
                 case MovePart():
-                    return self._move(args, self._checked(args, body), body, origin, now)
+                    return self._move(args, self._checked(args, body), body, sender, origin, now)
         except SerializationError as error:
             return Status.BAD_REQUEST, Refusal(str(error)), b""
         for id in args.ids:
@@ -199,7 +234,7 @@ class PartService:
         return part
 
     def _move(
-        self, args: MovePart, part: Part, body: bytes, origin: Origin, now: float
+        self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
     ) -> Answer | None:
         state, held = self._files.state_of(part), self._table.held.get(part)
         if args.is_write:
@@ -207,12 +242,12 @@ class PartService:
         if state not in ((PartState.ABSENT, PartState.ARRIVING) if args.is_write else _STORED):
             return _moved(state, held)
         needs_disk = held is None or args.via != Via.FILE
-        if needs_disk and not self._has_place(now):
+        if needs_disk and not self._has_place(sender, now):
             self._table.counts["transfers_deferred"] += 1
             return _moved(PartState.BUSY)
         if held is None:
-            return self._reserve(args, part, body, origin, now)
-        return self._transfer(args, held, body, origin, now)
+            return self._reserve(args, part, body, sender, origin, now)
+        return self._transfer(args, held, body, sender, origin, now)
 
     def _state_for_writer(
         self, args: MovePart, state: PartState, held: HeldPart | None, now: float
@@ -227,13 +262,14 @@ class PartService:
         return PartState.BUSY if is_raced or not held.has_file else state
 
     def _reserve(
-        self, args: MovePart, part: Part, body: bytes, origin: Origin, now: float
+        self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
     ) -> Answer | None:
         if args.via == Via.FILE and args.end:  # they were written to a file that is gone
             return _moved(PartState.ABSENT)
         if self._files.is_behind(now):
             return _moved(PartState.BUSY)
         value, counts = self._table.value_for(part, args.cost), self._table.counts
+        _note_writer(value, sender)
         if self._room.exceeds_limit(value, args.value_bytes):
             return _moved(PartState.OVER_QUOTA)
         before = counts["large_values_evicted"]
@@ -245,14 +281,21 @@ class PartService:
 
         def created(outcome: ColdPartDone | None, now: float) -> None:
             failed = _moved(PartState.FAILED)
-            if answer := self._transfer(args, held, body, origin, now) if outcome else failed:
+            answer = self._transfer(args, held, body, sender, origin, now) if outcome else failed
+            if answer:
                 self._answer_late(origin, _with_evicted(answer, evicted))
 
-        self._files.create(held, created, now)
+        self._files.create(held, created, now, sender)
         return None
 
     def _transfer(
-        self, args: MovePart, held: HeldPart, body: bytes, origin: Origin, now: float
+        self,
+        args: MovePart,
+        held: HeldPart,
+        body: bytes,
+        sender: Sender,
+        origin: Origin,
+        now: float,
     ) -> Answer | None:
         def answer(data: bytes = b"") -> Answer:
             is_done = args.is_write and held.is_stored
@@ -263,6 +306,7 @@ class PartService:
 
         if args.is_write:
             held.written_at = now
+            _note_writer(self._table.values[held.part.id], sender)
         else:
             self._table.values[held.part.id].read_at = now
         if args.start == args.end or args.start > held.written:  # tell the writer where to go on
@@ -273,8 +317,10 @@ class PartService:
             return answer()
         order = ColdMovePart(0, args.part, args.start, args.end, args.is_write, body)
         if args.via == Via.CHANNEL:
-            return Status.OK, PartMoved(PartState.READY, 0, self._ticket(held, order, now)), b""
-        return None if self._files.move(held, order, moved, now) else _moved(PartState.FAILED)
+            ticket = self._ticket(held, order, sender, now)
+            return Status.OK, PartMoved(PartState.READY, 0, ticket), b""
+        is_begun = self._files.move(held, order, moved, now, sender)
+        return None if is_begun else _moved(PartState.FAILED)
 
     def _answer_late(self, origin: Origin, answer: Answer) -> None:
         """It concerns no key, so it waits for no replica, and holds whoever owns a slot by now."""
@@ -282,13 +328,15 @@ class PartService:
 
     # --- channels ---------------------------------------------------------------------------------
 
-    def _has_place(self, now: float) -> bool:
+    def _has_place(self, sender: Sender, now: float) -> bool:
         """Whether one more transfer may begin. A ticket holds a place until it expires."""
-        for number in [number for number, its in self._tickets.items() if its[0] <= now]:
+        for number in [number for number, its in self._tickets.items() if its.expires <= now]:
             del self._tickets[number]
-        return self._files.moving + len(self._tickets) < MAX_TRANSFERS
+        places = Counter([one.sender.application for one in self._tickets.values()])
+        places.update([one.sender.application for one in self._files.moving.values()])
+        return may_take(places, sender.application, MAX_TRANSFERS)
 
-    def _ticket(self, held: HeldPart, order: ColdMovePart, now: float) -> bytes:
+    def _ticket(self, held: HeldPart, order: ColdMovePart, sender: Sender, now: float) -> bytes:
         offer, self._issued = self._offer, self._issued + 1
         if not offer.port:
             return b""
@@ -297,17 +345,23 @@ class PartService:
             offer.port, drawn[:NUMBER_BYTES], drawn[NUMBER_BYTES:], offer.fingerprint
         )
         order = replace(order, ticket=ticket.pack(), identity=offer.identity)
-        self._tickets[ticket.number] = now + TICKET_S, held, order
+        self._tickets[ticket.number] = _Ticket(now + TICKET_S, held, order, sender)
         return order.ticket
 
     def connected(self, number: bytes, descriptor: int, now: float) -> None:
         """A connection has shown this number. If it is that of a ticket, the transfer begins."""
-        if (found := self._tickets.pop(number, None)) and now < found[0]:
-            _, held, order = found
-            self._files.move(held, replace(order, descriptor=descriptor), lambda *_: None, now)
+        if (found := self._tickets.pop(number, None)) and now < found.expires:
+            order = replace(found.order, descriptor=descriptor)
+            self._files.move(found.held, order, lambda *_: None, now, found.sender)
 
 
 _STORED = (PartState.STORED,)
+
+
+def _note_writer(value: LargeValue, sender: Sender) -> None:
+    """A part that another member copies here does not make the value that member's."""
+    if sender.application != TRUSTED:
+        value.writer = sender.application
 
 
 def _with_evicted(answer: Answer, count: int) -> Answer:

@@ -24,6 +24,7 @@ from typing import Any
 
 from xxhash import xxh32_intdigest
 
+from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.large.part_files import file_bytes
 from tiercluster.large.parts import ID_BYTES, Part, bytes_of, read_part
 from tiercluster.node.ledger.batches import PartRow
@@ -52,6 +53,7 @@ class LargeValue:
         is_finished: Its writer has no lease any more.
         previous: The id of the value that its key had before, which is about to end.
         sampled: How many of all its parts the collector has looked for.
+        writer: The application that last wrote to it here.
     """
 
     id: bytes
@@ -66,6 +68,7 @@ class LargeValue:
     is_finished: bool = False
     previous: bytes = b""
     sampled: int = 0
+    writer: int = TRUSTED
 
     def is_being_written(self, now: float) -> bool:
         parts = self.parts.values()

@@ -57,6 +57,7 @@ from tiercluster.node.messages import (
     ShardReport,
     ShardTurn,
     StopServing,
+    UseCredentials,
     UseMap,
     Withhold,
 )
@@ -377,6 +378,11 @@ class ShardCore:
                 self._heartbeats.set_timeout_multiplier(timeout_multiplier)
                 self._report_turn(now)
                 self._update_gate()
+            case UseCredentials(admitted):
+                self._subscribers.keep_only(admitted)
+                self.engine.invalidations.keep_only(admitted)
+                self.engine.locks.table.keep_only(admitted)
+                self.engine.parts.keep_only(admitted, now)
             case RunProbe(tier):
                 self.engine.probes.probe(tier, now)
             case AdminAnswer(token, status, fields):

@@ -282,7 +282,7 @@ class ShardEngine:
             case StartBackfill():
                 return self.receiver.start_backfill(request)
             case FindParts() | MovePart() | DropValues():
-                return self.parts.handle(args, request.body, origin, now)
+                return self.parts.handle(args, request.body, request.sender, origin, now)
             case Sync():
                 return self.ledger.sync(origin, now)
             case LocksQuery():
@@ -291,7 +291,7 @@ class ShardEngine:
                 self.locks.table.receive(args, now)
                 return _ACK
             case UsageQuery() | TopKeysQuery():
-                usage, may_read = self._usage_for(args, now), request.may_read
+                usage, may_read = self._usage_for(args, now), request.sender.may_read
                 return Status.OK, encode_usage(usage.only(may_read) if may_read else usage), b""
             case Fault():
                 return self._inject(args, now) if self._settings.allow_faults else _NO_FAULTS

@@ -62,7 +62,7 @@ from tiercluster.node.membership.slots import SlotOwnership, SlotState
 from tiercluster.node.near_cache import NEAR_LEASE_S, watched
 
 from .engine import ShardEngine
-from .retries import Retries, SavedAnswer, answer_for_all, is_set, rest_of
+from .retries import REPLICATED, Retries, SavedAnswer, answer_for_all, is_set, rest_of
 from .status import MAX_CALL_S, StatusReports
 
 DATA = WRITES | kinds_for(Route.READ, Route.READ_ALL)
@@ -161,7 +161,9 @@ class Requests:
             if is_limited and not self._engine.quotas.admits(origin.keys, now):
                 self._turn_down(origin, request, Status.RETRY, _OVER_QUOTA, now)
                 return
-            self.retries.answers.begin(request.client, request.rid, deadline, now)
+            self.retries.answers.begin(
+                request.client, request.rid, deadline, now, None, request.sender.application
+            )
             origin.deadline, origin.client = deadline, request.client
         if type(request.fields) is Transact:
             answer = self._engine.transactions.handle(request, slots, origin, now)
@@ -196,7 +198,9 @@ class Requests:
             self._turn_down(origin, request, earlier.status, earlier.fields.text, now)
         else:
             # Other replicas of the lost owner may lack the write until they confirm our resend.
-            self.retries.answers.begin(request.client, request.rid, deadline, now)
+            self.retries.answers.begin(
+                request.client, request.rid, deadline, now, None, request.sender.application
+            )
             origin.deadline, origin.client = deadline, request.client
             self._answer(origin, (earlier.status, earlier.fields, earlier.body), now)
 
@@ -215,7 +219,9 @@ class Requests:
             deadline = origin.deadline or now + MAX_CALL_S
             is_known = status is not Status.UNKNOWN_OUTCOME
             answer = _REFUSED_BEFORE if is_known else SavedAnswer(status, Refusal(text), b"")
-            self.retries.answers.begin(request.client, request.rid, deadline, now, answer)
+            self.retries.answers.begin(
+                request.client, request.rid, deadline, now, answer, request.sender.application
+            )
         self._replies.refuse(origin, status, text, now)
 
     # --- near cache -------------------------------------------------------------------------------
@@ -244,7 +250,9 @@ class Requests:
         """Let a client serve its near copies a little longer, but not beyond this node's lease."""
         assert isinstance(request.fields, NearLease)
         subscription = request.fields.subscription
-        watching = self._invalidations.renew(request.client, origin.identity, subscription, now)
+        watching = self._invalidations.renew(
+            request.client, origin.identity, subscription, now, request.sender.application
+        )
         valid_s = max(0.0, min(NEAR_LEASE_S, self._lease.held_until - now))
         valid_ms = int(valid_s * 1000) if watching.subscription and self._gate.open else 0
         grant = NearGrant(watching.subscription, watching.seq, valid_ms)
@@ -282,7 +290,7 @@ class Requests:
             case Remembered():
                 saved = SavedAnswer(*effect.answered, effect.slot, epoch)
                 self.retries.answers.begin(
-                    effect.client, effect.rid, now + effect.left_s, now, saved
+                    effect.client, effect.rid, now + effect.left_s, now, saved, REPLICATED
                 )
             case SetKeys():
                 self.retries.remember_set(effect, epoch, now)

@@ -36,6 +36,7 @@ from typing import NamedTuple
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
     REPEATABLE_WRITES,
+    TRUSTED,
     Flags,
     Mode,
     Refusal,
@@ -56,6 +57,7 @@ LONG_S = 10.0  # writes with a later deadline are kept separately
 MAX_SET_KEYS = 1_000_000  # 16 MB
 RUN_KEYS = 40  # the memory overhead of a run, in keys
 NO_EPOCH = -1  # below every epoch: the key's next owner may not have got the write
+REPLICATED = -1  # in place of an application: the write was sent to another node
 CLOCK_SLACK_S = 0.5  # a client's estimate of this clock may give a retry a later deadline
 
 
@@ -74,19 +76,20 @@ class SavedAnswer:
 _TOO_NEW = SavedAnswer(
     Status.UNKNOWN_OUTCOME, Refusal("this node took the key over too recently to know"), b""
 )
-_Write = tuple[float, SavedAnswer | None, float, int]
+_Write = tuple[float, SavedAnswer | None, float, int, int]
 
 
 class _Writes:
-    """Writes in order of arrival, each with its deadline, answer, time of arrival and number of
-    keys. ``forgotten_until``, ``forgotten_at``: the last deadline and arrival of those dropped for
-    lack of room; 0: none."""
+    """Writes in order of arrival, each with its deadline, answer, time of arrival, number of keys
+    and application. ``forgotten_until`` (by application), ``forgotten_at``: the last deadline and
+    arrival of those dropped for lack of room; 0: none."""
 
     def __init__(self, limit: int, keys_limit: int) -> None:
         self.by_idempotency_key: OrderedDict[tuple[bytes, int], _Write] = OrderedDict()
         self._limit, self._keys_limit = limit, keys_limit
         self._keys = self.forgotten = 0
-        self.forgotten_until = self.forgotten_at = 0.0
+        self.forgotten_until = defaultdict[int, float](float)
+        self.forgotten_at = 0.0
 
     def put(
         self,
@@ -94,6 +97,7 @@ class _Writes:
         deadline: float,
         answer: SavedAnswer | None,
         at: float,
+        application: int,
     ) -> None:
         """Add or update a write."""
         by_idempotency_key, keys = self.by_idempotency_key, 0
@@ -110,11 +114,11 @@ class _Writes:
             if idempotency_key in by_idempotency_key
             else keys
         )
-        by_idempotency_key[idempotency_key] = deadline, answer, at, keys
+        by_idempotency_key[idempotency_key] = deadline, answer, at, keys, application
         while len(by_idempotency_key) > self._limit or self._keys > self._keys_limit:
-            dropped, _, self.forgotten_at, _ = self._drop_oldest()
+            dropped, _, self.forgotten_at, _, whose = self._drop_oldest()
             self.forgotten += 1
-            self.forgotten_until = max(self.forgotten_until, dropped)
+            self.forgotten_until[whose] = max(self.forgotten_until[whose], dropped)
 
     def expire(self, now: float, most: int) -> None:
         for _ in range(most):
@@ -162,17 +166,18 @@ class RequestDedup:
         deadline: float,
         now: float,
         answer: SavedAnswer | None = None,
+        application: int = TRUSTED,
     ) -> None:
         """Record a write, with its answer if that is known; ``deadline`` in monotonic seconds."""
         writes = self._soon if deadline <= now + LONG_S else self._late
-        writes.put((client, rid), deadline, answer, now)
+        writes.put((client, rid), deadline, answer, now, application)
 
     def finish(self, client: bytes, rid: int, answer: SavedAnswer) -> None:
         idempotency_key = client, rid
         writes = self._soon if idempotency_key in self._soon.by_idempotency_key else self._late
         known = writes.by_idempotency_key.get(idempotency_key)
         if known is not None:
-            writes.put(idempotency_key, known[0], answer, known[2])
+            writes.put(idempotency_key, known[0], answer, known[2], known[4])
 
     def knows(self, client: bytes, rid: int) -> bool:
         """True if this write was begun, even if it has no answer yet."""
@@ -190,8 +195,11 @@ class RequestDedup:
             return replace(answer, fields=Stored(tuple(answer.fields.versions)))
         return answer
 
-    def may_have_forgotten(self, deadline: float) -> bool:
-        return deadline <= max(self._soon.forgotten_until, self._late.forgotten_until)
+    def may_have_forgotten(self, deadline: float, application: int = TRUSTED) -> bool:
+        """Only this application's writes count. Otherwise another could overflow the table once,
+        with deadlines a year away, and all retries would be "unknown" for that year."""
+        soon, late = self._soon.forgotten_until, self._late.forgotten_until
+        return deadline <= max(soon[application], late[application])
 
     def has_forgotten_since(self, began: float) -> bool:
         """More exact than `may_have_forgotten`, for a retry that says when it was first sent."""
@@ -262,9 +270,14 @@ class Retries:
 
     def may_have_forgotten(self, request: Request, deadline: float) -> bool:
         """Whether an earlier attempt of this retry may have been dropped for lack of room."""
-        if request.prior and is_set(request):
-            return self.answers.has_forgotten_since(request.began_ms / 1000)
-        return self.answers.may_have_forgotten(deadline)
+        answers = self.answers
+        may_be_own = answers.may_have_forgotten(deadline, request.sender.application)
+        if not request.prior:  # its earlier attempts were sent to this node
+            return may_be_own
+        may_be_any = (
+            is_set(request) or may_be_own or answers.may_have_forgotten(deadline, REPLICATED)
+        )
+        return may_be_any and answers.has_forgotten_since(request.began_ms / 1000)
 
     def earlier_answer(
         self, request: Request, slots: Sequence[int], now: float

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from dataclasses import replace
 from itertools import dropwhile
 
@@ -13,6 +13,8 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Subscribe,
 )
+from tiercluster.node.access.admitted import Admitted
+from tiercluster.node.access.shares import may_take
 from tiercluster.node.effects import Origin
 from tiercluster.node.map_view import MapView
 from tiercluster.tiermap import MAX_EVENTS, TierMap, diff, encode_delta, encode_event, encode_map
@@ -34,6 +36,8 @@ class Subscribers:
         self._replies = replies
         self._limit = limit
         self._until: dict[bytes, float] = {}  # by connection: when its subscription ends
+        self._applications: dict[bytes, int] = {}  # by connection
+        self._counts = Counter[int]()  # by application
         self._replay_subscribers: set[bytes] = set()  # the connections that also get the events
         self._changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
         self._events: deque[tuple[int, bytes]] = deque(maxlen=MAX_EVENTS)  # version, encoded event
@@ -52,7 +56,7 @@ class Subscribers:
         missed = self._changes_since(args.version) if args.replay else []
         for change in missed[:REPLAYED_CHANGES]:
             self._push(origin.identity, change, now)
-        self._add(origin.identity, args.replay, now)
+        self._add(origin.identity, request.sender.application, args.replay, now)
         if args.digest and args.digest == self._view.map.digest:
             answer = MapUpdate(self._view.version, b"")
         elif len(missed) > REPLAYED_CHANGES:
@@ -107,16 +111,26 @@ class Subscribers:
     def _push(self, identity: bytes, update: MapUpdate, now: float) -> None:
         self._replies.send(Origin(identity, 0, Kind.MAP_PUSH), Status.OK, update, b"", now)
 
-    def _add(self, identity: bytes, wants_replay: bool, now: float) -> None:
-        if identity in self._until or len(self._until) < self._limit:
-            self._until[identity] = now + EXPIRY_S
-            if wants_replay:
-                self._replay_subscribers.add(identity)
-        else:
-            self.refused += 1
+    def _add(self, identity: bytes, application: int, wants_replay: bool, now: float) -> None:
+        if identity not in self._until:
+            if not may_take(self._counts, application, self._limit):
+                self.refused += 1
+                return
+            self._applications[identity] = application
+            self._counts[application] += 1
+        self._until[identity] = now + EXPIRY_S
+        if wants_replay:
+            self._replay_subscribers.add(identity)
+
+    def keep_only(self, admitted: Admitted) -> None:
+        """End the subscriptions of revoked applications."""
+        for identity, application in list(self._applications.items()):
+            if not admitted.knows(application):
+                self.drop(identity)
 
     def drop(self, identity: bytes) -> None:
-        self._until.pop(identity, None)
+        if self._until.pop(identity, None) is not None:
+            self._counts[self._applications.pop(identity)] -= 1
         self._replay_subscribers.discard(identity)
 
     def expire(self, now: float) -> None:

@@ -22,8 +22,10 @@ from zmq.auth.thread import ThreadAuthenticator
 from tiercluster.cluster.net.curve_keys import KEY_CHARACTERS
 from tiercluster.cluster.net.listener import Connections, Listener, source_of
 from tiercluster.cluster.net.sockets import NOBLOCK, Context, is_readable, send_frames, user_of
+from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.check import ANYBODY, Credential
+from tiercluster.node.access.shares import holding_more
 from tiercluster.node.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
 from tiercluster.node.resources import REMEDY, client_places
 from tiercluster.node.security import NodeKeys, load_node_keys
@@ -38,6 +40,7 @@ DISCARDED_AT_ONCE = 256  # frames of a message that has more
 FULL_LOG_S = 60.0  # between two warnings that there is no room for connections
 UNKNOWN_KEY_LOG_S = 10.0
 SPARE_SOCKETS = 4096  # up to so many connections are remembered even if they have closed
+_SILENT = -1  # in place of an application: the connections that have sent no request
 _MORE = int(zmq.SNDMORE) | NOBLOCK
 _RECEIVED = slice(128, 136)  # tcpi_bytes_received, in Linux's struct tcp_info
 
@@ -75,7 +78,7 @@ class ClientPort:
         tcp_ports = 1 + bool(settings.redis)
         self.connections = Connections(router, client_places(tcp_ports))
         self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
-        self.unread_answers = UnreadAnswers(self._identities, self._drop)
+        self.unread_answers = UnreadAnswers(self._identities, self._drop, self._application_of)
         self._unread_requests = UnreadRequests(
             self.connections, self._identities, received_bytes, self._drop
         )
@@ -161,10 +164,19 @@ class ClientPort:
             frames = [part.bytes for part in parts[1:]]
             if key:
                 self._sockets.note(identity, source)
+                if source in self.connections.without_room:
+                    self._find_room(source, sender)
             self._unread_requests.read(source, frames)
             self._identities[source], self.connections.keys[source] = identity, key
             self._caller = identity, key
             self.on_request(identity, frames, sender, source not in self.connections.without_room)
+
+    def _application_of(self, identity: bytes) -> int:
+        """Takes a public key as well. One that is not accepted counts as silent."""
+        if self._access is None:
+            return TRUSTED
+        sender = self._access.credentials.get(identity[-KEY_CHARACTERS:])
+        return _SILENT if sender is None else sender.application
 
     def key_of(self, identity: bytes) -> bytes:
         """The verified public key of the connection whose request is being served; empty for any
@@ -188,7 +200,7 @@ class ClientPort:
         try:
             if size < SMALL_BYTES:
                 send_frames(self.socket, [routing_id, *frames])
-            elif not unread.has_room_for(size):
+            elif not unread.has_room_for(identity, size):
                 return False
             elif unread.needs_receipt(identity, size):
                 unread.sent(identity, size, self._send_with_receipt(routing_id, frames), now)
@@ -217,6 +229,19 @@ class ClientPort:
         if connections.without_room and now >= self._log_full_at:
             self._log_full_at = now + FULL_LOG_S
             log.warning("connections_full", connections=len(connections), remedy=REMEDY)
+
+    def _find_room(self, source: int, sender: Credential) -> None:
+        """With its first request, a connection over the limit takes the place of the oldest one of
+        the application that has most. Before a request, it is not known whose a connection is."""
+        connections = self.connections
+        if source in connections.keys:
+            return
+        places = [fd for fd in connections if fd not in connections.without_room]
+        holders = [self._application_of(connections.keys.get(fd, b"")) for fd in places]
+        held = Counter(holders)
+        del held[TRUSTED]  # the links between nodes never give way
+        if larger := holding_more(held, sender.application):
+            connections.displace(places[holders.index(larger[0])], source)
 
     def count_unread_requests(self, now: float) -> None:
         unread = self._unread_requests

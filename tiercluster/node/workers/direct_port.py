@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import structlog
 
@@ -23,6 +24,7 @@ from tiercluster.cluster.protocol.framing import TOKEN_BYTES, Body, FrameReader,
 from tiercluster.cluster.protocol.messages import WireError
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.check import ANYBODY, Credential
+from tiercluster.node.access.shares import may_take
 from tiercluster.node.backpressure import Output, Strangers, TimeSlice
 from tiercluster.node.parts.service import ChannelOffer
 from tiercluster.node.security import KeyPair, NodeKeys, Tokens
@@ -53,6 +55,8 @@ class DirectPort:
     ) -> None:
         self._serve = serve
         self._counters = counters
+        self._limit = limit
+        self._places = Counter[int]()  # by application: the connections that have shown a token
         self._time_slice = time_slice = TimeSlice(monotonic)
         strangers = Strangers[TcpClient]() if keys else None
         self.tcp = TcpPort(
@@ -106,11 +110,23 @@ class DirectPort:
             return ChannelOffer()
         return ChannelOffer(port, os.urandom(32), self._fingerprint, self._identity)
 
-    def _admit(self, token: bytes) -> tuple[bytes, Credential | None]:
+    def _admit(self, client: TcpClient, token: bytes) -> tuple[bytes, Credential | None]:
         key = self._tokens.key_of(token)
         sender = self._credentials.get(key)
         self._counters["direct_tokens_accepted" if sender else "direct_tokens_refused"] += 1
+        if sender is None:
+            return key, None
+        if not may_take(self._places, sender.application, self._limit):
+            self._counters["direct_clients_refused"] += 1
+            return key, None
+        client.application = sender.application
+        self._places[sender.application] += 1
         return key, sender
+
+    def _lost(self, identity: bytes) -> None:
+        protocol, client = self._connections.pop(identity)
+        if protocol.key and protocol.sender is not None:
+            self._places[client.application] -= 1
 
     # --- connections ------------------------------------------------------------------------------
 
@@ -133,10 +149,8 @@ class DirectPort:
     def _accepted(self, client: TcpClient) -> _DirectProtocol:
         self._last_id += 1
         identity = self._last_id.to_bytes(ID_BYTES, "big")
-        admit = self._admit if self._server_key else None
-        protocol = _DirectProtocol(
-            identity, self._serve, admit, self._time_slice, self._connections.pop
-        )
+        admit = partial(self._admit, client) if self._server_key else None
+        protocol = _DirectProtocol(identity, self._serve, admit, self._time_slice, self._lost)
         self._connections[identity] = protocol, client
         return protocol
 

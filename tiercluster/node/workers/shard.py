@@ -24,8 +24,9 @@ from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import Fields, Kind, NodeFault, Reply, Welcome
 from tiercluster.common.clock import boot_id, monotonic
+from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.audit import AuditLog
-from tiercluster.node.access.check import AccessCheck
+from tiercluster.node.access.check import AccessCheck, Credential
 from tiercluster.node.access.rights import Rights
 from tiercluster.node.backpressure import CLOGGED_BYTES
 from tiercluster.node.cold_messages import ColdAnswer
@@ -38,6 +39,7 @@ from tiercluster.node.messages import (
     ShardOrder,
     ShardReport,
     ShardStopped,
+    UseCredentials,
     UseKeys,
     UseRedisSecrets,
 )
@@ -94,6 +96,7 @@ class ShardWorker:
         self._faults = NodeFaults(settings.allow_faults, ThisProcess(tell_control))
         self._audit = AuditLog(structlog.get_logger("tiercluster.audit").info)
         self._restrictions: Mapping[str, Rights] = {}
+        self._credentials: Mapping[bytes, Credential] = {}
         access = AccessCheck(self._audit, core.engine.denials)
         self._loop = loop = ShardLoop(
             core,
@@ -126,6 +129,7 @@ class ShardWorker:
         if keys is not None:
             self._use_rights(keys.restrictions)
             self._report_keys(keys)
+            self.orders.tell(self._admit(keys))
         self._thread = threading.Thread(target=self._run, name="shard", daemon=True)
 
     def bind(self) -> None:
@@ -222,6 +226,7 @@ class ShardWorker:
                 match order:
                     case UseKeys(keys):
                         self._use_keys(keys)
+                        yield self._admit(keys)
                     case KeysNotRenewed():
                         self._core.reports.counters["credentials_not_reloaded"] = 1
                     case UseRedisSecrets(secrets):
@@ -242,6 +247,11 @@ class ShardWorker:
             self._redis.use_keys(keys)
         self._use_rights(keys.restrictions)
         self._report_keys(keys)
+
+    def _admit(self, keys: NodeKeys) -> UseCredentials:
+        before = self._credentials
+        self._credentials = keys.credentials
+        return UseCredentials(Admitted(self._credentials, before))
 
     def _use_rights(self, restrictions: Mapping[str, Rights]) -> None:
         """Near caches must read their keys again, which checks the new rights."""

@@ -31,6 +31,7 @@ from tiercluster.node.cold.parts import PartWorkers
 from tiercluster.node.cold_messages import (
     ColdAnswer,
     ColdCreatePart,
+    ColdCutChannels,
     ColdFailed,
     ColdListParts,
     ColdMovePart,
@@ -143,6 +144,16 @@ def test_what_a_channel_has_written_is_read_from_any_piece_on(disk: Disk) -> Non
             channel.expect(CONTENT[start:end])
             assert_hung_up(channel)
         assert (disk.answer(), channel.moved_bytes) == (DONE, end - start)
+
+
+def test_only_the_named_channels_are_cut(disk: Disk) -> None:
+    with disk.channel(WRITE) as kept, disk.channel(replace(WRITE, token=2)) as cut:
+        disk.workers.carry_out(ColdCutChannels(3, (2,)), None)
+        assert_hung_up(cut)
+        assert {disk.answer().token, disk.answer().token} == {2, 3}
+        kept.send(CONTENT)
+        kept.expect()
+    assert disk.answer() == DONE
 
 
 @only_plain

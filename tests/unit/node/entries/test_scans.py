@@ -19,7 +19,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdRead
-from tiercluster.node.entries import sweep, verbs
+from tiercluster.node.entries import clears, sweep, verbs
 from tiercluster.node.entries.sweep import AGAIN_S
 from tiercluster.node.entries.walk import PAGE
 from tiercluster.node.settings import MiB
@@ -201,7 +201,7 @@ def test_a_prefix_is_gone_before_anything_is_read_and_later_writes_stay(
 
 
 def test_too_many_marks_slow_the_caller_and_lose_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(verbs, "MAX_MARKS", 4)
+    monkeypatch.setattr(clears, "MAX_MARKS", 4)
     world = only(Tier.COLD)
     fill(world, 10)
     world.hold_cold = True
@@ -227,7 +227,7 @@ def test_a_mark_outlasts_a_disk_that_is_out() -> None:
 
 
 def test_a_dead_disk_does_not_stop_prefix_deletes(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (verbs, sweep):
+    for module in (clears, sweep, verbs):
         monkeypatch.setattr(module, "MAX_MARKS", 4)
     world = only(Tier.COLD)
     fill(world, 3)

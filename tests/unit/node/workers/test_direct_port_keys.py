@@ -69,6 +69,21 @@ def is_hung_up_on(node: Node, connection: socket.socket) -> bool:
 # --- who gets in ----------------------------------------------------------------------------------
 
 
+def test_an_application_leaves_a_place_for_another(stack: ExitStack) -> None:
+    keys = replace(KEYS, clients={WEB: APPLICATION, OTHER: replace(APPLICATION, name="other")})
+    node = stack.enter_context(closing(Node(keys, limit=3)))
+
+    def connect(key: bytes) -> Direct:
+        return node.greeted(node.offer(key))
+
+    connections = [connect(key) for key in (WEB, WEB, WEB, OTHER)]
+    assert [one.is_ready for one in connections] == [True, True, False, True]
+    connections[0].socket.close()
+    connections[3].socket.close()
+    soon(lambda: node.turn() or len(node.port.tcp) == 1)
+    assert connect(WEB).is_ready
+
+
 def test_a_connection_has_the_role_of_the_key_that_got_the_token(node: Node) -> None:
     for key in (WEB, ADMIN, N1):
         node.ready(key)

@@ -9,12 +9,14 @@ from contextlib import ExitStack, closing
 from ctypes import CDLL
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import zmq
 
 from tests.harness.cluster import wait_until
-from tests.harness.direct_node import APPLICATION
+from tests.harness.direct_node import APPLICATION, soon
+from tiercluster.cluster.net.listener import Places
 from tiercluster.cluster.net.sockets import Socket, send_frames
 from tiercluster.node.access.rights import Rights
 from tiercluster.node.security import KeyPair, NodeKeys
@@ -24,7 +26,10 @@ from tiercluster.node.workers.peer_links import tune
 from tiercluster.node.workers.poller import Poller
 
 SERVER, WEB, CI = (KeyPair(*zmq.curve_keypair()) for _ in range(3))
-CLIENTS = {WEB.public: APPLICATION, CI.public: replace(APPLICATION, rights=Rights(("ci",)))}
+CLIENTS = {
+    WEB.public: APPLICATION,
+    CI.public: replace(APPLICATION, name="ci", rights=Rights(("ci",))),
+}
 ROUTING_ID = slice(5)  # of an identity
 
 
@@ -94,6 +99,33 @@ def test_the_next_holder_of_a_routing_id_gets_no_late_answer(
     assert world.port.send(identity, [b"secret"], 0.0)
     assert world.reaches(identity[ROUTING_ID])
     assert ci.recv() == b"probe"
+
+
+@pytest.mark.parametrize("speaks", [False, True])
+def test_at_a_full_port_the_application_with_most_connections_gives_way(
+    stack: ExitStack, monkeypatch: pytest.MonkeyPatch, speaks: bool
+) -> None:
+    monkeypatch.setattr(client_port, "client_places", lambda _: Places(3, surplus=9))
+    world = World(stack)
+    connections = world.port.connections
+
+    def connect(pair: KeyPair) -> Socket:
+        before, client = set(connections), world.connect(pair)
+        soon(lambda: world.port.count_connections(0.0) or set(connections) - before)
+        return client
+
+    def has_room(client: Socket) -> bool:
+        world.port.on_request = served = Mock()
+        client.send(b"request")
+        assert world.port.socket.poll(120_000)
+        world.port.receive()
+        return bool(served.call_args.args[3])
+
+    own = [connect(CI) for _ in range(4)]
+    if speaks:
+        assert list(map(has_room, own)) == [True, True, True, False]
+    assert has_room(connect(WEB))
+    assert connections.hung_up == 1
 
 
 def test_routing_ids_differ_between_processes(stack: ExitStack) -> None:

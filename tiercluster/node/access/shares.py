@@ -1,0 +1,42 @@
+"""How applications share what a node has only so much of (docs/decisions/0074-shares.md).
+
+    what cannot be taken back    `may_take`: an application always leaves some of it free
+    what can                     `holding_more`: at the limit, those that hold more give way
+
+The first is the dynamic threshold, and the second the pushout, of A. K. Choudhury and E. L. Hahne:
+Dynamic Queue Length Thresholds for Shared-Memory Packet Switches. IEEE/ACM ToN 6(2), 1998.
+
+``held`` has the amount of each application, by `Sender.application`. Without credentials there is
+only TRUSTED, and both rules come down to the plain limit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from tiercluster.cluster.protocol.messages import TRUSTED
+
+FACTOR = 8  # so one application alone gets 8/9 of a limit
+
+
+def may_take(held: Mapping[int, int], application: int, limit: int, amount: int = 1) -> bool:
+    """Whether the application holds at most FACTOR times what would still be free.
+    TRUSTED may take all that is free."""
+    # Another application counts only with as much as it can take here:
+    # 1. It takes its share of the locks on each of two nodes.
+    # 2. One of them stops, and hands its locks to the other, which is then far above its limit.
+    # 3. Counted in full, those locks would leave nothing for anybody.
+    most = (FACTOR * limit + 1) // (FACTOR + 1)
+    free = limit - amount
+    for holder, count in held.items():
+        free -= count if holder in (application, TRUSTED) else min(count, most)
+    if application == TRUSTED:
+        return free >= 0
+    return held.get(application, 0) <= FACTOR * free
+
+
+def holding_more(held: Mapping[int, int], application: int, amount: int = 1) -> list[int]:
+    """Those that hold more than this application would with ``amount`` more; the largest first."""
+    own = held.get(application, 0) + amount
+    larger = [holder for holder, count in held.items() if count > own]
+    return sorted(larger, key=held.__getitem__, reverse=True)
