@@ -104,7 +104,6 @@ nav:
           - Check space usage and hot keys: usage.md
           - Limit the space of a namespace: quotas.md
           - Troubleshooting: operations.md
-          - Run a game day: gameday.md
           - Use etcd instead of Raft: etcd.md
   - Reference:
       - Python API:

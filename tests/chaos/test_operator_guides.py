@@ -128,20 +128,20 @@ def start_by_hand(hosts: Hosts, block: str) -> None:
     hosts["operator"].sh(WAIT)
 
 
-def run_as_service(hosts: Hosts, node: str, settings: str = "") -> None:
+def run_as_service(hosts: Hosts, node: str) -> None:
     _, enable = left_to(SYSTEMD)
     config = hosts[node].path(CONFIG)
     peers = [f"{other}={address_of(other)}:7801" for other in NODES if other != node]
     others = f"peers = {json.dumps(peers)}" if node in NODES else 'join = "10.0.0.1:7701"'
     text = config.read_text().replace('"n1"', f'"{node}"').replace("10.0.0.1", address_of(node))
-    config.write_text(re.sub(r"peers = .*", f"{others}\n{settings}", text))
+    config.write_text(re.sub(r"peers = .*", others, text))
     hand_out(hosts, node, CREDENTIALS)
     hosts[node].sh(enable)
 
 
-def run_as_services(hosts: Hosts, settings: str = "") -> None:
+def run_as_services(hosts: Hosts) -> None:
     for node in NODES:
-        run_as_service(hosts, node, settings)
+        run_as_service(hosts, node)
     for node in NODES:
         hosts[node].sh("systemctl start tiercluster")  # returns when it has joined
     hosts["operator"].sh(WAIT)
@@ -449,7 +449,7 @@ def test_the_last_voter_recovers(cluster: Hosts, operator: Host, blocks: list[st
     assert 0 < values_kept(operator) < 1
 
 
-# Security, the dashboard and game days
+# Security and the dashboard
 
 
 def test_credentials_are_made_and_rotated(hosts: Hosts, operator: Host, blocks: list[str]) -> None:
@@ -477,14 +477,3 @@ def test_a_script_lists_the_tiers_that_are_out(
     assert operator.sh(script) == ""
     operator.sh("tiercluster tier drain n2/cold --wait")
     wait_until(lambda: '"DRAINED"' in operator.sh(script), "the drained tier is listed")
-
-
-def test_a_game_day_passes(hosts: Hosts, operator: Host, blocks: list[str]) -> None:
-    one, every = blocks
-    for node in NODES:  # so that the cold tier is soon in use
-        hosts[node].sh(f"sed -i s/512MiB/4MiB/ {CONFIG}")
-    run_as_services(hosts, "allow_faults = true")
-    operator.sh(confirmed(one))
-    operator.sh(every)
-    assert json.loads(operator.path("report.json").read_text())["ok"] is True
-    assert service(hosts["n2"], "NRestarts") == "1"

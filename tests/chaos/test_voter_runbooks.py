@@ -197,14 +197,17 @@ def test_a_survivor_that_was_voted_out_recovers_with_forget_and_serves_nothing_o
     cluster: ClusterUnderTest,
 ) -> None:
     write(cluster, "old")
-    with cluster.admin("n1") as admin:
-        admin.node_fault("n1", "partition", 60_000)
+    # On connections that were open before the freeze, n1 would later read that it was voted out.
+    cluster.kill("n2", "n3")
+    cluster.freeze("n1")
+    cluster.launch("n2", "n3")
+    cluster.wait_ready("n2", "n3")
     cluster.wait_state("n1", "DOWN", at="n2")
     with cluster.client("n2", "n3", "n1") as client:
         assert client.set_many(dict.fromkeys(KEYS, "newer")) == []
         cluster.kill("n2", "n3")
-        with cluster.admin("n1") as admin:
-            admin.node_fault("n1", "")
+        cluster.thaw("n1")
+        cluster.wait_state("n1", "UP", at="n1")
         recover(cluster, "n1 --forget")
         assert client.get_many(KEYS) == {}, "also for a client that knows their last map"
 

@@ -180,11 +180,6 @@ class StagedAdmin:
             raise Refused(f"{node} runs without --allow-faults")
         self._cluster.faults.append((node, tier, kind, ms, rate, for_ms))
 
-    def node_fault(self, node: str, kind: str, for_ms: float = 0.0) -> None:
-        if not self._cluster.allows_faults:
-            raise Refused(f"{node} runs without --allow-faults")
-        self._cluster.faults.append((node, kind, for_ms))
-
     def probe(self, node: str, tier: str) -> dict[str, Any]:
         if node not in {member.id for member in self._cluster.map.present}:
             raise UnknownRef(f"{node}/{tier}")

@@ -98,7 +98,6 @@ def test_an_unknown_node_or_tier_exits_4_and_lists_the_known_ones(
         ("bench", "--trace", "/dev/zero"),
         ("bench", "--value-size", "1 fathom"),
         ("bench", "--value-size", "9MiB"),
-        ("gameday", "--fill", "much"),
         ("config", "check", "/nonexistent/node.toml"),
         ("config", "check", "/dev/zero"),
         ("start", "--hot", "much"),
@@ -175,10 +174,9 @@ def test_removing_a_node_that_is_up_exits_6(run: Run) -> None:
 
 def test_a_fault_without_allow_faults_exits_6(run: Run, cluster: StagedCluster) -> None:
     cluster.allows_faults = False
-    for command in (("fault", "inject", "n2/cold", "--kind", "eio"), ("gameday", "--yes")):
-        ran = run(*command)
-        assert ran.code == 6
-        assert "`tiercluster dev --allow-faults`" in ran.err
+    ran = run("fault", "inject", "n2/cold", "--kind", "eio")
+    assert ran.code == 6
+    assert "`tiercluster dev --allow-faults`" in ran.err
 
 
 def test_start_off_loopback_without_keys_exits_6_and_says_how_to_make_them(run: Run) -> None:

@@ -13,7 +13,6 @@ from tests.harness.memory_cluster import failed
 from tiercluster.cli import rendering
 from tiercluster.cli.admin.events import event_blocks
 from tiercluster.cli.admin.top.command import frame
-from tiercluster.cli.lab.gameday.report import COLUMNS
 
 from .staged import StagedCluster
 
@@ -59,9 +58,9 @@ def test_a_table_that_is_too_wide_is_printed_as_records(
 ) -> None:
     out = terminal()
     monkeypatch.setattr(rendering, "console", lambda: out)
-    rendering.print_table(COLUMNS, [[f"{at}.00 s" for at in range(len(COLUMNS))]])
-    found = dict(zip(COLUMNS, _lines(out), strict=False))
-    assert found["#writes refused"].split() == ["writes", "refused", "7.00", "s"]
+    columns = [f"#measurement {number}" for number in range(9)]
+    rendering.print_table(columns, [[f"{number}.00 s" for number in range(9)]])
+    assert _lines(out)[7].split() == ["measurement", "7", "7.00", "s"]
 
 
 def test_a_frame_of_top_fits_the_terminal(cluster: StagedCluster) -> None:

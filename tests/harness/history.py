@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
-from tiercluster.cli.lab.checks import INF, HistoryOp, check
+from .linearizability import INF, HistoryOp, check
 
 T = TypeVar("T")
 MAX_SHOWN = 60

@@ -251,7 +251,6 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.PROPOSE: lambda: plain(wire.Propose(TEXT.encode())),
     Kind.PROBE: lambda: plain(wire.Probe(TEXT)),
     Kind.FAULT: lambda: plain(wire.Fault("hot", TEXT, 0.0, 0.0)),
-    Kind.NODE_FAULT: lambda: plain(wire.NodeFault(TEXT)),
     Kind.PEER_PING: lambda: plain(wire.Ping("n2", TEXT, 0, 0, "", False)),
     Kind.PEER_PACE: lambda: plain(wire.Paced("n2", TEXT, "hot", 1, 1, 1, 1)),
     Kind.PEER_CLUSTER: lambda: plain(wire.ClusterInfo("n2", "", 1, TEXT, 1)),

@@ -135,3 +135,17 @@ def test_all_members_hold_the_same_map(cluster: ClusterUnderTest) -> None:
 def test_a_stopped_cluster_leaves_with_exit_code_zero(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as single:
         assert single.stop("n1") == 0
+
+
+@pytest.mark.slow
+def test_a_tier_returns_when_the_time_of_its_fault_is_over(tmp_path: Path) -> None:
+    with ClusterUnderTest(tmp_path) as cluster, cluster.client(on_error="miss") as client:
+        cluster.wait_until_stable()
+        assert cluster.order("fault", "inject", "n2/hot", "--kind", "eio", "--for", "3").code == 0
+
+        def has_failed() -> bool:
+            client.set_many({f"k{number}": number for number in range(60)})
+            return cluster.states()["n2/hot"] != "UP"
+
+        wait_until(has_failed, "n2/hot has failed")
+        cluster.wait_state("n2/hot", "UP")

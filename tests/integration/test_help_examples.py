@@ -51,7 +51,7 @@ cp {ROOT}/tiercluster/cli/lab/demo/traces/web07.keys.gz .
 class DefaultPorts(ClusterUnderTest):
     """On the ports of `tiercluster dev`, or, once secured, on the default ports of 10.0.0.N."""
 
-    is_secured = is_supervised = False
+    is_secured = False
 
     def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
         numbers = {node: 1 if self.is_secured else int(node[1:]) for node in nodes}
@@ -59,9 +59,6 @@ class DefaultPorts(ClusterUnderTest):
 
     def host(self, node: str) -> str:
         return f"10.0.0.{node[1:]}" if self.is_secured else super().host(node)
-
-    def launcher(self, node: str) -> list[str]:
-        return ["sh", "-c", 'while :; do "$@"; done', "sh"] if self.is_supervised else []
 
     def secure(self) -> None:
         nodes = [f"--node={node}" for node in (*self.ids, "n9")]
@@ -95,12 +92,6 @@ def shared(cluster: DefaultPorts) -> None:
 
 def secured(cluster: DefaultPorts) -> None:
     cluster.secure()
-    healthy(cluster)
-
-
-def supervised(cluster: DefaultPorts) -> None:
-    """A node that is killed is started again, as by a service manager."""
-    cluster.is_supervised = True
     healthy(cluster)
 
 
@@ -186,7 +177,6 @@ CASES = {
     "events --follow": Case(shows="n2/cold", keys=CTRL_C, code=130),
     "ttl": Case(before="tiercluster set greeting hello --ttl 60"),
     "ping": Case(secured, before=CREDENTIALS),
-    "gameday": Case(supervised),
     "doctor": Case(healthy),
     "doctor --config": Case(secured, before=CREDENTIALS),
     "check": Case(healthy),

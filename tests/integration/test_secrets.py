@@ -234,7 +234,6 @@ def test_the_key_of_an_application_reads_and_writes_and_administers_nothing(
                 lambda: admin.propose(drain),
                 lambda: admin.probe("n1", "cold"),
                 lambda: admin.fault("n1", "cold", "eio", 0, 1.0),
-                lambda: admin.node_fault("n1", "freeze", 1.0),
             ):
                 with pytest.raises(Unauthorized):
                     asked()

@@ -17,7 +17,6 @@ from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Fields, Kind,
 from tiercluster.node.backpressure import UnreadAnswers
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdLedgerDone, ColdMovePart
 from tiercluster.node.messages import ShardOrder, ShardReport, ShardStopped, UseMap
-from tiercluster.node.node_faults import NodeFaults
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import ChannelArrived, Event, Requested, TurnBegan
 from tiercluster.node.shard.loop import ShardLoop
@@ -62,9 +61,9 @@ class ShardSeat:
         self._socket: End | None = None  # of the channel that the core is deciding about
         self._turn_due = self._is_over = self._is_in_mid_turn = False
         self._busy_until, self._ring_version = 0.0, 0
-        never: Any = None  # a world has its own faults, and its network takes any answer at once
-        faults, unread = NodeFaults(False, never), UnreadAnswers({}, never)
-        self.loop = ShardLoop(core, self._step, self, faults, unread, node.clock, node.wall)
+        never: Any = None  # a world's network takes any answer at once
+        unread = UnreadAnswers({}, never)
+        self.loop = ShardLoop(core, self._step, self, unread, node.clock, node.wall)
         self.redis: RedisSeat | None = None
         if node.has_redis:
             self.redis = RedisSeat(node, loop, network, self.loop.serve, self._wake)

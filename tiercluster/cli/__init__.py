@@ -1,6 +1,6 @@
 """The command line. A command's module is imported only when it runs.
 
-    lab/     experiments on a cluster: demo, gameday, bench
+    lab/     experiments on a cluster: demo, bench
     admin/   looking at a cluster and changing it: status, top, tier, node, voter, doctor, ...
     run/     running nodes: start, dev, config, keygen
     data.py  get, set, delete, ...

@@ -24,7 +24,6 @@ class Code(IntEnum):
     REFUSED = 6
 
 
-TRY_FAULTS = "to try it, run `tiercluster dev --allow-faults`"
 START_OR_NAME = "start a node, or specify a member with --cluster HOST:PORT"
 INTERRUPTED = 130  # 128 + SIGINT, as shells report it
 
@@ -76,7 +75,7 @@ def advice_on(error: Exception) -> str:
     if isinstance(error, errors.DeadlineExceeded) and "no response in time" in text:
         return "; check the address, and that the machine is up"
     if isinstance(error, errors.Refused) and "without --allow-faults" in text:
-        return f"; {TRY_FAULTS}"
+        return "; to try it, run `tiercluster dev --allow-faults`"
     if isinstance(error, errors.Unauthorized):
         return "; pass the operator's credentials with --credentials DIR"
     return ""

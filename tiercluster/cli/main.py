@@ -92,11 +92,6 @@ COMMANDS: dict[str, LazyCommand] = {
             "Measure throughput, latency and hit ratio under load.",
         ),
         ("fault", "admin.fault:fault", "Inject faults into a tier to test failover."),
-        (
-            "gameday",
-            "lab.gameday.command:gameday",
-            "Inject a fault under load and verify the guarantees.",
-        ),
         ("config", "run.config:config", "Check a configuration file."),
         ("doctor", "admin.doctor:doctor", "Diagnose problems with this machine and the cluster."),
         ("check", "admin.check:check", "Run a health check for Nagios and compatible systems."),

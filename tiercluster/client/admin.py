@@ -15,7 +15,6 @@ from tiercluster.cluster.protocol.messages import (
     Fault,
     Fields,
     Kind,
-    NodeFault,
     Probe,
     Propose,
     Result,
@@ -203,21 +202,6 @@ class Admin:
         """
         self._check_known(node)
         self._request(node, Kind.FAULT, Fault(tier, kind, float(ms), float(rate), float(for_ms)))
-
-    def node_fault(self, node: str, kind: str, for_ms: float = 0.0) -> None:
-        """Kill a node, freeze it, or partition it from the other nodes.
-
-        Args:
-            node: The node's ID.
-            kind: ``"kill"``, ``"freeze"`` or ``"partition"``; ``""`` ends a partition.
-            for_ms: How long a freeze or partition lasts, in milliseconds.
-
-        Raises:
-            Refused: The node was not started with ``--allow-faults``.
-            UnknownRef: The node is not in the tier map.
-        """
-        self._check_known(node)
-        self._request(node, Kind.NODE_FAULT, NodeFault(kind, float(for_ms)))
 
     def probe(self, node: str, tier: str) -> dict[str, Any]:
         """Probe a tier now, and return the node's report.

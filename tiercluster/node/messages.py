@@ -263,16 +263,6 @@ def may_wait(report: ShardReport) -> bool:
             return False
 
 
-# --- shell of the shard -> shell of the control worker ------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class CutOff:
-    """Game day: cut the consensus off from all members until this monotonic time."""
-
-    until: float
-
-
 # --- control -> shard ---------------------------------------------------------------------------
 
 

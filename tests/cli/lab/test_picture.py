@@ -92,7 +92,6 @@ def test_tiers_beyond_the_limit_are_only_counted() -> None:
 
 def test_a_run_without_a_single_read_is_drawn_too() -> None:
     assert "failed reads: none" in texts(draw([scene(reads=Timeline(100.0), ended=100.0)]))
-    assert texts(draw([])) == []  # a game day that was interrupted at once
 
 
 def test_no_flag_covers_an_earlier_one() -> None:
@@ -148,7 +147,7 @@ def test_bench_draws_what_it_measured(run: Run, tmp_path: Path) -> None:
     assert "reads per second" in texts(file.read_text())
 
 
-@pytest.mark.parametrize("command", [("bench",), ("gameday", "--dry-run"), ("demo",)])
+@pytest.mark.parametrize("command", [("bench",), ("demo",)])
 def test_a_picture_that_cannot_be_written_is_refused_at_once(
     run: Run, tmp_path: Path, command: tuple[str, ...]
 ) -> None:
@@ -164,7 +163,7 @@ def _no_matplotlib(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("_no_matplotlib")
-@pytest.mark.parametrize("command", [("bench",), ("gameday", "--dry-run"), ("demo",)])
+@pytest.mark.parametrize("command", [("bench",), ("demo",)])
 def test_a_picture_without_matplotlib_is_refused_at_once(
     run: Run, tmp_path: Path, command: tuple[str, ...]
 ) -> None:

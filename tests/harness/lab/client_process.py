@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from tests.harness.contenders import Hold
+from tests.harness.linearizability import INF, HistoryOp
 from tests.harness.promise import number_in, value_of
 from tiercluster import Client
-from tiercluster.cli.lab.checks import INF, HistoryOp
 from tiercluster.errors import TierclusterError
 
 from .records import Call, ClientHistory, ClientPlan

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import cbor2
 
 from tests.harness.contenders import Hold
-from tiercluster.cli.lab.checks import HistoryOp
+from tests.harness.linearizability import HistoryOp
 
 
 @dataclass(frozen=True, slots=True)

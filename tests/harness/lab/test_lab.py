@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness.contenders import Hold
+from tests.harness.linearizability import INF, HistoryOp
 from tests.harness.process import python_output
-from tiercluster.cli.lab.checks import INF, HistoryOp
 
 from .emulator import Emulator, Link
 from .preload import Call as DiskCall

@@ -2,7 +2,7 @@
 
 Keys with one writer: a read that started after write k was acknowledged returns k or more, or
 misses; after an acknowledged delete, more than its number. Keys that all write: one order of all
-calls explains the answers (`tiercluster.cli.lab.checks`). Locks: no two holders overlap, and
+calls explains the answers (`tests.harness.linearizability`). Locks: no two holders overlap, and
 fences grow.
 """
 
@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 
 from tests.harness.contenders import History, second_holders
 from tests.harness.figures import report
+from tests.harness.linearizability import TooConcurrent, check
 from tests.harness.promise import MAX_KEPT_BREACHES
-from tiercluster.cli.lab.checks import TooConcurrent, check
 
 from .records import Call, ClientHistory
 

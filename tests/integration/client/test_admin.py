@@ -13,7 +13,7 @@ from tests.harness.memory_cluster import Answer, MemoryNode, failed
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import errors
 from tiercluster.client.admin import Admin
-from tiercluster.cluster.protocol.messages import Ack, Decided, Kind, Refusal, Request, Status
+from tiercluster.cluster.protocol.messages import Decided, Kind, Refusal, Request, Status
 from tiercluster.tiermap import Health, Tier, decode_command
 
 COMMAND = failed("n1/cold")
@@ -116,15 +116,6 @@ def test_faults_and_probes_go_to_their_node(triple: ServedCluster, admin: Admin)
     triple["n2"].script(Kind.FAULT, lambda _: (Status.REFUSED, Refusal("--allow-faults"), b""))
     with pytest.raises(errors.Refused, match="allow-faults"):
         admin.fault("n2", "cold", "eio", 0, 1)
-
-
-def test_a_node_fault_is_sent_to_that_node(triple: ServedCluster, admin: Admin) -> None:
-    triple["n2"].script(Kind.NODE_FAULT, lambda _: (Status.OK, Ack(), b""))
-    admin.node_fault("n2", "partition", 1500)
-    asked = triple["n2"].asked(Kind.NODE_FAULT)[0].fields
-    assert (asked.kind, asked.for_ms) == ("partition", 1500.0)
-    with pytest.raises(errors.UnknownRef):
-        admin.node_fault("n9", "kill")
 
 
 def test_watch_waits_for_a_newer_map(triple: ServedCluster, admin: Admin) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from tiercluster.cli.lab.checks import INF, Engine, HistoryOp, cache, check, jit, register
+from tests.harness.linearizability import INF, Engine, HistoryOp, cache, check, jit, register
 
 from .wgl import wgl
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tiercluster.cli.lab.checks import INF, HistoryOp, Model, State
+from tests.harness.linearizability import INF, HistoryOp, Model, State
 
 
 def wgl(ops: Sequence[HistoryOp], model: Model, init: State) -> list[HistoryOp] | None:

@@ -26,7 +26,7 @@ EVERYBODY = {
     Kind.SYNC,
     Kind.NEAR_LEASE,
 }
-ADMINS = {Kind.PROPOSE, Kind.PROBE, Kind.FAULT, Kind.NODE_FAULT, Kind.TOP_KEYS}
+ADMINS = {Kind.PROPOSE, Kind.PROBE, Kind.FAULT, Kind.TOP_KEYS}
 NODES = {
     Kind.INSPECT,
     Kind.DROP_VALUES,

@@ -1,4 +1,4 @@
-"""`tiercluster fault`: inject faults into a tier's own I/O path, for game days."""
+"""`tiercluster fault`: inject faults into a tier's own I/O path, to test failover."""
 
 from __future__ import annotations
 

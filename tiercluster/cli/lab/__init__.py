@@ -1,1 +1,1 @@
-"""Experiments on a cluster: demo, game day and bench. Nothing of the cache imports them."""
+"""Experiments on a cluster: demo and bench. Nothing of the cache imports them."""

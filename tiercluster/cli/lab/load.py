@@ -1,4 +1,4 @@
-"""The load generator of `bench`, `demo` and `gameday`: paced threads that time and count calls.
+"""The load generator of `bench` and `demo`: paced threads that time and count calls.
 
 Each command supplies only its workload: a `LoadClient` whose `steps` choose the keys and values.
 """

@@ -349,7 +349,7 @@ def _plan(
 @click.option(
     "--replicas", metavar="N", help="Number of nodes that store each entry, 1 to 3. [default: 2]"
 )
-@click.option("--allow-faults", is_flag=True, help="Allow `fault inject` and `gameday`.")
+@click.option("--allow-faults", is_flag=True, help="Allow `fault inject`.")
 @click.pass_context
 def dev(
     ctx: click.Context,

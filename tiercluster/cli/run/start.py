@@ -142,9 +142,7 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
 @click.option(
     "--insecure", is_flag=True, default=None, help="Allow remote access without credentials."
 )
-@click.option(
-    "--allow-faults", is_flag=True, default=None, help="Allow `fault inject` and `gameday`."
-)
+@click.option("--allow-faults", is_flag=True, default=None, help="Allow `fault inject`.")
 @click.option(
     "--scripts/--no-scripts",
     default=None,

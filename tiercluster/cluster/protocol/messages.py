@@ -765,15 +765,6 @@ class Fault(Fields):
 
 
 @message
-class NodeFault(Fields):
-    """A fault of a whole node: kill, freeze, or partition from all other members. It ends by itself
-    after ``for_ms``; ``kind`` "" heals a partition."""
-
-    kind: str
-    for_ms: float = 0.0
-
-
-@message
 class Probe(Fields):
     tier: str
 
@@ -986,7 +977,6 @@ class Route(Enum):
     CONTROL = auto()
     HEARTBEATS = auto()
     ENGINE = auto()
-    PROCESS = auto()
 
 
 class Spec(NamedTuple):
@@ -1025,7 +1015,6 @@ class Kind(IntEnum):
     EVENTS = 25, EventsQuery, EventList, Role.CLIENT, Route.REPORTS
     FAULT = 26, Fault, Ack, Role.ADMIN, Route.ENGINE
     PROBE = 27, Probe, Report, Role.ADMIN, Route.CONTROL
-    NODE_FAULT = 28, NodeFault, Ack, Role.ADMIN, Route.PROCESS
     NEAR_LEASE = 29, NearLease, NearGrant, Role.CLIENT, Route.NEAR_CACHE
     INVALIDATE = 30, None, Invalidated
     USAGE = 37, UsageQuery, Report, Role.CLIENT, Route.ENGINE

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Protocol, assert_never
 
 from tiercluster.cluster.protocol.routing import prepare
-from tiercluster.node.messages import CutOff, ShardOrder, UseKeys, UseMap
+from tiercluster.node.messages import ShardOrder, UseKeys, UseMap
 from tiercluster.tiermap.raft import Stalled
 
 from .actions import (
@@ -33,7 +33,7 @@ STALLED_S = 1.0  # without a turn of the Raft worker's loop, which normally wait
 LATE_CHECKS = 5  # in a row, until the Raft worker counts as stalled
 RECHECK_S = 0.02  # between them
 
-ControlMessage = ControlEvent | CutOff | UseKeys
+ControlMessage = ControlEvent | UseKeys
 
 
 class ControlShell(Protocol):
@@ -80,8 +80,6 @@ class ControlLoop:
     def handle(self, message: ControlMessage, now: float, wall: float) -> None:
         """Pass a message to the coordinator, or to the consensus if it is about connections."""
         match message:
-            case CutOff(until):
-                self._consensus.cut_off(until)
             case UseKeys(keys):
                 self._consensus.use_keys(keys)
             case _:

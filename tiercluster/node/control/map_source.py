@@ -21,7 +21,6 @@ class Source(Protocol):
     def start(self) -> None: ...
     def propose(self, frame: bytes) -> bool: ...
     def barrier(self, token: str) -> None: ...
-    def cut_off(self, until: float) -> None: ...
     def stop(self, timeout_s: float = 2.0) -> None: ...
 
 
@@ -87,7 +86,6 @@ class Consensus:
         self._worker = worker
         self._workers = workers
         self._make_feed = make_feed
-        self._cut_until = 0.0
         self._feed = make_feed(saved, "") if worker is None else None
 
     def start(self) -> None:
@@ -115,13 +113,6 @@ class Consensus:
         """Ask for a barrier; BarrierDone(token) follows."""
         self._source.barrier(token)
 
-    def cut_off(self, until: float) -> None:
-        """Simulate a partition for a game day: drop all consensus messages until that time."""
-        self._cut_until = until
-        for source in (self._worker, self._feed):
-            if source is not None:
-                source.cut_off(until)
-
     def use_keys(self, keys: NodeKeys) -> None:
         """Pass reloaded security keys to the Raft workers and the feed."""
         self._workers.use_keys(keys)
@@ -135,7 +126,6 @@ class Consensus:
             self._feed = None
         if self._feed is None and (first or any(m.id != self._node for m in state.map.members)):
             self._feed = self._make_feed(state, first)
-            self._feed.cut_off(self._cut_until)
             self._feed.start()
 
     def suspect(self, node: str) -> None:
@@ -164,7 +154,6 @@ class Consensus:
         if worker is None:
             self.subscribe_to_feed(state)
             return
-        worker.cut_off(self._cut_until)
         if worker.has_vote:
             self.leave_feed()
         worker.start()

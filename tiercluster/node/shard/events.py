@@ -51,7 +51,7 @@ class Requested:
 
 @dataclass(slots=True)
 class Intercepted:
-    """The shell's own answer to a request that is malformed, forbidden, or injects a node fault."""
+    """The shell's own answer to a request that is malformed, forbidden or shed."""
 
     identity: bytes
     rid: int

@@ -23,13 +23,10 @@ from typing import Protocol
 
 from tiercluster.cluster.protocol.codec import decode_request
 from tiercluster.cluster.protocol.messages import (
-    KINDS,
     Kind,
-    NodeFault,
     Refusal,
     Reply,
     Request,
-    Role,
     Status,
     WireError,
 )
@@ -37,7 +34,6 @@ from tiercluster.node.access.check import ANYBODY, BOUND, AccessCheck, Credentia
 from tiercluster.node.backpressure import UnreadAnswers
 from tiercluster.node.cold_messages import ColdAnswer
 from tiercluster.node.messages import ShardOrder
-from tiercluster.node.node_faults import NodeFaults
 
 from .backlog import TURN_S, Backlog, needs_unpacking
 from .core import ShardCore
@@ -47,7 +43,6 @@ REQUEST_TURN = 64
 REPLY_TURN = 100
 CHORES_S = 0.1
 UNREAD_POLL_S = 0.002  # while reads wait for their client: ZeroMQ does not say when it has read
-_NODE = Role.NODE
 _UNREAD = Refusal("too many reads are waiting for clients that are not reading their responses")
 
 # Reads one message from a socket, and gives it to the loop. False: no other is waiting there.
@@ -79,7 +74,6 @@ class ShardLoop:
         core: ShardCore,
         step: Callable[[Event, float], None],
         shell: ShardShell,
-        faults: NodeFaults,
         unread: UnreadAnswers,
         clock: Callable[[], float],
         wall_clock: Callable[[], float],
@@ -87,7 +81,7 @@ class ShardLoop:
     ) -> None:
         self._access = access or AccessCheck()
         self._core, self._step, self._shell = core, step, shell
-        self._faults, self._unread = faults, unread
+        self._unread = unread
         self._clock, self._wall_clock = clock, wall_clock
         self._backlog = Backlog(self.serve, clock, shell.is_clogged, self._shed)
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
@@ -143,7 +137,6 @@ class ShardLoop:
         if now >= self._chores_at:
             self._chores_at = now + CHORES_S
             self._shell.do_chores(now)
-        self._faults.tick(now)
 
     def _tell_time(self, before: float) -> None:
         wall, now = self._wall_clock(), self._clock()
@@ -161,9 +154,7 @@ class ShardLoop:
     # --- what the shell has received --------------------------------------------------------------
 
     def reply_received(self, node: str, reply: Reply) -> None:
-        now = self._clock()
-        if now >= self._faults.cut_off_until:
-            self._step(PeerReplied(node, reply), now)
+        self._step(PeerReplied(node, reply), self._clock())
 
     def frames_received(
         self,
@@ -186,8 +177,7 @@ class ShardLoop:
         self, identity: bytes, request: Request, sender: Credential = ANYBODY, has_room: bool = True
     ) -> None:
         """Refuse it, leave it to the backlog, or give it to the core."""
-        now, faults, backlog = self._clock(), self._faults, self._backlog
-        event: Event
+        now = self._clock()
         if (kind := request.kind) in sender.checked:
             if refusal := self._access.refusal(sender, kind, request.fields):
                 self._core.reports.count("forbidden")
@@ -195,18 +185,11 @@ class ShardLoop:
                 return
             if kind in BOUND:
                 request = bind(sender, request)
-        if type(request.fields) is NodeFault:
-            answer = faults.inject(request.fields, now)
-            event = Intercepted(identity, request.rid, request.kind, *answer)
-        elif now < faults.cut_off_until and KINDS[request.kind].role is _NODE:
-            return  # a game day's partition loses what only members send
-        else:
-            is_late = now >= self._bulk_until or needs_unpacking(request)
-            may_wait = is_late or self._unread.size_bytes or backlog.held
-            if may_wait and has_room and self._defer(identity, request, is_late):
-                return
-            event = Requested(identity, request, has_room)
-        self._step(event, now)
+        is_late = now >= self._bulk_until or needs_unpacking(request)
+        may_wait = is_late or self._unread.size_bytes or self._backlog.held
+        if may_wait and has_room and self._defer(identity, request, is_late):
+            return
+        self._step(Requested(identity, request, has_room), now)
 
     def _defer(self, identity: bytes, request: Request, is_late: bool) -> bool:
         """Whether the backlog has taken the request."""

@@ -1,4 +1,4 @@
-"""Injected faults: what a game day does to a tier, inside the tier's own read and write path.
+"""Injected faults: what `fault inject` does to a tier, inside its own read and write path.
 
 A `FaultPlan` is carried out by `Faults` in the cold process, and by `MemoryFaults` in hot and warm.
 """

@@ -25,7 +25,7 @@ from tiercluster.node.control.loop import ControlLoop, ControlMessage
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.inbox import Inbox
-from tiercluster.node.messages import CutOff, ShardOrder, ShardReport, may_wait
+from tiercluster.node.messages import ShardOrder, ShardReport, may_wait
 from tiercluster.node.page.life import Life
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import NO_STATE, MapState
@@ -78,10 +78,10 @@ class ControlWorker:
     def start(self) -> None:
         self._thread.start()
 
-    def report(self, report: ShardReport | CutOff) -> bool:
+    def report(self, report: ShardReport) -> bool:
         """Enqueue a report of the shard; False if there is no room."""
         self._shard_reported_at = monotonic()
-        if not isinstance(report, CutOff) and may_wait(report):
+        if may_wait(report):
             return self.inbox.tell_quietly(report)
         return self.inbox.tell(report)
 

@@ -52,7 +52,6 @@ class MapOnEtcd:
         self._deliver = deliver
         self._inbox: Inbox[bytes | _Barrier] = Inbox(INBOX_LIMIT)
         self._stopping = threading.Event()
-        self._cut_until = 0.0
         self._turned_at = monotonic()
         self._driver = EtcdDriver(self._log, self._turned_at)
         self._thread = threading.Thread(target=self._run, name="map-on-etcd", daemon=True)
@@ -72,10 +71,6 @@ class MapOnEtcd:
         too long."""
         if not self._inbox.tell(_Barrier(token, monotonic())):
             self._deliver(BarrierDone(token, ok=False))
-
-    def cut_off(self, until: float) -> None:
-        """Treat etcd as unreachable until this monotonic time, for a game day."""
-        self._cut_until = until
 
     def stop(self, timeout_s: float = 2.0) -> None:
         self._stopping.set()  # seen within BEAT_S
@@ -105,8 +100,6 @@ class MapOnEtcd:
 
     def _turn(self) -> None:
         frames = self._drain_inbox()
-        if monotonic() < self._cut_until:
-            raise EtcdError("cut off from etcd by a game day")
         has_fired = self._gateway.poll_watch()
         events = self._driver.exchange(uuid.uuid4().hex, frames)
         self._deliver_all(events)

@@ -62,7 +62,7 @@ class MapSubscriberWorker:
         self._client = os.urandom(CLIENT_ID_BYTES)
         self._inbox: Inbox[bytes | str] = Inbox(PROPOSALS_LIMIT)  # commands, silent members
         self._stopping = threading.Event()
-        self._cut_until = self._log_at = 0.0
+        self._log_at = 0.0
         self._context = new_context()
         self._link: Link | None = None
         self._thread = threading.Thread(target=self._run, name="subscriber", daemon=True)
@@ -83,10 +83,6 @@ class MapSubscriberWorker:
 
     def suspect(self, node: str) -> None:
         self._inbox.tell(node)
-
-    def cut_off(self, until: float) -> None:
-        """Drop all messages until this monotonic time, for a game day."""
-        self._cut_until = until
 
     def use_keys(self, keys: NodeKeys) -> None:
         self._new_keys.append(keys)
@@ -145,11 +141,7 @@ class MapSubscriberWorker:
                 continue
             if reply is None:
                 return
-            if not self._is_cut_off():
-                yield reply
-
-    def _is_cut_off(self) -> bool:
-        return monotonic() < self._cut_until
+            yield reply
 
     # --- the subscriber's `MemberLink` ------------------------------------------------------------
 
@@ -164,7 +156,7 @@ class MapSubscriberWorker:
     def send(self, kind: Kind, rid: int, fields: Fields) -> bool:
         assert self._link is not None
         request = Request(kind, rid, 0, 0, self._client, False, fields)
-        return self._is_cut_off() or self._link.send(encode_request(request))
+        return self._link.send(encode_request(request))
 
     def report_foreign(self, address: str) -> None:
         log.error(

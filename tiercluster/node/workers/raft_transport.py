@@ -26,7 +26,6 @@ from tiercluster.cluster.net.dialer import Dialer, Open, Way
 from tiercluster.cluster.net.listener import Connections, Listener, Places, source_of
 from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
 from tiercluster.common.addresses import is_wildcard, split, versions
-from tiercluster.common.clock import monotonic
 from tiercluster.tiermap.raft.files import JournalError
 from tiercluster.tiermap.raft.settings import MAX_MESSAGE_BYTES, RaftKeys, RaftSettings
 
@@ -50,7 +49,6 @@ class ZmqWire:
 
     def __init__(self, settings: RaftSettings) -> None:
         self.deliver: Callable[[str, bytes], None] = lambda sender, data: None
-        self.cut_until = 0.0  # monotonic; until then all messages are lost, as in a partition
         self.denied = 0
         self._node_id = settings.node_id
         self._peers = dict(settings.peers)
@@ -82,8 +80,6 @@ class ZmqWire:
                 self._poller.register(source, zmq.POLLIN)
 
     def send(self, peer: str, data: bytes) -> bool:
-        if monotonic() < self.cut_until:
-            return True
         return self._dialers[peer].send([data])
 
     def reconnect(self, peer: str) -> None:
@@ -218,8 +214,7 @@ class ZmqWire:
                 return
             sender = self._sender(frames)
             if sender in self._peers:
-                if monotonic() >= self.cut_until:
-                    self.deliver(sender, frames[0].bytes)
+                self.deliver(sender, frames[0].bytes)
             elif self._keys:  # its key was revoked, or its messages are malformed
                 self._connections.shut(source_of(frames[-1]))
 

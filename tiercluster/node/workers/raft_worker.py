@@ -53,7 +53,6 @@ class RaftWorker(Generic[S]):
         self._addresses: tuple[tuple[str, str], ...] = ()
         self._learner = ("", "")
         self._wire: ZmqWire | None = None
-        self._cut_until = 0.0
         self._ticked_at = monotonic()
         self._thread = threading.Thread(
             target=self._run, name=f"raft-{settings.node_id}", daemon=True
@@ -79,10 +78,6 @@ class RaftWorker(Generic[S]):
         """Commit a no-op, then deliver BarrierDone; not ok after ``barrier_timeout_s``."""
         self._barrier_tokens.append(token)
         self._wake()
-
-    def cut_off(self, until: float) -> None:
-        """Drop all messages until this monotonic time, for a game day."""
-        self._cut_until = until
 
     def use_keys(self, keys: RaftKeys) -> None:
         """Use these keys from now on, for this member and its peers."""
@@ -170,7 +165,6 @@ class RaftWorker(Generic[S]):
                 self._renew_keys()
                 self._submit(member)
                 if self._wire is not None:
-                    self._wire.cut_until = self._cut_until
                     self._wire.use_addresses(self._addresses)
                     member.links.learner, address = self._learner
                     self._wire.use_learner(member.links.learner, address)

@@ -6,10 +6,7 @@ how long. Then it carries out the effects of the core.
 
 from __future__ import annotations
 
-import ctypes
 import math
-import os
-import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -22,7 +19,7 @@ import zmq
 
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_reply
-from tiercluster.cluster.protocol.messages import Fields, Kind, NodeFault, Reply, Welcome
+from tiercluster.cluster.protocol.messages import Fields, Kind, Reply, Welcome
 from tiercluster.common.clock import boot_id, monotonic
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.audit import AuditLog
@@ -34,7 +31,6 @@ from tiercluster.node.heap import resident_bytes, return_holes
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.memory_watch import MemoryWatch
 from tiercluster.node.messages import (
-    CutOff,
     KeysNotRenewed,
     ShardOrder,
     ShardReport,
@@ -43,7 +39,6 @@ from tiercluster.node.messages import (
     UseKeys,
     UseRedisSecrets,
 )
-from tiercluster.node.node_faults import NodeFaults
 from tiercluster.node.redis.lua_runtime import load_lua
 from tiercluster.node.resources import tcp_places
 from tiercluster.node.security import NodeKeys, RedisSecrets
@@ -75,7 +70,7 @@ class ShardWorker:
         self,
         settings: NodeSettings,
         token: str,
-        tell_control: Callable[[ShardReport | CutOff], object],
+        tell_control: Callable[[ShardReport], object],
         keys: NodeKeys | None = None,
     ) -> None:
         self._settings = settings
@@ -93,7 +88,6 @@ class ShardWorker:
         self._core = core = ShardCore(settings, token, monotonic())
         counters, step = core.reports.counters, partial(drive, core, self)
         self._clients = ClientPort(settings, self._context, poller, keys, counters)
-        self._faults = NodeFaults(settings.allow_faults, ThisProcess(tell_control))
         self._audit = AuditLog(structlog.get_logger("tiercluster.audit").info)
         self._restrictions: Mapping[str, Rights] = {}
         self._credentials: Mapping[bytes, Credential] = {}
@@ -102,7 +96,6 @@ class ShardWorker:
             core,
             step,
             self,
-            self._faults,
             self._clients.unread_answers,
             monotonic,
             time.time,
@@ -307,8 +300,6 @@ class ShardWorker:
     def send_peer(
         self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes
     ) -> bool:
-        if monotonic() < self._faults.cut_off_until:
-            return True  # dropped silently, as in a real partition
         return self._peers.send(node, kind, rid, version, fields, body)
 
     def link_peers(self, tier_map: TierMap) -> None:
@@ -316,26 +307,3 @@ class ShardWorker:
         self._peers.use_map(tier_map)
         if self._redis is not None:
             self._redis.port.use_map(tier_map)
-
-
-class ThisProcess:
-    """Carries out the faults of a game day."""
-
-    def __init__(self, tell_control: Callable[[CutOff], object]) -> None:
-        self._tell_control = tell_control
-
-    def kill(self) -> None:
-        """Die as with `kill -9`. The kernel protects the first process of a container from that
-        signal, so it exits at once by itself."""
-        os.kill(os.getpid(), signal.SIGKILL)
-        os._exit(128 + signal.SIGKILL)
-
-    def freeze(self, seconds: float) -> None:
-        """Stop all threads that run Python: PyDLL sleeps without releasing the interpreter lock."""
-        ctypes.PyDLL(None).usleep(int(seconds * 1e6))
-
-    def cut_off(self, until: float) -> None:
-        self._tell_control(CutOff(until))
-
-    def log_fault(self, fault: NodeFault) -> None:
-        log.warning("node_fault", kind=fault.kind or "healed", for_ms=fault.for_ms)

@@ -29,10 +29,6 @@ class Source:
     def barrier(self, token: str) -> None:
         self.log.append(f"{self.name} barrier {token}")
 
-    def cut_off(self, until: float) -> None:
-        if until:
-            self.log.append(f"{self.name} is cut off until {until}")
-
     def stop(self, timeout_s: float = 2.0) -> None:
         self.log.append(f"{self.name} stops")
 
@@ -119,14 +115,6 @@ def test_a_non_voter_has_no_raft_worker_to_return_to() -> None:
     assert world.log == ["feed starts", "feed proposes x", "feed stops"]
 
 
-def test_a_partition_holds_for_the_raft_worker_and_for_a_feed_that_comes_later() -> None:
-    world = World()
-    world.consensus.cut_off(5.0)
-    world.consensus.subscribe_to_feed(STATE)
-    assert "worker is cut off until 5.0" in world.log
-    assert "feed is cut off until 5.0" in world.log
-
-
 def test_only_a_voter_has_a_raft_worker_that_can_hang() -> None:
     assert World().consensus.stalled_s == 3.0
     assert World(votes=False).consensus.stalled_s == 0.0
@@ -176,9 +164,8 @@ def test_a_non_voter_that_gets_a_raft_worker_subscribes_until_that_may_vote(
     consensus = Consensus(None, lambda *_: Source("feed", log), votes, "n1")
     consensus.use_voters(STATE)
     assert log == []
-    consensus.cut_off(5.0)
     consensus.use_voters(MapState(replace(STATE.map, voters_since=7)), is_ours)
     consensus.propose(b"x")
     assert votes.had_votes == [is_ours]
-    assert {"next is cut off until 5.0", "next starts"} < set(log)
+    assert "next starts" in log
     assert log[-1] == ("next proposes x" if has_vote else "feed proposes x")

@@ -13,7 +13,6 @@ from tiercluster.cluster.protocol.codec import decode_request, encode_request
 from tiercluster.cluster.protocol.messages import Mode, Peek, Peeked, Request, Store, Touch
 from tiercluster.cluster.session.operations import PeekOp, StoreOp, TouchOp, UnixTime
 from tiercluster.node.backpressure import UnreadAnswers
-from tiercluster.node.node_faults import NodeFaults
 from tiercluster.node.shard.loop import ShardLoop
 from tiercluster.tiermap import Tier
 
@@ -31,7 +30,6 @@ class BusyHost(RedisWorld):
             self.core.core,
             lambda event, now: self.core.step(event),
             Mock(worker_messages=list),
-            NodeFaults(False, Mock()),
             UnreadAnswers({}, Mock()),
             self._clock,
             self._wall,

@@ -15,14 +15,13 @@ from tiercluster.cluster.protocol.messages import (
     Fields,
     Get,
     Kind,
-    NodeFault,
+    Probe,
     Request,
     Status,
     Transact,
 )
 from tiercluster.node.backpressure import RECEIPT_BYTES, UnreadAnswers
 from tiercluster.node.messages import ShardOrder, StopServing
-from tiercluster.node.node_faults import NodeFaults
 from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.shard.backlog import BULK_KEYS, PACKED_BYTES, TURN_S
 from tiercluster.node.shard.events import (
@@ -52,9 +51,8 @@ class World:
         self.clogged = False
         self.core = Mock(due=math.inf, has_work=False)
         self.unread = UnreadAnswers({}, Mock())
-        faults = NodeFaults(True, Mock())
         self.loop = ShardLoop(
-            self.core, self._step, self, faults, self.unread, lambda: self.now, lambda: 0.0
+            self.core, self._step, self, self.unread, lambda: self.now, lambda: 0.0
         )
         self.turn()
 
@@ -171,22 +169,6 @@ def test_a_read_waits_until_its_client_has_read_earlier_answers(world: World) ->
 
 def test_malformed_and_forbidden_requests_are_refused(world: World) -> None:
     world.loop.frames_received(b"c", [b"nonsense"])
-    world.loop.request_received(b"c", request(Kind.NODE_FAULT, NodeFault("kill", 0.0)), APPLICATION)
+    world.loop.request_received(b"c", request(Kind.PROBE, Probe("cold")), APPLICATION)
     refusals = [event.status for event in world.events if type(event) is Intercepted]
     assert refusals == [Status.BAD_REQUEST, Status.FORBIDDEN]
-
-
-@pytest.mark.parametrize(
-    "kind", [Kind.PEER_PING, Kind.REPLICATE, Kind.REPLICA_GET, Kind.GET, Kind.STORE, Kind.STATUS]
-)
-def test_a_partition_drops_only_what_members_send_until_it_is_over(
-    world: World, kind: Kind
-) -> None:
-    world.requests += [request(Kind.NODE_FAULT, NodeFault("partition", 2000.0))] * 2
-    assert world.turn() == [Intercepted] * 2
-    for now in (101.9, 102.0):
-        world.now = now
-        world.requests.append(request(kind))
-        events, is_over = world.turn(busy_peers=1), world.now == 102.0
-        assert (PeerReplied in events) is is_over
-        assert (Requested in events) is (is_over or kind in (Kind.GET, Kind.STORE, Kind.STATUS))

@@ -17,7 +17,6 @@ from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.messages import (
     ColdReady,
     ConsensusReport,
-    CutOff,
     PingReceived,
     ServingChanged,
     ShardOrder,
@@ -48,9 +47,6 @@ class _AtOnce:
     def barrier(self, token: str) -> None:
         self._bench.tell(BarrierDone(token, True))
 
-    def cut_off(self, until: float) -> None:
-        self._bench.cuts.append(until)
-
     def stop(self, timeout_s: float = 2.0) -> None:
         pass
 
@@ -64,7 +60,6 @@ class Bench:
     def __init__(self) -> None:
         self.state = MapState()
         self.orders: list[ShardOrder] = []
-        self.cuts: list[float] = []
         self.ready, self.ended = threading.Event(), threading.Event()
         self.is_full = False
         self.raft = _AtOnce(self)
@@ -131,13 +126,6 @@ def test_a_routine_ping_does_not_wake_the_control_worker() -> None:
     assert not select.select([worker.inbox], [], [], 0.0)[0]
     assert worker.report(replace(heard, leaving=True))
     assert select.select([worker.inbox], [], [], 0.0)[0]
-
-
-def test_a_partition_is_passed_on_to_the_consensus(bench: Bench) -> None:
-    bench.worker.inbox.tell(CutOff(5.0))
-    bench.start()
-    assert bench.ready.wait(5)
-    assert bench.cuts == [5.0]
 
 
 def test_an_order_that_did_not_fit_is_sent_again(bench: Bench) -> None:

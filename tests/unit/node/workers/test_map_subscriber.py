@@ -17,7 +17,6 @@ from tiercluster.common.codec import PROTOCOL
 from tiercluster.node.control import map_subscription
 from tiercluster.node.workers.map_subscriber import MapSubscriberWorker
 from tiercluster.tiermap import Member, TierMap, encode_map
-from tiercluster.tiermap.raft import BarrierDone
 
 
 class World:
@@ -61,22 +60,11 @@ def test_a_member_of_another_version_is_named_and_not_believed(
     assert world.delivered == []
 
 
-def test_a_subscriber_that_is_cut_off_receives_and_sends_nothing(
-    world: World, caplog: pytest.LogCaptureFixture
-) -> None:
-    world.subscriber.cut_off(math.inf)
-    world.send_map(1)
-    world.send_another_protocol()
-    wait_until(lambda: caplog.text, "the map before it was read")
-    world.subscriber.barrier("t")
-    wait_until(lambda: world.delivered, "the barrier is given up")
-    assert world.delivered == [BarrierDone("t", ok=False)]
-    world.subscriber.cut_off(0.0)
+def test_a_map_is_delivered_and_a_barrier_is_proposed(world: World) -> None:
     world.send_map(2)
-    wait_until(lambda: len(world.delivered) > 1, "the map is delivered")
-    # Requests arrive in order, so the first barrier would come before this one.
-    world.subscriber.barrier("later")
+    wait_until(lambda: world.delivered, "the map is delivered")
+    assert world.delivered[0].state.map.version == 2
+    world.subscriber.barrier("t")
     while (request := decode_request(world.member.recv_multipart()[1:])).kind is not Kind.PROPOSE:
         pass
-    assert request.fields == Propose(map_subscription.barrier_frame("n1", "later"))
-    assert world.delivered[1].state.map.version == 2
+    assert request.fields == Propose(map_subscription.barrier_frame("n1", "t"))

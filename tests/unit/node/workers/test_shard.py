@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import queue
-import threading
 import time
 from collections.abc import Callable
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 import zmq
@@ -22,7 +21,7 @@ from tiercluster.node.messages import (
     StoreClosed,
     UseMap,
 )
-from tiercluster.node.workers.shard import ShardWorker, ThisProcess
+from tiercluster.node.workers.shard import ShardWorker
 from tiercluster.tiermap import MapState, Member, TierMap
 
 WAIT_TIMEOUT_S = 120.0
@@ -55,25 +54,6 @@ def test_malformed_replies_of_a_peer_are_counted() -> None:
         until(reports, lambda report: bad_replies(report) == 3)
         worker.orders.tell(StopServing(0.0))
         worker.join(WAIT_TIMEOUT_S)
-
-
-def test_no_thread_runs_while_the_process_is_frozen() -> None:
-    beats = [time.monotonic()]
-    stop = threading.Event()
-
-    def beat() -> None:
-        while not stop.wait(0.001):
-            beats.append(time.monotonic())
-
-    thread = threading.Thread(target=beat)
-    thread.start()
-    began = time.monotonic()
-    ThisProcess(Mock()).freeze(0.2)
-    ended = time.monotonic()
-    stop.set()
-    thread.join()
-    assert ended - began >= 0.2
-    assert not [at for at in beats if began + 0.01 < at < began + 0.19]
 
 
 @pytest.mark.slow

@@ -57,22 +57,6 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
         wire.close()
 
 
-def test_a_cut_off_wire_silently_drops_messages_in_both_directions(pair: Pair) -> None:
-    pair.send("n1", "n2", b"before")
-    pair.send("n2", "n1", b"before")
-    pair.until(lambda: pair.heard == {"n1": [b"before"], "n2": [b"before"]})
-    pair.wires["n1"].cut_until = float("inf")
-    assert pair.wires["n1"].send("n2", b"lost")
-    pair.send("n2", "n1", b"lost")
-    poller = pair.wires["n1"]._poller  # noqa: SLF001 - what is dropped leaves no trace
-    pair.until(lambda: not poller.poll(100))  # it has been read
-    pair.wires["n1"].cut_until = time.monotonic()
-    pair.send("n1", "n2", b"after")
-    pair.send("n2", "n1", b"after")
-    pair.until(lambda: all(b"after" in heard for heard in pair.heard.values()))
-    assert pair.heard == {"n1": [b"before", b"after"], "n2": [b"before", b"after"]}
-
-
 def test_an_unanswered_attempt_to_connect_is_begun_anew(tmp_path: Path) -> None:
     """Left to the kernel, the quorum would be back up to a minute after the end of a partition."""
     with patch.object(zmq.Socket, "connect", autospec=True) as connect:

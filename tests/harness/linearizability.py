@@ -1,9 +1,6 @@
-"""Checkers for recorded answers of a cluster. Pure functions.
+"""Checks that recorded answers are linearizable, key by key, with the semantics of a cache.
 
-They know what the cluster promises, not how it works, so they share none of its mistakes.
-
-    check       linearizability, key by key, with the semantics of a cache; for any writers
-    breaches    stale reads, in one sweep; for keys with one writer
+It knows what the cluster promises, not how it works, so it shares none of its mistakes.
 
 A history is a list of calls. ``ret=INF`` means the outcome is unknown (a time-out, a crash): the
 operation may take effect at any moment after its call, or never.
@@ -19,8 +16,7 @@ operation may take effect at any moment after its call, or never.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 INF = float("inf")
@@ -207,57 +203,3 @@ def _by_key(history: Iterable[HistoryOp]) -> dict[str | int, list[HistoryOp]]:
     for op in history:
         keys[op.key].append(op)
     return keys
-
-
-# --- One writer per key ---------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Breach:
-    """A read that broke the promise. ``floor``: the lowest number it could return; ``ceiling``: the
-    highest number whose write had begun."""
-
-    read: HistoryOp
-    floor: int
-    ceiling: int
-
-    @property
-    def is_stale(self) -> bool:
-        return bool(self.read.out < self.floor)
-
-    def __str__(self) -> str:
-        what = f"{self.read.key}: a read returned {self.read.out}"
-        if self.is_stale:
-            return f"{what} though {self.floor} was acknowledged or read before it began"
-        return f"{what}, which no client had started to write"
-
-
-def breaches(history: Iterable[HistoryOp]) -> list[Breach]:
-    """The reads that broke the promise, by key and time. The writer of a key writes 1, 2, 3, ...,
-    and a delete takes a number too; that is its ``arg``. A read may miss, but must not return
-
-    - a number below that of a write or delete that was acknowledged before the read began (stale),
-    - a number below one that another read had returned before this one began (stale, too),
-    - a number whose write had not begun when the read ended (invented)."""
-    return [breach for ops in _by_key(history).values() for breach in _of_key(ops)]
-
-
-def _of_key(ops: list[HistoryOp]) -> Iterator[Breach]:
-    """Sweep once over the calls and returns. At the same instant calls come before returns, so that
-    the operations overlap."""
-    steps = [(op.call, _CALL, i) for i, op in enumerate(ops)]
-    steps += [(op.ret, _RETURN, i) for i, op in enumerate(ops) if op.ret != INF]
-    known = begun = 0
-    floors: dict[int, int] = {}
-    for _, step, i in sorted(steps):
-        op = ops[i]
-        if op.f == "r" and step == _CALL:
-            floors[i] = known
-        elif op.f == "r" and op.out is not None:
-            if not floors[i] <= op.out <= begun:
-                yield Breach(op, floors[i], begun)
-            known = max(known, min(op.out, begun))
-        elif op.f != "r" and step == _CALL:
-            begun = max(begun, op.arg)
-        elif op.f != "r":
-            known = max(known, op.arg)

@@ -1,1 +1,0 @@
-"""`tiercluster gameday`: break something on purpose and check every promise."""
