@@ -119,7 +119,7 @@ from tiercluster.cli.main import load
 from tiercluster.cli.main import COMMANDS
 list(map(load, COMMANDS.values()))
 """
-    assert not modules_after(script) & {"matplotlib", "textual"}
+    assert not modules_after(script) & {"matplotlib"}
 
 
 def test_help_imports_no_client() -> None:

@@ -12,7 +12,7 @@ from rich.console import Console, RenderableType
 from tests.harness.memory_cluster import failed
 from tiercluster.cli import rendering
 from tiercluster.cli.admin.events import event_blocks
-from tiercluster.cli.admin.top.command import frame
+from tiercluster.cli.admin.top import frame
 
 from .staged import StagedCluster
 

@@ -65,7 +65,7 @@ COMMANDS: dict[str, LazyCommand] = {
             "admin.status:status",
             "Show the state of the cluster, its nodes and tiers.",
         ),
-        ("top", "admin.top.command:top", "Show a live view of the cluster."),
+        ("top", "admin.top:top", "Show the status, and keep refreshing it."),
         (
             "namespaces",
             "admin.usage:namespaces",

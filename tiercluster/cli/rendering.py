@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 import click
-from rich.console import Console
+from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
@@ -32,12 +31,6 @@ GAP = 2  # between two columns
 def print_json(document: Any, *, one_line: bool = False) -> None:
     """One JSON document; ``one_line`` for streams."""
     click.echo(json.dumps(document, indent=None if one_line else 2, default=str))
-
-
-def has_full_screen() -> bool:
-    """Whether a terminal can be taken over. Textual reads stdin, and draws on stderr."""
-    is_there = all(stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
-    return is_there and os.environ.get("TERM", "dumb") not in ("dumb", "unknown", "")
 
 
 def console() -> Console:
@@ -109,8 +102,14 @@ def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> No
     if out.is_terminal:
         fits = _widest(headings, rows) <= out.width
         out.print(table(headings, rows) if fits else records(headings, rows))
-        return
+    else:
+        print_lines(table(headings, rows))
+
+
+def print_lines(shown: RenderableType) -> None:
+    """Print for a file or a pipe: without the spaces that pad each line."""
+    out = console()
     with out.capture() as captured:
-        out.print(table(headings, rows))
+        out.print(shown)
     for line in captured.get().splitlines():
         click.echo(line.rstrip())

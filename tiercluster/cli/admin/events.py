@@ -65,13 +65,6 @@ def _evidence(event: Event) -> str:
     return " ".join(f"{name}={value}" for name, value in event.evidence)
 
 
-def lines_about(event: Event) -> list[str]:
-    """An event as plain lines."""
-    change = f"{event.ref}  {_before(event)} -> {event.to_state}  by {event.by}"
-    below = [f"       {text}" for text in (event.reason, _evidence(event)) if text]
-    return [f"{event.version:>5}  {_clock_time(event.time)}  {change}", *below]
-
-
 def event_row(event: Event) -> tuple[object, ...]:
     """One row of EVENT_COLUMNS, in local time."""
     named = (event.version, _clock_time(event.time), event.ref, _before(event))

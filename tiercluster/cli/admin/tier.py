@@ -221,7 +221,7 @@ def why(ctx: click.Context, ref: str, as_json: bool) -> None:
         tier_map = admin.hello()
         proposals.find_target(tier_map, target)
         history = admin.events(0)
-        found = [explained(tier_map, one, history) for one in target.refs]
+        found = [_explained(tier_map, one, history) for one in target.refs]
     if as_json:
         documents = [_why_document(one) for one in found]
         print_json(documents if len(documents) > 1 else documents[0])
@@ -230,7 +230,7 @@ def why(ctx: click.Context, ref: str, as_json: bool) -> None:
         _print_why(one)
 
 
-def explained(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[str, Any]:
+def _explained(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[str, Any]:
     """The current state of a tier and the events that led to it."""
     member: Member = proposals.find_target(tier_map, Target(ref.node, (ref.tier,)))
     record = member.tier(ref.tier)
@@ -251,7 +251,7 @@ def _why_document(found: dict[str, Any]) -> dict[str, Any]:
     return {**found, "history": [event_to_json(event) for event in found["history"]]}
 
 
-def summary(found: dict[str, Any]) -> list[str]:
+def _summary(found: dict[str, Any]) -> list[str]:
     """A tier's state and its reason, in a few lines."""
     suspect = "   SUSPECT: its failover was refused by the guard" if found["suspect"] else ""
     state = f"{found['ref']}   {found['state']}   generation {found['generation']}{suspect}"
@@ -260,7 +260,7 @@ def summary(found: dict[str, Any]) -> list[str]:
 
 
 def _print_why(found: dict[str, Any]) -> None:
-    click.echo("\n".join(summary(found)))
+    click.echo("\n".join(_summary(found)))
     if not found["history"]:
         click.echo("no decisions recorded")
         return

@@ -15,13 +15,12 @@ from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.lab.measuring import Narrator
 from tiercluster.cli.lab.picture.saving import picture_flag, save
 from tiercluster.cli.options import json_flag
-from tiercluster.cli.rendering import has_full_screen, print_json
+from tiercluster.cli.rendering import print_json
 from tiercluster.cli.run import dev
 from tiercluster.cli.run.dev import NodePlan, Nodes
 from tiercluster.common.ports import reserved_ports
 
 from .disk import real_disk
-from .play import Play, story
 from .report import print_report
 from .show import REF, Show
 
@@ -35,13 +34,10 @@ PICTURE = Path("tiercluster-demo.svg")
 @click.option(
     "--inject", is_flag=True, help="Inject I/O errors even if a real disk failure can be staged."
 )
-@click.option("--play", "is_played", is_flag=True, help="Break tiers and nodes interactively.")
 @picture_flag
 @json_flag
 @click.pass_context
-def demo(
-    ctx: click.Context, inject: bool, is_played: bool, picture: Path | None, as_json: bool
-) -> None:
+def demo(ctx: click.Context, inject: bool, picture: Path | None, as_json: bool) -> None:
     """Watch a disk fail over and recover in a three-node cluster that replays a real key trace.
 
     Everything runs in a temporary directory on free local ports and is cleaned up afterwards. Exits
@@ -52,17 +48,11 @@ def demo(
     The demo never touches another cluster: it ignores --cluster, --credentials and all
     TIERCLUSTER_* variables.
 
-    With --play, you watch the cluster live, as in `top`, and cause the faults yourself: b breaks a
-    tier and x kills a node.
-
     \b
     Example:
       tiercluster demo
-      tiercluster demo --play
       tiercluster demo --json
     """
-    if is_played and (as_json or not has_full_screen()):
-        raise click.UsageError("--play requires a terminal and cannot be combined with --json")
     narrator = Narrator(to_stderr=as_json)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tiercluster-")))
@@ -79,25 +69,18 @@ def demo(
         _warn_if_busy(narrator)
         port = stack.enter_context(reserved_ports(dev.port_offsets(3)))
         cluster = dev.plans(3, port, directory, SIZES)
-        nodes = _start(cluster, stack, narrator)
-        if is_played:
-            play = Play(cluster, nodes, disk)
-            scene, is_good = play.run(), not play.seen.wrong
-        else:
-            show = Show(cluster, disk, narrator)
-            report = show.run()
-            scene, is_good = show.scene(report), report.is_good
-    if is_played:
-        click.echo("\n".join(story(scene)))
-    elif as_json:
+        _start(cluster, stack, narrator)
+        show = Show(cluster, disk, narrator)
+        report = show.run()
+    if as_json:
         print_json(report.document())
     else:
         print_report(report)
     if picture is None and sys.stdout.isatty():
         picture = PICTURE
     if picture is not None:
-        save(picture, [scene])
-    ctx.exit(Code.DONE if is_good else Code.FAILED)
+        save(picture, [show.scene(report)])
+    ctx.exit(Code.DONE if report.is_good else Code.FAILED)
 
 
 def _warn_if_busy(narrator: Narrator) -> None:
@@ -109,11 +92,10 @@ def _warn_if_busy(narrator: Narrator) -> None:
         )
 
 
-def _start(cluster: Sequence[NodePlan], stack: ExitStack, narrator: Narrator) -> Nodes:
+def _start(cluster: Sequence[NodePlan], stack: ExitStack, narrator: Narrator) -> None:
     nodes = Nodes(environ={k: v for k, v in os.environ.items() if not k.startswith("TIERCLUSTER_")})
     stack.callback(nodes.stop_all)
     for plan in cluster:
         narrator.say(f"starting {plan.id} at {plan.listen}, process {nodes.start(plan)}")
     nodes.wait_until_ready(cluster, READY_S)
     narrator.say("all three nodes are serving")
-    return nodes

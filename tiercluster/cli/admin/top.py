@@ -1,0 +1,161 @@
+"""`tiercluster top`: the tables of `status`, refreshed in the terminal."""
+
+from __future__ import annotations
+
+import itertools
+import signal
+import sys
+import time
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing, suppress
+
+import click
+from rich.console import Group, RenderableType
+from rich.live import Live
+from rich.text import Text
+
+from tiercluster.cli.connections import open_admin, read_view
+from tiercluster.cli.exit_codes import one_line, print_note
+from tiercluster.cli.invocation import Invocation, invocation_of
+from tiercluster.cli.options import Seconds, json_flag, reach_cluster
+from tiercluster.cli.rendering import console, print_json, print_lines, table
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
+from tiercluster.node.health.machines import is_grouped, machines
+from tiercluster.node.health.view import View
+
+from .documents import cluster_document
+from .status import MACHINE_COLUMNS, TIER_COLUMNS, headline, notes, tables
+
+MAX_INTERVAL_S = 86_400
+
+Reading = View | TierclusterError
+
+
+@click.command()
+@click.option(
+    "--interval",
+    type=Seconds(0.1, MAX_INTERVAL_S),
+    default=1.0,
+    show_default=True,
+    metavar="S",
+    help="Seconds between refreshes.",
+)
+@click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N refreshes.")
+@reach_cluster
+@json_flag
+@click.pass_context
+def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -> None:
+    """Show the tables of `status` with lookups per second, and refresh them until Ctrl-C.
+
+    If the cluster stops responding, the command says so and keeps trying. If the output is not a
+    terminal, each refresh is printed below the last. With --json, each line is one status document.
+
+    \b
+    Example:
+      tiercluster top
+      tiercluster top --interval 5 --count 12 --json >> status.jsonl
+    """
+    with suppress(KeyboardInterrupt), closing(_readings(invocation_of(ctx), interval)) as endless:
+        readings = itertools.islice(endless, count)
+        if as_json:
+            _print_documents(readings)
+        elif sys.stdout.isatty() and not console().is_dumb_terminal:
+            _show(_frames(readings))
+        else:
+            for one in _frames(readings):
+                print_lines(Group(one, ""))
+
+
+def _readings(invocation: Invocation, interval: float) -> Generator[Reading, None, None]:
+    """The view at each refresh, or the error in its place. Only the first error is raised."""
+    with open_admin(invocation) as admin:
+        yield read_view(admin)
+        while True:
+            time.sleep(interval)
+            try:
+                yield read_view(admin)
+            except TierclusterError as error:
+                yield error
+
+
+def _print_documents(readings: Iterable[Reading]) -> None:
+    for reading in readings:
+        if isinstance(reading, View):
+            print_json(cluster_document(reading), one_line=True)
+        else:
+            print_note(_problem(reading))
+
+
+def _show(frames: Iterator[RenderableType]) -> None:
+    """Take over the screen. If the frames run out, the last one stays visible."""
+    last = next(frames)  # an unreachable cluster is reported before the screen changes
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # restores the screen, too
+    live = Live(last, console=console(), screen=True, auto_refresh=False)
+    try:  # not `with`, which would not restore the screen after a signal during the first frame
+        live.start(refresh=True)
+        for last in frames:
+            live.update(last, refresh=True)
+    finally:
+        live.stop()
+    console().print(last)
+
+
+def _frames(readings: Iterable[Reading]) -> Iterator[RenderableType]:
+    """An error replaces the tables, which would otherwise show a dead cluster as UP."""
+    before: View | None = None
+    before_at = 0.0
+    for reading in readings:
+        if not isinstance(reading, View):
+            yield Text(_problem(reading), style="bold red")
+            continue
+        now = monotonic()
+        yield frame(reading, lookups_per_s(before, reading, now - before_at) if before else {})
+        before = reading
+        before_at = now
+
+
+def _problem(error: TierclusterError) -> str:
+    return f"no member is responding: {one_line(str(error))}"
+
+
+def frame(view: View, rates: dict[str, float]) -> Group:
+    """One frame: headline, notes, machines and tiers."""
+    shown = tables(view)
+    parts: list[RenderableType] = [Text(headline(view), style="bold")]
+    parts += [Text(note, style="yellow") for note in notes(view)]
+    for columns, rows in ((MACHINE_COLUMNS, shown.machines), (TIER_COLUMNS, shown.tiers)):
+        if rows:
+            with_rates = [(*row, _rate(rates.get(str(row[0])))) for row in rows]
+            parts += [Text(""), table((*columns, "#lookups/s"), with_rates)]
+    if shown.hint:
+        parts.append(Text(shown.hint))
+    return Group(*parts)
+
+
+def _rate(rate: float | None) -> str:
+    return "-" if rate is None else f"{rate:.0f}"
+
+
+def lookups_per_s(before: View, after: View, seconds: float) -> dict[str, float]:
+    """Lookups per second by tier ref, and by machine. Omits tiers that did not answer, and those
+    whose counters went back (a restart)."""
+    old, new = _lookups(before), _lookups(after)
+    rates = {
+        ref: (count - old[ref]) / seconds
+        for ref, count in new.items()
+        if ref in old and count >= old[ref] and seconds > 0
+    }
+    found = machines(after.map)
+    for machine in found if is_grouped(found) else ():  # every lookup begins in hot
+        if its := [rates[ref] for m in machine.members if (ref := f"{m.id}/hot") in rates]:
+            rates[machine.name] = sum(its)
+    return rates
+
+
+def _lookups(view: View) -> dict[str, int]:
+    return {
+        f"{node}/{report.tier}": report.hits + report.misses
+        for node, status in view.statuses.items()
+        for report in status.tiers
+    }

@@ -1,1 +1,0 @@
-"""`tiercluster top`: the cluster live, with keys to act on it."""
