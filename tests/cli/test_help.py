@@ -112,16 +112,6 @@ load(COMMANDS[{name!r}])
     assert not modules_after(script) & {"rich", "pysyncobj", "prometheus_client", "structlog"}
 
 
-@pytest.mark.slow
-def test_no_command_imports_an_interface_library_before_it_needs_it() -> None:
-    script = """
-from tiercluster.cli.main import load
-from tiercluster.cli.main import COMMANDS
-list(map(load, COMMANDS.values()))
-"""
-    assert not modules_after(script) & {"matplotlib"}
-
-
 def test_help_imports_no_client() -> None:
     imported = modules_after("import tiercluster.cli.main")
     assert not imported & {"zmq", "asyncio", "cbor2", "xxhash"}

@@ -23,6 +23,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "batches": ("--rounds", "1", "--items", "100"),
     "busy_host": ("--busy", "0", "--seconds", "9"),
     "cpu_cost": ("--rounds", "1"),
+    "failover_picture": (),
     "floor": (),
     "heaps": ("--minutes", "0.05"),
     "heartbeats": ("3", "12"),

@@ -12,7 +12,7 @@ import zlib
 from array import array
 from bisect import bisect
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,8 +22,6 @@ import click
 from tiercluster.cli.connections import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import ClientLike, invocation_of
-from tiercluster.cli.lab.picture.saving import picture_flag, save
-from tiercluster.cli.lab.picture.scene import Scene
 from tiercluster.cli.options import (
     Aliased,
     Location,
@@ -38,8 +36,8 @@ from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 
-from .load import LoadClient, Tally, running, timeline_of, total
-from .measuring import Latencies, Timeline, watching_map
+from .load import LoadClient, Tally, running, total
+from .measuring import Latencies
 
 MAX_THREADS = 256
 MAX_BATCH = 10_000
@@ -164,7 +162,6 @@ class BenchPlan:
     metavar="NAME",
     help="Namespace to use; its keys are kept. [default: a temporary namespace]",
 )
-@picture_flag
 @reach_cluster
 @json_flag
 @click.pass_context
@@ -173,7 +170,6 @@ def bench(
     /,
     timeout: float,
     namespace: str | None,
-    picture: Path | None,
     as_json: bool,
     **params: Any,
 ) -> None:
@@ -191,10 +187,8 @@ def bench(
     params["keys"] = params.pop("key_count")
     plan = _plan(params)
     space = namespace if namespace is not None else f"bench-{uuid.uuid4().hex[:8]}"
-    invocation = invocation_of(ctx)
-    with open_client(invocation, space, timeout) as client, ExitStack() as stack:
+    with open_client(invocation_of(ctx), space, timeout) as client:
         client.explain("anything")  # an unreachable cluster is reported at once
-        watcher = stack.enter_context(watching_map(invocation)) if picture else None
         began = monotonic()
         try:
             workers = run(client, plan)
@@ -203,8 +197,6 @@ def bench(
             if namespace is None:
                 _clear(client, space)
     document = report(total(worker.tally for worker in workers), took_s)
-    if picture and watcher:
-        save(picture, [_scene(timeline_of(workers), document, watcher.states)])
     if as_json:
         print_json(document)
     else:
@@ -212,18 +204,6 @@ def bench(
     if errors := [worker.last_error for worker in workers if worker.last_error]:
         print_note(f"last error: {errors[-1]}")
     ctx.exit(Code.FAILED if document["wrong"] or not document["operations"] else Code.DONE)
-
-
-def _scene(
-    reads: Timeline, document: dict[str, Any], states: dict[str, list[tuple[float, str]]]
-) -> Scene:
-    ratio = document["hit_ratio"]
-    summary = (
-        f"{document['operations']:,} operations, hit ratio "
-        f"{'-' if ratio is None else format(ratio, '.1%')}, {document['errors']} errors"
-    )
-    title = f"{document['operations_per_s']:,.0f} operations per second"
-    return Scene(title, summary, reads, reads.began + document["seconds"], states)
 
 
 def _clear(client: ClientLike, space: str) -> None:

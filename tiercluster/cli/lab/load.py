@@ -17,7 +17,7 @@ from tiercluster.cli.invocation import ClientLike
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 
-from .measuring import Latencies, Timeline
+from .measuring import Latencies
 
 
 @dataclass(slots=True)
@@ -70,7 +70,6 @@ class LoadClient:
     last_error: str = ""
     stopping: threading.Event = field(default_factory=threading.Event)
     client: ClientLike = field(init=False)
-    timeline: Timeline = field(default_factory=lambda: Timeline(0.0))
 
     def steps(self) -> Iterator[None]:
         """The workload: call `read`, `write` and `delete`, and yield after each step."""
@@ -92,13 +91,11 @@ class LoadClient:
         call = self._timed(self._get, keys)
         if call.error:
             self.tally.failed_reads += 1
-            self.timeline.fail(call.ended)
         else:
             hits = sum(key in call.result for key in keys)
             self.tally.hits += hits
             self.tally.misses += len(keys) - hits
             self.tally.reads_took.record(call.ended - call.began)
-            self.timeline.record(call.ended, call.ended - call.began)
         return call
 
     def write(self, values: dict[str, Any], ttl_s: float | None = None) -> Call:
@@ -122,7 +119,7 @@ class LoadClient:
         try:
             result = function(*args)
         except TierclusterError as error:
-            self.last_error = describe(error)
+            self.last_error = f"{type(error).__name__}: {error}"
             return Call(began, monotonic(), None, error)
         return Call(began, monotonic(), result)
 
@@ -138,19 +135,12 @@ class LoadClient:
         return [key for key, value in values.items() if not self.client.set(key, value, ttl_s)]
 
 
-def describe(error: BaseException) -> str:
-    return f"{type(error).__name__}: {error}"
-
-
 @contextmanager
 def running(
     workers: Sequence[LoadClient], connect: Callable[[], AbstractContextManager[ClientLike]]
 ) -> Iterator[list[Future[None]]]:
     """Run each worker in its own thread, at most until the end of the block. The caller must check
     the futures, which hold the exceptions that ended a worker."""
-    began = monotonic()
-    for worker in workers:
-        worker.timeline = Timeline(began)
     futures: list[Future[None]] = []
     try:
         futures.extend(_start(worker, connect()) for worker in workers)
@@ -178,11 +168,3 @@ def _start(worker: LoadClient, connection: AbstractContextManager[ClientLike]) -
 
     threading.Thread(target=run, name="load", daemon=True).start()
     return future
-
-
-def timeline_of(workers: Sequence[LoadClient]) -> Timeline:
-    """All reads of workers that have run together."""
-    timeline = Timeline(workers[0].timeline.began)
-    for worker in workers:
-        timeline.merge(worker.timeline)
-    return timeline

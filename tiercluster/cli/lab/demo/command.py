@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import os
-import sys
 import tempfile
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import click
 
 from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.lab.measuring import Narrator
-from tiercluster.cli.lab.picture.saving import picture_flag, save
 from tiercluster.cli.options import json_flag
 from tiercluster.cli.rendering import print_json
 from tiercluster.cli.run import dev
@@ -27,23 +25,19 @@ from .show import REF, Show
 # Small memory tiers: most of the trace's 26 MB must live in the cold tiers.
 SIZES = ("--hot", "1MiB", "--warm", "1MiB", "--cold", "64MiB", "--allow-faults")
 READY_S = 90.0  # for a busy machine; usually a second or two
-PICTURE = Path("tiercluster-demo.svg")
 
 
 @click.command()
 @click.option(
     "--inject", is_flag=True, help="Inject I/O errors even if a real disk failure can be staged."
 )
-@picture_flag
 @json_flag
 @click.pass_context
-def demo(ctx: click.Context, inject: bool, picture: Path | None, as_json: bool) -> None:
+def demo(ctx: click.Context, inject: bool, as_json: bool) -> None:
     """Watch a disk fail over and recover in a three-node cluster that replays a real key trace.
 
     Everything runs in a temporary directory on free local ports and is cleaned up afterwards. Exits
-    with 0 if no read failed or was stale and the tier failed over and recovered. On a terminal, a
-    chart of the failover is saved as tiercluster-demo.svg, or as the file given by --picture. The
-    chart requires the `picture` extra.
+    with 0 if no read failed or was stale and the tier failed over and recovered.
 
     The demo never touches another cluster: it ignores --cluster, --credentials and all
     TIERCLUSTER_* variables.
@@ -53,7 +47,18 @@ def demo(ctx: click.Context, inject: bool, picture: Path | None, as_json: bool) 
       tiercluster demo
       tiercluster demo --json
     """
-    narrator = Narrator(to_stderr=as_json)
+    with staged(Narrator(to_stderr=as_json), inject=inject) as show:
+        report = show.run()
+    if as_json:
+        print_json(report.document())
+    else:
+        print_report(report)
+    ctx.exit(Code.DONE if report.is_good else Code.FAILED)
+
+
+@contextmanager
+def staged(narrator: Narrator, *, inject: bool = False) -> Iterator[Show]:
+    """The demo on a running cluster, which is stopped and removed at the end of the block."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tiercluster-")))
         narrator.say(f"all files are in {directory} and will be removed at the end")
@@ -70,17 +75,7 @@ def demo(ctx: click.Context, inject: bool, picture: Path | None, as_json: bool) 
         port = stack.enter_context(reserved_ports(dev.port_offsets(3)))
         cluster = dev.plans(3, port, directory, SIZES)
         _start(cluster, stack, narrator)
-        show = Show(cluster, disk, narrator)
-        report = show.run()
-    if as_json:
-        print_json(report.document())
-    else:
-        print_report(report)
-    if picture is None and sys.stdout.isatty():
-        picture = PICTURE
-    if picture is not None:
-        save(picture, [show.scene(report)])
-    ctx.exit(Code.DONE if report.is_good else Code.FAILED)
+        yield Show(cluster, disk, narrator)
 
 
 def _warn_if_busy(narrator: Narrator) -> None:

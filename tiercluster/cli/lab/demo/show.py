@@ -9,10 +9,8 @@ from dataclasses import dataclass, field, replace
 from importlib import resources
 
 from tiercluster.cli.exit_codes import Code, Stop
-from tiercluster.cli.invocation import Invocation
-from tiercluster.cli.lab.load import timeline_of, total
-from tiercluster.cli.lab.measuring import Narrator, Timeline, watching_map
-from tiercluster.cli.lab.picture.scene import Mark, Scene
+from tiercluster.cli.lab.load import total
+from tiercluster.cli.lab.measuring import Narrator
 from tiercluster.cli.run.dev import NodePlan
 from tiercluster.client.admin import Admin
 from tiercluster.client.client import Client
@@ -45,8 +43,6 @@ class Show:
     disk: Disk | None
     narrator: Narrator
     stage: Stage = field(default_factory=Stage)
-    reads: Timeline = field(default_factory=lambda: Timeline(0.0))
-    states: dict[str, list[tuple[float, str]]] = field(default_factory=dict)
     phase_seconds: dict[str, float] = field(default_factory=lambda: dict.fromkeys(PHASES, 0.0))
     entered: float = field(default_factory=monotonic)
 
@@ -55,42 +51,15 @@ class Show:
         requests = trace()[:REQUESTS]
         with (
             Admin(tuple(addresses.split(","))) as admin,
-            watching_map(Invocation(addresses)) as watcher,
             playing(addresses, self.stage, requests) as workers,
         ):
             self.entered = monotonic()
             moments, how = self._acts(admin, addresses, workers)
-        self.states, self.reads = watcher.states, timeline_of(workers)
         phases = {name: total(w.tallies[name] for w in workers) for name in PHASES}
         for error in [w.last_error for w in workers if w.last_error]:
             self.narrator.say(f"client error: {error}")
         return DemoReport(
             how, str(REF), len(requests), len(workers), phases, self.phase_seconds, moments
-        )
-
-    def scene(self, report: DemoReport) -> Scene:
-        """The scene to draw."""
-        seen, moments = report.total, report.moments
-        last = max(moments.routed) if len(moments.routed) == report.clients else None
-        named = (
-            (moments.first_error, "first error"),
-            (moments.committed, "committed"),
-            (last, "last client rerouted"),
-            (moments.healed, "healed"),
-            (moments.enabled, "in service"),
-        )
-        summary = (
-            f"{report.clients} clients, {seen.reads:,} reads: {seen.failed_reads} failed, "
-            f"{seen.wrong} stale"
-        )
-        marks = [Mark(at, text) for at, text in named if at is not None]
-        return Scene(
-            f"{REF} fails over and recovers",
-            summary,
-            self.reads,
-            self.entered,
-            self.states,
-            sorted(marks, key=lambda mark: mark.at),
         )
 
     # --- the acts -------------------------------------------------------------------------------

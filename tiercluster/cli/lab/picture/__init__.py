@@ -1,1 +1,0 @@
-"""A picture of what clients saw while tiers failed and came back."""
