@@ -137,7 +137,7 @@ def start_ours(bench: Bench, count: int = 1, cpu: int | None = None) -> tuple[St
     flags = "--credentials", str(keys), "--hot", half, "--warm", half, "--cold", disk
     nodes = cluster_of(count, home, *flags)
     pids = [bench.stack.enter_context(server(node.command, node.port, cpu)) for node in nodes]
-    arguments = {"nodes": [node.address for node in nodes], "keys": keys, "timeout": READY_S}
+    arguments = {"nodes": [node.address for node in nodes], "credentials": keys, "timeout": READY_S}
     client = bench.stack.enter_context(Client(**arguments, serializer="bytes"))
     wait_for_members(client, count)
 

@@ -129,10 +129,10 @@ def measure(shift: Shift, args: argparse.Namespace) -> str:
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         keys = make_keys(Path(directory, "keys")) if args.keys else None
         flags = [f"--hot={args.hot}MiB", f"--warm={args.warm}MiB", f"--cold={8 * args.hot}MiB"]
-        flags += [f"--keys={keys}"] if keys else []
+        flags += [f"--credentials={keys}"] if keys else []
         nodes = cluster_of(args.nodes, Path(directory), *flags)
         pids = [stack.enter_context(server(node.command, node.port)) for node in nodes]
-        with Client(nodes[0].address, serializer="bytes", timeout=30, keys=keys) as client:
+        with Client(nodes[0].address, serializer="bytes", timeout=30, credentials=keys) as client:
             while len(client.tiers()) < 3 * args.nodes:
                 time.sleep(0.1)
             return play(shift, client, pids, args)

@@ -83,7 +83,7 @@ def running(directory: Path) -> Iterator[tuple[ClusterUnderTest, Client]]:
     try:
         with (
             with_keys(directory, sizes=sizes) as cluster,
-            cluster.client(keys=directory / "keys") as client,
+            cluster.client(credentials=directory / "keys") as client,
         ):
             wait_for_copies(cluster)
             yield cluster, client

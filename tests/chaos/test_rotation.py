@@ -101,7 +101,7 @@ def test_all_keys_are_rotated_and_no_call_fails(
 ) -> None:
     # KEYS_S is bound as a default, so a patch of that name would come too late.
     monkeypatch.setattr(Members._reload_keys, "__defaults__", (LOOK_S,))  # noqa: SLF001
-    web = {"keys": str(keys / "clients" / "web"), "timeout": WAIT_TIMEOUT_S}
+    web = {"credentials": str(keys / "clients" / "web"), "timeout": WAIT_TIMEOUT_S}
     pids = [p.pid for p in cluster.processes.values()]
     idle = opened(cluster.client(**web))
     idle.set("idle", 1)
@@ -112,7 +112,7 @@ def test_all_keys_are_rotated_and_no_call_fails(
     with Traffic(cluster.addresses, KEYS, plan) as traffic:
         rotate(cluster, keys, "start")
         old = old_web(keys, tmp_path / "old-web")
-        kept = opened(cluster.client(keys=old, timeout=5.0))
+        kept = opened(cluster.client(credentials=old, timeout=5.0))
         kept.set("kept", 1)
         rotate(cluster, keys, "switch")
         assert kept.get("kept") == 1
@@ -138,7 +138,7 @@ def test_all_keys_are_rotated_and_no_call_fails(
     with pytest.raises(TierclusterError):  # over its existing connection
         kept.get("kept")
     shutil.copyfile(keys / "cluster.key", old / "cluster.key")
-    with cluster.client(keys=old) as late, pytest.raises(Unauthorized):
+    with cluster.client(credentials=old) as late, pytest.raises(Unauthorized):
         late.get("kept")
 
 
@@ -148,7 +148,7 @@ def test_a_revoked_key_loses_its_open_connections(
     gone = taken_back(keys, "gone", tmp_path)
     # No call waits for the subscription to be renewed, which would show it, too.
     monkeypatch.setattr(members, "RENEW_S", 3600.0)
-    with cluster.client(keys=gone) as client:
+    with cluster.client(credentials=gone) as client:
         client.set_many(dict.fromkeys(KEYS, 1))
         for node in cluster.ids:
             tell(cluster, node)
@@ -163,8 +163,8 @@ def test_a_call_says_when_only_its_node_rejects_the_key(
 ) -> None:
     going = taken_back(keys, "going", tmp_path)
     with (
-        cluster.client(keys=going) as client,
-        cluster.client(keys=going, timeout=2.0) as hasty,  # it is reported at the deadline
+        cluster.client(credentials=going) as client,
+        cluster.client(credentials=going, timeout=2.0) as hasty,  # it is reported at the deadline
     ):
         client.set_many(dict.fromkeys(KEYS, 1))
         owners = {key: client.explain(key).owner for key in KEYS}
@@ -193,19 +193,19 @@ def test_the_key_of_a_stolen_voter_is_revoked_without_a_restart(tmp_path: Path) 
         stolen.mkdir()
         shutil.copy(keys / "cluster.key", stolen)
         shutil.copy(keys / "nodes" / "n3.key_secret", stolen / "client.key_secret")
-        with cluster.client(keys=stolen) as thief:
+        with cluster.client(credentials=stolen) as thief:
             thief.set("k", 1)
         cluster.kill("n3")
         (keys / "nodes" / "n3.key").unlink()
         tell(cluster, "n1")
         tell(cluster, "n2")
         assert "voters_shut_out" in cluster.log("n1")
-        with cluster.client(keys=stolen) as thief, pytest.raises(TierclusterError):
+        with cluster.client(credentials=stolen) as thief, pytest.raises(TierclusterError):
             thief.get("k")
         (keys / "nodes" / "n2.key").unlink()  # one too many
         cluster.processes["n1"].send(signal.SIGHUP)
         wait_until(lambda: "there is no quorum" in cluster.log("n1"), "n1 keeps its keys")
-        with cluster.client(keys=keys) as client:
+        with cluster.client(credentials=keys) as client:
             assert client.get("k") == 1
 
 
@@ -218,7 +218,7 @@ def test_keys_that_cannot_be_read_change_nothing(cluster: ClusterUnderTest, keys
     (line,) = [line for line in cluster.log("n1").splitlines() if "keys_not_renewed" in line]
     assert "n2.key is not a key file" in line
     file.write_bytes(good)
-    with cluster.client(keys=keys) as client:
+    with cluster.client(credentials=keys) as client:
         client.set("k", 1)
     assert cluster.status()["quorum"] is True
     wait_for_doctor(cluster, "could not reload", "n1")

@@ -34,7 +34,7 @@ def fuzzed(directory: Path, seed: int, turns: int, nodes: int, has_keys: bool) -
         try:
             for _ in range(turns):
                 doors.turn()
-            with cluster.client(namespace="calm", keys=own) as client:
+            with cluster.client(namespace="calm", credentials=own) as client:
                 assert client.set("k", 1)
                 assert client.get("k") == 1
         finally:

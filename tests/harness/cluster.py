@@ -160,7 +160,9 @@ class ClusterUnderTest(Cluster):
         """Asks these members only; all of them by default."""
         chosen = nodes or self.ids
         return Admin(
-            map(self.address, chosen), timeout_s, keys=self._env.get("TIERCLUSTER_CREDENTIALS")
+            map(self.address, chosen),
+            timeout_s,
+            credentials=self._env.get("TIERCLUSTER_CREDENTIALS"),
         )
 
     def _known(self, node: str) -> str:

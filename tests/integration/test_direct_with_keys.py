@@ -59,7 +59,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture(params=["threads", "asyncio"])
 def client(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator[Any]:
     options: dict[str, Any] = {
-        "keys": cluster.web,
+        "credentials": cluster.web,
         "serializer": "bytes",
         "timeout": WAIT_TIMEOUT_S,
     }
@@ -161,7 +161,7 @@ def test_values_of_every_size_take_the_direct_connection(
 def test_an_application_may_do_no_more_there_than_its_key_allows(
     cluster: Cluster, over_zeromq: list[Kind]
 ) -> None:
-    with Admin([cluster.addresses], keys=cluster.web) as admin:
+    with Admin([cluster.addresses], credentials=cluster.web) as admin:
 
         def drain() -> None:
             with pytest.raises(Unauthorized, match="this requires admin credentials, not client"):
@@ -221,7 +221,7 @@ def test_a_client_that_knows_no_tickets_sees_the_greeting_that_it_always_saw(
 def test_after_a_rotation_calls_return_to_the_direct_connection(
     tmp_path: Path, over_zeromq: list[Kind]
 ) -> None:
-    with Cluster(tmp_path) as cluster, cluster.client(keys=cluster.web) as client:
+    with Cluster(tmp_path) as cluster, cluster.client(credentials=cluster.web) as client:
 
         def rotate(step: str) -> None:
             before = cluster.log("n1").count("keys_renewed")

@@ -55,7 +55,7 @@ def test_a_member_without_keys_is_not_taken_for_one_that_is_down(
     for name in ("cluster", "client"):
         make_keys(tmp_path, name)
     with (
-        Client(single.address, keys=tmp_path) as client,
+        Client(single.address, credentials=tmp_path) as client,
         pytest.raises(errors.Unavailable, match="it responds, but rejects these credentials"),
     ):
         client.get("k")

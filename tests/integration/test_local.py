@@ -255,7 +255,7 @@ sockets = {os.readlink(fd) for fd in Path(f"/proc/{pid}/fd").iterdir() if fd.is_
 rows = [line.split() for line in open("/proc/net/tcp")]
 listening = [r[1].split(":") for r in rows if r[3] == "0A" and f"socket:[{r[9]}]" in sockets]
 assert len(listening) == 3 and {host for host, _ in listening} == {"0100007F"}
-with Client(address, keys=home / "keys", timeout=60) as owner:  # and all modules are loaded
+with Client(address, credentials=home / "keys", timeout=60) as owner:  # and all modules are loaded
     assert owner.get("mine") == "a secret"
 os.setgroups([]), os.setgid(65534), os.setuid(65534)
 
@@ -273,7 +273,7 @@ with tempfile.TemporaryDirectory() as keys:
     make_keys(keys, "client")
     Path(keys, "cluster.key").write_text(server_key)
     for given in (None, keys):
-        with Client(address, keys=given, timeout=60) as client:
+        with Client(address, credentials=given, timeout=60) as client:
             refused(lambda: client.get("mine"), errors.Unavailable, errors.Unauthorized)
 asked = (Kind.HELLO, Hello()), (Kind.GET, Get((Space(b"").encode_key("mine"),)))
 ours = [Request(kind, 1, 0, 0, bytes(CLIENT_ID_BYTES), False, what) for kind, what in asked]
@@ -347,7 +347,7 @@ def test_the_node_loads_no_web_server_and_no_terminal_library() -> None:
         ({"cold": "much"}, ValueError, "cold: 'much' is not a size"),
         ({"warm": []}, TypeError, "warm must be"),
         ({"linger": MAX_LINGER_S + 1}, ValueError, "linger"),
-        ({"keys": "keys"}, TypeError, "no argument 'keys'"),
+        ({"credentials": "keys"}, TypeError, "no argument 'credentials'"),
         ({"on_error": "shrug"}, ValueError, "on_error"),
         ({"directory": ""}, ValueError, "empty"),
     ],

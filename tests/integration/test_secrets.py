@@ -119,7 +119,7 @@ def test_no_secret_is_shown_by_a_running_cluster_or_its_commands(
     process.send(signal.SIGHUP)
     wait_until(lambda: "keys_not_renewed" in cluster.log("n1"), "a bad key is named")
     other.write_bytes(good)
-    with cluster.client(keys=keys / "clients" / "web") as client:
+    with cluster.client(credentials=keys / "clients" / "web") as client:
         seen.add("repr", repr(client))
     for name in ("cmdline", "environ"):
         seen.add(name, Path(f"/proc/{process.pid}/{name}").read_bytes())
@@ -146,7 +146,7 @@ def test_the_keys_of_entries_are_listed_only_for_the_operator_and_never_over_htt
             return got.read().decode()
 
     web = keys / "clients" / "web"
-    with cluster.client(keys=web, namespace="logins") as client:
+    with cluster.client(credentials=web, namespace="logins") as client:
         client.set("4f9a-session", "alice")
         client.get("4f9a-session")
         client.cached(len)("4f9a-session")
@@ -225,10 +225,10 @@ def test_the_key_of_an_application_reads_and_writes_and_administers_nothing(
     cluster: ClusterUnderTest, keys: Path
 ) -> None:
     web = keys / "clients" / "web"
-    with cluster.client(keys=web) as client:
+    with cluster.client(credentials=web) as client:
         assert client.set("k", 1)
         assert client.get("k") == 1
-        with Admin(cluster.addresses.split(","), keys=web) as admin:
+        with Admin(cluster.addresses.split(","), credentials=web) as admin:
             drain = Drain(id="d", by="web", time=0.0, node="n1", tiers=(Tier.HOT,))
             for asked in (
                 lambda: admin.propose(drain),

@@ -264,10 +264,7 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
     if ctx.invoked_subcommand != "start":  # which does so once it has its handler
         accept_reloads()
     given = ctx.obj if isinstance(ctx.obj, Invocation) else Invocation()
-    try:
-        credentials = ctx.meta.pop(CREDENTIALS_META, None) or directory_in(os.environ)
-    except ValueError as error:
-        raise click.UsageError(str(error), ctx) from error
+    credentials = ctx.meta.pop(CREDENTIALS_META, None) or directory_in(os.environ)
     ctx.obj = given.at(cluster, Path(os.path.expanduser(credentials)) if credentials else None)
 
 

@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 
 import click
 
-from tiercluster.common.credentials import one_directory
 from tiercluster.common.units import exact_size, parse_seconds, parse_size
 
 from .invocation import CLUSTER_META, CREDENTIALS_META, LOCAL_META, split_list
@@ -122,31 +121,18 @@ def members(text: str) -> str:
 json_flag = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of a table.")
 
 
-class Aliased(click.Option):
-    """An option whose help shows only the first of its names."""
-
-    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        record = super().get_help_record(ctx)
-        return record and (f"{self.opts[0]} {self.make_metavar(ctx)}", record[1])
-
-
-def _keep_credentials(ctx: click.Context, param: click.Parameter, given: tuple[Path, ...]) -> None:
-    try:
-        directory = one_directory(" and ".join(param.opts), *given)
-    except ValueError as error:
-        raise click.UsageError(str(error), ctx) from error
-    _keep(ctx, param, directory and Path(directory))
+def _keep(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
+    if value is not None:
+        ctx.meta[META[str(param.name)]] = value
+    return value
 
 
 credentials_flag = click.option(
     "--credentials",
-    "--keys",
-    cls=Aliased,
     type=Location(),
-    multiple=True,
     metavar="DIR",
     expose_value=False,
-    callback=_keep_credentials,
+    callback=_keep,
     help="Directory created by `tiercluster keygen`. [env: TIERCLUSTER_CREDENTIALS]",
 )
 
@@ -174,12 +160,6 @@ def reach_cluster(function: F) -> F:
             "Addresses of one or more members. [env: TIERCLUSTER_CLUSTER; default: 127.0.0.1:7701]"
         ),
     )(function)
-
-
-def _keep(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
-    if value is not None:
-        ctx.meta[META[str(param.name)]] = value
-    return value
 
 
 def wait_flags(function: F) -> F:

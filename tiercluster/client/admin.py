@@ -28,7 +28,6 @@ from tiercluster.cluster.session.operations import MapOp, NodeOp, Operation
 from tiercluster.cluster.session.session import Pool
 from tiercluster.cluster.session.steps import Step, run
 from tiercluster.common.clock import monotonic
-from tiercluster.common.credentials import one_directory
 from tiercluster.errors import DeadlineExceeded, NoQuorum, Refused, Unavailable, UnknownRef
 from tiercluster.tiermap import (
     Command,
@@ -55,7 +54,6 @@ class Admin:
         timeout: Seconds allowed for one call.
         credentials: A credentials directory created by ``tiercluster keygen``. Calls that change
             the cluster require admin credentials.
-        keys: An alias for ``credentials``.
     """
 
     _kept: tuple[float, TierMap] = (-math.inf, TierMap())  # the last map fetched, and when
@@ -65,14 +63,11 @@ class Admin:
         nodes: str | Iterable[str],
         timeout: float = 2.0,
         credentials: str | os.PathLike[str] | CurveKeys | None = None,
-        *,
-        keys: str | os.PathLike[str] | None = None,
     ) -> None:
-        if isinstance(credentials, CurveKeys):
-            curve: CurveKeys | None = credentials
+        if credentials is None or isinstance(credentials, CurveKeys):
+            curve = credentials
         else:
-            path = one_directory("credentials and keys", credentials, keys)
-            curve = None if path is None else load_client_keys(path)
+            curve = load_client_keys(credentials)
         self._timeout = check_timeout(timeout)
         self._pool = Pool(parse_nodes(nodes), curve)
 

@@ -79,7 +79,6 @@ class Client(Handle[Pool]):
             function says otherwise. With None, large values do, and those that took a second or
             more to compute.
         credentials: A credentials directory created by ``tiercluster keygen``.
-        keys: An alias for ``credentials``.
 
     Raises:
         ValueError: An argument has an invalid value.

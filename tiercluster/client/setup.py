@@ -28,7 +28,6 @@ from tiercluster.cluster.options import (
     make_options,
 )
 from tiercluster.cluster.session.steps import Procedure
-from tiercluster.common.credentials import one_directory
 from tiercluster.large.transfer import Access
 from tiercluster.memoize import catalog
 from tiercluster.memoize.fingerprints import StandsFor
@@ -71,9 +70,7 @@ class Handle(StandsFor, Generic[C]):
         disk_cache_size: int | str = DEFAULT_DISK_CACHE_SIZE,
         persist: bool | None = None,
         credentials: str | os.PathLike[str] | None = None,
-        keys: str | os.PathLike[str] | None = None,
     ) -> None:
-        path = one_directory("credentials and keys", credentials, keys)
         on_disk = disk_cache_options(disk_cache, disk_cache_size)
         options = make_options(
             nodes,
@@ -87,7 +84,7 @@ class Handle(StandsFor, Generic[C]):
             persist,
         )
         options = self._adapted(options)
-        curve = self._load_keys(path) if path is not None else None
+        curve = None if credentials is None else self._load_keys(os.fspath(credentials))
         near = (
             NearCache(options.near_cache, options.seeds, curve, options.values)
             if near_cache

@@ -141,7 +141,6 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "disk_cache_size": str,
     "persist": lambda text: _PERSIST[text.lower()],
     "credentials": str,
-    "keys": str,
 }
 
 

@@ -25,9 +25,6 @@
 `Annotated` adds a `Range` or a `Size`, or a `Form` that takes the place of the derived one. Any
 function after these is a further check: it gets the decoded value, and raises ValueError.
 
-A class that is stored on disk can grow at its end: ``field(default=..., metadata=ADDED)``. Such
-fields are left out while all of them hold their defaults, so what was written before stays valid.
-
 All bytes are treated as hostile. The wire, the tier map, Raft and the cold process each put a frame
 of their own around these forms: docs/decisions/0033-one-codec.md.
 """
@@ -39,7 +36,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, dataclass, fields, is_dataclass
 from enum import StrEnum
 from functools import cache
-from itertools import dropwhile
 from math import inf
 from operator import attrgetter, call
 from types import NoneType, UnionType
@@ -107,7 +103,6 @@ class Form:
 
 
 Unsigned = Annotated[int, Range(0, 2**63 - 1)]
-ADDED: Final = {"added": True}  # the metadata of a field that older records lack
 
 
 # --- From annotations to forms --------------------------------------------------------------------
@@ -321,7 +316,7 @@ def annotations_of(cls: type[Any]) -> dict[str, Any]:
 def record(cls: type[Any], *, omits_defaults: bool = False) -> Form:
     """The form of a dataclass or TypedDict as the array of its fields. ``omits_defaults``: the
     fields that have defaults are left out if all of them hold it, and the last ones may be missing
-    in what arrives. That always applies from the first `ADDED` field on."""
+    in what arrives."""
     annotations = annotations_of(cls)
     names, forms = tuple(annotations), list(map(form_of, annotations.values()))
 
@@ -331,7 +326,7 @@ def record(cls: type[Any], *, omits_defaults: bool = False) -> Form:
     if is_typeddict(cls):
         return _row(cls.__name__, forms, make_by_names, lambda item: [item[n] for n in names])
     make = make_by_names if any(field.kw_only for field in fields(cls)) else cls
-    optional = dropwhile(lambda f: not omits_defaults and f.metadata != ADDED, fields(cls))
+    optional = fields(cls) if omits_defaults else ()
     defaults = [f.default for f in optional if f.default is not MISSING]
     return _row(cls.__name__, forms, make, _getter(names), tuple(defaults))
 

@@ -66,5 +66,6 @@ def without(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
 
 def _without_blanks(options: Mapping[str, Any]) -> dict[str, Any]:
     blank = [name for name in ("nodes", "url", "namespace") if options.get(name) in (None, "")]
-    blank += [name for name in ("credentials", "keys") if options.get(name) is None]
+    if options.get("credentials") is None:
+        blank.append("credentials")
     return without(options, *blank)

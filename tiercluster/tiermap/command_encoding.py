@@ -7,20 +7,13 @@ from typing import Final, get_args
 
 from tiercluster.common.codec import from_plain
 
-from .commands import Command, NodeBackfilled, ReplicaInSync, ReplicaOutOfSync, ResolveSplitBrain
+from .commands import Command
 from .encoding import build_frame, parse_frame
 
 MAX_COMMAND_BYTES: Final = 64 * 1024
 
 # A command's kind is the name of its class: NodeJoined is "node_joined". Logs on disk hold it.
 _KIND_OF = {cls: re.sub(r"\B([A-Z])", r"_\1", cls.__name__).lower() for cls in get_args(Command)}
-# These classes were renamed after logs had been written with their kinds.
-_KIND_OF |= {
-    NodeBackfilled: "node_filled",
-    ReplicaOutOfSync: "copies_apart",
-    ReplicaInSync: "copies_together",
-    ResolveSplitBrain: "overrule",
-}
 _COMMANDS: dict[str, type[Command]] = {kind: cls for cls, kind in _KIND_OF.items()}
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from tiercluster.common.codec import ADDED, Range, Size
+from tiercluster.common.codec import Range, Size
 
 from .types import (
     DEFAULT_MAX_UNAVAILABLE,
@@ -88,7 +88,7 @@ class NodeJoined(CommandHeader):
     zone: DomainName = ""
     redis_port: Port = 0
     has_crashed: bool = False
-    hash_secret: Secret = field(default=b"", repr=False, metadata=ADDED)
+    hash_secret: Secret = field(default=b"", repr=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,8 +123,8 @@ class NodeSaved(CommandHeader):
     incarnation: Id
     entries: Count
     lost: Count
-    complete_in: Count = field(default=0, metadata=ADDED)
-    is_replicated: bool = field(default=False, metadata=ADDED)
+    complete_in: Count = 0
+    is_replicated: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-from tiercluster.common.codec import ADDED
-
 from .types import (
     NO_CHANGE,
     NO_STOP,
@@ -56,8 +54,8 @@ class MapDelta:
     has_ledgers: bool = False
     taken_in: Count = 0
     returned_after: Count = 0
-    quotas: Quotas = field(default=(), metadata=ADDED)
-    hash_secret: Secret = field(default=b"", repr=False, metadata=ADDED)
+    quotas: Quotas = ()
+    hash_secret: Secret = field(default=b"", repr=False)
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated, Generic, TypeVar, cast
 
-from tiercluster.common.codec import ADDED, Range, Size
+from tiercluster.common.codec import Range, Size
 
 MAX_MEMBERS = 1024  # including LEFT ones; the one that left first makes room for a new one
 MAX_VOTERS = 7  # each change of the map waits for a majority of them
@@ -530,9 +530,9 @@ class ClusterStop:
     since: Count = 0
     ordered: Count = 0
     saved: Annotated[tuple[Saved, ...], Size(MAX_MEMBERS)] = ()
-    served: NodeIds = field(default=(), metadata=ADDED)
-    complete: NodeIds = field(default=(), metadata=ADDED)
-    replicated: NodeIds = field(default=(), metadata=ADDED)
+    served: NodeIds = ()
+    complete: NodeIds = ()
+    replicated: NodeIds = ()
 
     def report_of(self, member: Member) -> Saved | None:
         return next((one for one in self.saved if one.incarnation == member.incarnation), None)
@@ -631,8 +631,8 @@ class TierMap:
     has_ledgers: bool = False
     taken_in: Count = 0
     returned_after: Count = 0
-    quotas: Quotas = field(default=(), metadata=ADDED)
-    hash_secret: Secret = field(default=b"", repr=False, metadata=ADDED)
+    quotas: Quotas = ()
+    hash_secret: Secret = field(default=b"", repr=False)
 
     @property
     def for_clients(self) -> TierMap:

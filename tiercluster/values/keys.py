@@ -76,7 +76,7 @@ def encode_namespace(namespace: str) -> bytes:
 
 
 def is_internal(encoded_key: bytes) -> bool:
-    """Whether an encoded key is one of the cache's own: a lock, a tag, a rate limit or a chunk."""
+    """Whether an encoded key is one of the cache's own, such as a lock, a tag or a rate limit."""
     return encoded_key[0] > 0 and encoded_key[1] == 0
 
 

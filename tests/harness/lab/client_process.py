@@ -232,9 +232,9 @@ class Host:
     def __init__(self, plan: ClientPlan) -> None:
         self._plan, self._stopping = plan, threading.Event()
         # the first map may take longer than any call later on
-        with Client(plan.nodes, keys=plan.keys or None, timeout=FIRST_MAP_S) as early:
+        with Client(plan.nodes, credentials=plan.keys or None, timeout=FIRST_MAP_S) as early:
             self._owners = {key: early.explain(key).owner for key in plan.all_own}
-        self._client = Client(plan.nodes, keys=plan.keys or None, timeout=plan.timeout_s)
+        self._client = Client(plan.nodes, credentials=plan.keys or None, timeout=plan.timeout_s)
         first = int(plan.name[1:]) * 10
         self._own = [OwnKeys(plan, i, self._client, self._owners) for i in range(plan.threads)]
         self._shared = [SharedKeys(plan, i, self._client, first + i) for i in range(plan.threads)]

@@ -62,7 +62,7 @@ class Stage:
     def client(self) -> Client:
         """The operator's connection, which is never cut off."""
         keys = self.cluster.client_keys
-        return Client(self.cluster.addresses, keys=keys, on_error="miss")
+        return Client(self.cluster.addresses, credentials=keys, on_error="miss")
 
     def start_clients(self, load: Load, seed: int) -> Clients:
         """One on each client host, and perhaps Redis clients on the nodes' own, when they work."""

@@ -39,7 +39,7 @@ def test_a_pickle_has_all_settings_and_no_key(kind: Any, tmp_path: Path) -> None
     for name in ("cluster", "client"):
         make_keys(tmp_path, name)
     settings = {"default_ttl": 5, "timeout": 2, "on_error": "miss", "near_cache": 3}
-    client = kind("a:1,b:2", namespace="shop", serializer="json", keys=tmp_path, **settings)
+    client = kind("a:1,b:2", namespace="shop", serializer="json", credentials=tmp_path, **settings)
     copy = copied(client)
     assert type(copy) is kind
     of_copy, of_client = (replace(api_of(one).options, values=None) for one in (copy, client))

@@ -52,7 +52,7 @@ def test_an_invalid_address_is_a_value_error(nodes: Any) -> None:
         {"serializer": "yaml"},
         {"namespace": "x" * 201},
         {"namespace": "\0x"},
-        {"keys": "/nowhere"},
+        {"credentials": "/nowhere"},
     ],
 )
 @pytest.mark.parametrize("kind", [Client, AsyncClient])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any
 
@@ -12,7 +12,6 @@ import cbor2
 import pytest
 
 from tiercluster.common.codec import (
-    ADDED,
     Range,
     Size,
     dumps,
@@ -94,19 +93,6 @@ def test_defaults_are_left_out_only_if_all_fields_hold_them() -> None:
     assert form.plain(Point(1)) == [1]
     assert form.plain(Point(1, label="a")) == [1, None, "a"]
     assert form.unpack([1, "red"]) == Point(1, Colour.RED)
-
-
-def test_a_record_from_before_a_field_was_added_keeps_its_form() -> None:
-    @dataclass
-    class Grown:
-        old: int = 0
-        new: int = field(default=0, metadata=ADDED)
-
-    form = record(Grown)
-    for value, plain in (Grown(), [0]), (Grown(1, 2), [1, 2]):
-        assert (form.plain(value), form.unpack(plain)) == (plain, value)
-    with pytest.raises(ValueError, match="Grown has 2 fields"):
-        form.unpack([])
 
 
 def test_a_scan_counts_every_item_and_skips_the_bytes_of_strings() -> None:

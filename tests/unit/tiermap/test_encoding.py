@@ -73,8 +73,9 @@ def test_the_kinds_of_commands_stay_as_the_logs_on_disk_have_them() -> None:
     """They are made from the names of the classes, so renaming a class would change one."""
     kinds = (
         "node_joined node_stopped report_unreachable report_reachable remove_node change_voters "
-        "voter_ready recover_voters overrule tier_failed tier_recovering tier_recovered drain "
-        "drained restore node_filled rebalanced handed_over copies_apart copies_together barrier"
+        "voter_ready recover_voters resolve_split_brain tier_failed tier_recovering "
+        "tier_recovered drain drained restore node_backfilled rebalanced handed_over "
+        "replica_out_of_sync replica_in_sync barrier"
     )
     for kind in kinds.split():
         with pytest.raises(ValueError, match=r"has \d+ fields"):

@@ -21,7 +21,7 @@ from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.run import preflight
 from tiercluster.cli.run.config import ConfigError, load
 from tiercluster.common.addresses import port_problem
-from tiercluster.common.credentials import VARIABLE, VARIABLE_ALIAS
+from tiercluster.common.credentials import VARIABLE
 from tiercluster.errors import TierclusterError
 from tiercluster.node.health.findings import RULES, FindingKind, Level, Runbook, findings
 from tiercluster.node.health.machines import machines
@@ -121,7 +121,7 @@ def _diagnose_settings(
     # are checked as the node's only if nothing but variables describes the node.
     settings = effective.settings
     if file or not describes_node:
-        others = {k: v for k, v in os.environ.items() if k not in (VARIABLE, VARIABLE_ALIAS)}
+        others = {k: v for k, v in os.environ.items() if k != VARIABLE}
         with suppress(ConfigError):
             settings = load(file, others).settings
     for one in diagnose_host(settings, admin):

@@ -23,7 +23,6 @@ from tiercluster.cli.connections import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import ClientLike, invocation_of
 from tiercluster.cli.options import (
-    Aliased,
     Location,
     Number,
     Seconds,
@@ -111,8 +110,6 @@ class BenchPlan:
 )
 @click.option(
     "--key-count",
-    "--keys-count",
-    cls=Aliased,
     type=click.IntRange(min=1, max=10_000_000),
     default=10_000,
     show_default=True,

@@ -26,7 +26,7 @@ from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.suggestions import correction
 from tiercluster.cluster.net.curve_keys import check_directory
 from tiercluster.common import addresses
-from tiercluster.common.credentials import VARIABLE, VARIABLE_ALIAS, directory_in, one_directory
+from tiercluster.common.credentials import directory_in
 from tiercluster.common.units import exact_size, parse_size
 from tiercluster.node.settings import NOT_CONFIGURABLE, NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
@@ -287,7 +287,6 @@ SETTINGS: dict[str, Setting] = {s.name: s for s in _settings_of(NodeSettings)}
 _BY_ENV = {s.env: s for s in SETTINGS.values()} | {
     f"{ENV_PREFIX}{tier.upper()}": SETTINGS[f"{tier}.size"] for tier in _SIZES
 }
-_BY_ENV[VARIABLE_ALIAS] = SETTINGS["credentials"]
 _TABLES = {s.path[0] for s in SETTINGS.values() if len(s.path) > 1}
 
 
@@ -302,12 +301,6 @@ def from_toml(text: str, origin: str) -> dict[str, Given]:
         raise ConfigError([f"{origin} is not valid TOML: {error}"]) from error
     given: dict[str, Given] = {}
     problems: list[str] = []
-    if "keys" in document:
-        both = document.setdefault("credentials", document["keys"]), document.pop("keys")
-        try:
-            one_directory("credentials and keys", *map(str, both))
-        except ValueError as error:
-            problems.append(f"{origin}: {error}")
     for name, value in _flat(document):
         if name in SETTINGS:
             given[name] = Given(value, origin)
@@ -330,12 +323,6 @@ def from_env(environ: Mapping[str, str]) -> dict[str, Given]:
     """Read the settings in the environment; ConfigError names unknown TIERCLUSTER_ variables."""
     given: dict[str, Given] = {}
     problems: list[str] = []
-    try:
-        if directory_in(environ):  # then an empty one of its two variables counts as unset
-            names = VARIABLE, VARIABLE_ALIAS
-            environ = {name: text for name, text in environ.items() if text or name not in names}
-    except ValueError as error:
-        problems.append(str(error))
     for name, value in sorted(environ.items()):
         if not name.startswith(ENV_PREFIX) or name in OTHER_ENV or _FOREIGN_ENV.fullmatch(name):
             continue
