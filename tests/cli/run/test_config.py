@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +23,7 @@ from tiercluster.cli.run.config import (
 from tiercluster.node.settings import NodeSettings
 
 MiB = 2**20
+FOR_OPERATORS = [name for name, setting in SETTINGS.items() if not setting.is_for_tests]
 
 
 def write(tmp_path: Path, text: str) -> Path:
@@ -53,7 +56,8 @@ def test_later_sources_win_and_are_named_as_the_origin(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", SETTINGS)
 def test_every_setting_can_be_given_in_toml_and_in_the_environment(name: str) -> None:
-    rows = {n: value for n, value, _ in load(None, {}).rows()}
+    all_given = replace(load(None, {}), origins=dict.fromkeys(SETTINGS, "f"))
+    rows = {n: value for n, value, _ in all_given.rows()}
     value = _spelled(rows[name])
     table, dot, key = name.rpartition(".")
     toml = f"[{table}]\n{key} = {value}" if dot else f"{key} = {value}"
@@ -211,8 +215,18 @@ def test_config_check_prints_each_setting_with_its_origin(run: Run, tmp_path: Pa
     document = run("config", "check", str(file), "--json").json
     assert document["hot.size"] == {"value": "96MiB", "origin": str(file)}
     assert document["listen"] == {"value": "127.0.0.1:7701", "origin": "default"}
-    assert set(document) == set(SETTINGS)
+    assert list(document) == FOR_OPERATORS
     assert "96MiB" in run("config", "check", str(file)).out
+
+
+def test_config_check_prints_a_setting_for_tests_only_if_it_is_set(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TIERCLUSTER_STOP_GRACE_S", "5")  # its default
+    file = write(tmp_path, "[recovery]\nsuccesses = 7\n")
+    document = run("config", "check", str(file), "--json").json
+    assert document.keys() - FOR_OPERATORS == {"stop_grace_s", "recovery.successes"}
+    assert document["recovery.successes"] == {"value": 7, "origin": str(file)}
 
 
 def test_config_check_of_a_bad_file_exits_2_with_one_line(run: Run, tmp_path: Path) -> None:
@@ -231,15 +245,19 @@ def test_the_output_of_config_check_can_be_written_back(run: Run, tmp_path: Path
 PAGE = ROOT / "docs" / "configuration.md"
 
 
-@pytest.mark.parametrize("name", SETTINGS)
-def test_the_docs_list_every_setting_with_its_default(name: str) -> None:
-    table, _, key = name.rpartition(".")
-    tiers = ("hot", "warm", "cold")
-    row = next(line for line in PAGE.read_text().splitlines() if line.startswith(f"| `{key}` |"))
-    cells = [cell.strip().strip("`") for cell in row.split("|")[1:-1]]
-    default = cells[1 + tiers.index(table)] if table in tiers else cells[1 if table else 2]
-    value = next(v for n, v, _ in load(None, {}).rows() if n == name)
-    assert default.replace("the machine's name", machine_name()) == _as_on_the_page(value)
+def test_the_docs_describe_the_settings_for_operators_with_their_defaults() -> None:
+    page = PAGE.read_text().replace("the machine's name", machine_name())
+    described = dict(re.findall(r"^\| `([a-z_.]+)` \|[^|]*\| ?`?([^|`]*)`? \|", page, re.MULTILINE))
+    assert described == {name: _as_on_the_page(value) for name, value, _ in load(None, {}).rows()}
+
+
+def test_the_docs_name_the_settings_for_tests_on_one_list() -> None:
+    section = PAGE.read_text().split("## Settings for tests")[1].split("\n## ")[0]
+    listed = set()
+    for line in re.findall(r"^- .*", section, re.MULTILINE):
+        prefixes = [f"{table}." for table in re.findall(r"`\[(\w+)\]`", line)] or [""]
+        listed |= {prefix + name for prefix in prefixes for name in re.findall(r"`(\w+)`", line)}
+    assert listed == SETTINGS.keys() - FOR_OPERATORS
 
 
 def _as_on_the_page(value: Any) -> str:

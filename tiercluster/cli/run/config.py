@@ -35,6 +35,7 @@ from tiercluster.tiermap import check_domain_name
 from . import layout
 
 ENV_PREFIX = "TIERCLUSTER_"
+DEFAULT_ORIGIN = "default"
 MAX_FILE_BYTES = 2**20
 MACHINE_NAME_CHARS = 64  # as in Linux
 # Variables of the client and of other commands, not settings of a node.
@@ -62,6 +63,17 @@ _FOREIGN_ENV = re.compile(ENV_PREFIX + r"(SERVICE_\w+|PORT(_\w+)?)")
 # Setting names that users understand better than the field's name.
 _RENAMED = {"cluster": "cluster_name", "capacity_bytes": "size", "cold_dirs": "cold_dir"}
 _SIZES = ("hot", "warm", "cold")
+# The settings in tables are for tests, and the others for operators, with these exceptions.
+_FOR_OPERATORS = frozenset(
+    (
+        *(f"{tier}.size" for tier in _SIZES),
+        "cold.deadline_s",
+        "detector.lease_s",
+        "detector.down_after_s",
+        "slowness.eject",
+    )
+)
+_FOR_TESTS = frozenset(("stop_grace_s", "stop_together_s", "discovery_wait_s"))
 
 
 class ConfigError(ValueError):
@@ -84,6 +96,12 @@ class Setting:
     def env(self) -> str:
         return ENV_PREFIX + self.name.replace(".", "_").upper()
 
+    @property
+    def is_for_tests(self) -> bool:
+        """Such a setting works like any other, but the docs only name it."""
+        is_in_table = len(self.path) > 1
+        return self.name not in _FOR_OPERATORS if is_in_table else self.name in _FOR_TESTS
+
 
 @dataclass(frozen=True, slots=True)
 class Given:
@@ -101,10 +119,12 @@ class Effective:
     origins: Mapping[str, str]
 
     def rows(self) -> list[tuple[str, Any, str]]:
-        """(name, value in its written form, origin) of every setting."""
+        """(name, value in its written form, origin) of each setting for operators, and of
+        each one for tests that was given."""
         return [
             (s.name, _written(s, _field(self.settings, s.path)), self.origins[s.name])
             for s in SETTINGS.values()
+            if not s.is_for_tests or self.origins[s.name] != DEFAULT_ORIGIN
         ]
 
 
@@ -392,7 +412,7 @@ def combine(given: Mapping[str, Given]) -> Effective:
             problems.append(f"{name} ({item.origin}): {error}")
     if problems:
         raise ConfigError(problems)
-    origins = {name: given[name].origin if name in given else "default" for name in SETTINGS}
+    origins = {name: given[name].origin if name in given else DEFAULT_ORIGIN for name in SETTINGS}
     values.setdefault("host", machine_name())
     if values.get("map"):
         if values.get("raft"):
@@ -541,7 +561,8 @@ def config() -> None:
 def check(ctx: click.Context, file: Path, as_json: bool) -> None:
     """Validate FILE and the environment, and print each effective setting with its origin.
 
-    Exits with 2 if a name is unknown or a value is invalid.
+    The settings that exist for tests are printed only if they are set. Exits with 2 if a name is
+    unknown or a value is invalid.
 
     \b
     Example:

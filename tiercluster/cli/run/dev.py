@@ -39,7 +39,7 @@ from tiercluster.tiermap import Tier
 from tiercluster.tiermap.raft import JournalError, groups
 
 from .children import Children, Ended, Lifeline, Ready, StopRequested, how_it_ended
-from .config import ConfigError, Effective, load, load_or_stop, read_path
+from .config import DEFAULT_ORIGIN, ConfigError, Effective, load, load_or_stop, read_path
 
 MAX_NODES = 100  # with more, client ports would overlap the Raft ports
 FEW_VOTERS, MAX_VOTERS = 3, 5
@@ -278,7 +278,7 @@ def _kept_sizes(data: Path) -> dict[str, str]:
 
 
 def _chosen_sizes(effective: Effective) -> dict[str, str]:
-    chosen = ((name, value) for name, value, origin in effective.rows() if origin != "default")
+    chosen = ((name, value) for name, value, origin in effective.rows() if origin != DEFAULT_ORIGIN)
     return {name: str(value) for name, value in chosen if name.endswith(".size")}
 
 
