@@ -372,6 +372,46 @@ def test_a_directory_that_others_could_have_prepared_is_refused(place: Path) -> 
         local(place)
 
 
+def contents(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+@slow
+def test_a_copy_with_hard_links_has_the_values_and_changes_nothing_of_its_origin(
+    place: Path,
+) -> None:
+    values = {"small": b"1", "large": os.urandom(2**21)}
+    with local(origin := place / "origin") as cache:
+        cache.set_many(values)
+    before = contents(origin)
+    with local(shutil.copytree(origin, place / "copy", copy_function=os.link)) as cache:
+        assert cache.get_many(values) == values
+        cache.set_many(dict.fromkeys(values, b"2"))
+    assert contents(origin) == before
+
+
+@slow
+@pytest.mark.parametrize("plant", [os.symlink, os.link, lambda victim, path: os.mkfifo(path)])
+def test_a_node_writes_through_nothing_that_was_planted_among_its_files(
+    place: Path, plant: Callable[[Path, Path], None]
+) -> None:
+    (victim := place / "thesis").write_text("years of work")
+    names = (
+        "log",
+        "serving.new",
+        "data/formats.new",
+        "data/cold/store",
+        "data/cold/ledger.db-commit",
+    )
+    LocalDirectory(place).prepare()
+    (LocalDirectory(place).data / "cold").mkdir(parents=True)
+    for name in names:
+        plant(victim, LocalDirectory(place).path / name)
+    with local(place) as cache:
+        cache.set("k", 1)
+    assert victim.read_text() == "years of work"
+
+
 @needs_root
 def test_a_directory_of_another_user_is_refused(place: Path) -> None:
     LocalDirectory(place).path.mkdir(0o700)

@@ -1,7 +1,7 @@
 """The directory of a local node, through which it and its clients find each other.
 
     DIRECTORY/tiercluster-UID/    only its user may enter
-        keys/        as `tiercluster keygen` makes them; the node admits no others
+        keys/        as `tiercluster keygen` makes them; the node admits no others, and locks it
         users        each client holds a shared lock; its text: seconds to linger after the last
         starting     locked until a new node serves; its text: why the last start failed
         running      locked by the node, until its process ends
@@ -16,14 +16,17 @@ What touches the disk raises OSError.
 
 Another user may be able to rename DIRECTORY or its entries, and so put a directory with other keys
 at this path. Files are therefore used only through `LocalDirectory.opened`, which checks the
-directory that it has opened, and not its path.
+directory that it has opened, and not its path. It also removes the links that a restored archive
+may have brought (`links`). The node does that for the folder of its disk tier, when it starts.
 """
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import json
 import os
+import shutil
 import stat
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -34,6 +37,7 @@ from pathlib import Path
 from tiercluster.common.formats import check_formats
 from tiercluster.errors import Unavailable
 
+from .links import cut_off, is_hard_link, ways_out
 from .net.curve_keys import CLIENT, SERVER, CurveKeys, load_client_keys, make_keys
 
 DATA, COPIES = "data", "copies"
@@ -50,6 +54,7 @@ NETWORK_FILE_SYSTEMS = frozenset(
 )
 # Version control and backup tools pass over a directory that has these.
 TAGS = {".gitignore": "*\n", "CACHEDIR.TAG": "Signature: 8a477f597d28d172789f06886806bc55\n"}
+_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class LockFile:
@@ -167,14 +172,17 @@ class LocalDirectory:
                 directory._furnish()
 
     @contextmanager
-    def opened(self) -> Iterator[LocalDirectory]:
+    def opened(self, *, with_copies: bool = False) -> Iterator[LocalDirectory]:
         """This directory, with paths that lead to it during the block, whatever is renamed
-        meanwhile. Unavailable unless it is private."""
+        meanwhile, and that do not lead out of it. Unavailable unless it is private.
+        ``with_copies``: the block uses the files in ``copies``, of which there may be many."""
         self._check_private(self.name.lstat())  # for a better error than that of `open`
-        held = LockFile(self.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        held = LockFile(self.name, _FOLDER)
         try:
             self._check_private(found := held.stat())
-            yield self._by_link(OWN_PROCESS / "fd" / str(held.descriptor), found)
+            directory = self._by_link(OWN_PROCESS / "fd" / str(held.descriptor), found)
+            directory._contain(held, with_copies)
+            yield directory
         except OSError as error:
             if isinstance(error.filename, str) and error.filename.startswith(str(OWN_PROCESS)):
                 error.filename = str(self.name.joinpath(*Path(error.filename).parts[5:]))
@@ -182,14 +190,50 @@ class LocalDirectory:
         finally:
             held.close()
 
-    def open_file(self, relative: str, flags: int) -> int:
-        """The descriptor of one existing file. It is as safe as `opened`, and much quicker."""
-        directory = os.open(self.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    def _contain(self, held: LockFile, with_copies: bool) -> None:
+        """Cut off the `ways_out`. They are sought again under the lock: otherwise one client could
+        replace ``users`` after another has replaced and locked it."""
+        if not self._ways_out(with_copies):
+            return
+        fcntl.flock(held.descriptor, fcntl.LOCK_EX)
         try:
-            self._check_private(os.fstat(directory))
-            return os.open(relative, flags | os.O_NONBLOCK, dir_fd=directory)
+            for path in self._ways_out(with_copies):
+                if self.keys in path.parents and not is_hard_link(path):
+                    shutil.rmtree(self.keys, ignore_errors=True)  # the others are of no use alone
+                cut_off(path)
         finally:
-            os.close(directory)
+            held.release()
+
+    def _ways_out(self, with_copies: bool) -> list[Path]:
+        """A node that runs here has begun without hard links. So this is the origin of a copy, and
+        replacing its files would end the node."""
+        found = list(ways_out(self.path, (self.path / PARTS, self.copies)))
+        if found and self._has_node():
+            found = [path for path in found if not is_hard_link(path)]
+        if with_copies and self.copies not in found:
+            found += ways_out(self.copies)
+        return found
+
+    def _has_node(self) -> bool:
+        """Not by the lock of ``running``, which a copy with hard links shares."""
+        try:
+            return LockFile(self.keys, _FOLDER).is_held
+        except OSError:
+            return False
+
+    def open_file(self, relative: str, flags: int) -> int:
+        """The descriptor of one existing large value. It is as safe as `opened`, and much quicker.
+        FileNotFoundError also if a link or a pipe is in its way."""
+        *folders, name = relative.split("/")
+        opened = [os.open(self.name, _FOLDER)]
+        try:
+            self._check_private(os.fstat(opened[0]))
+            for folder in folders:
+                opened.append(_open_own(opened[-1], folder, _FOLDER, stat.S_IFDIR))
+            return _open_own(opened[-1], name, flags, stat.S_IFREG)
+        finally:
+            for descriptor in opened:
+                os.close(descriptor)
 
     def open_part(self, name: str, flags: int) -> int:
         """`open_file` for one of the node's large values, which its clients write and map."""
@@ -272,6 +316,12 @@ class LocalDirectory:
                 return
             with users.taken(fcntl.LOCK_EX) as is_unused:
                 yield is_unused
+
+
+def _open_own(folder: int, name: str, flags: int, kind: int) -> int:
+    if stat.S_IFMT(os.lstat(name, dir_fd=folder).st_mode) != kind:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
+    return os.open(name, flags, dir_fd=folder)
 
 
 def default_parent() -> Path:

@@ -172,7 +172,7 @@ class _Copy:
 
     @contextmanager
     def _folder(self) -> Iterator[Path]:
-        with self._directory.opened() as directory:
+        with self._directory.opened(with_copies=True) as directory:
             yield directory.copies
 
     # --- a hit ------------------------------------------------------------------------------------
@@ -216,7 +216,7 @@ class _Copy:
 
     def _create_folder(self) -> None:
         directory = self._directory
-        if directory.copies.is_dir():
+        if directory.copies.is_dir() and not directory.copies.is_symlink():
             return
         if kind := network_file_system(directory.parent):
             raise OSError(f"it is on a network file system ({kind}): choose a local disk")

@@ -238,6 +238,18 @@ def test_more_reads_than_there_are_threads_for_files_take_turns(
     assert (set(asyncio.run(main())), len(threads)) == ({LARGE}, MAX_FILE_THREADS)
 
 
+@pytest.mark.parametrize("name", ["copies", "copies/formats.new"])
+def test_a_link_in_the_directory_is_not_followed(
+    blocking: Client, tmp_path: Path, name: str
+) -> None:
+    (outside := tmp_path / "outside").mkdir()
+    (home := tmp_path / f"tiercluster-{os.geteuid()}").mkdir(0o700)
+    (home / name).parent.mkdir(exist_ok=True)
+    (home / name).symlink_to(outside / name.partition("/")[2])
+    assert (blocking.get("k"), list(outside.iterdir())) == (LARGE, [])
+    assert len(files_in(tmp_path)) == 1
+
+
 def test_a_directory_that_others_can_enter_is_not_used(
     blocking: Client, tmp_path: Path, downloads: list[bytes], caplog: pytest.LogCaptureFixture
 ) -> None:

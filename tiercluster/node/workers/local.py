@@ -26,6 +26,7 @@ from pathlib import Path
 import structlog
 
 from tiercluster import __version__
+from tiercluster.cluster.links import cut_off, ways_out
 from tiercluster.cluster.local_directory import (
     NODE_ID,
     START_S,
@@ -82,8 +83,12 @@ def main(parent: str, sizes: str) -> int:
 def _run(directory: LocalDirectory, sizes: Mapping[str, int], start: _Start) -> int:
     running = LockFile(directory.running)
     fcntl.flock(running.descriptor, fcntl.LOCK_EX)
+    keys = LockFile(directory.keys, os.O_RDONLY)
+    fcntl.flock(keys.descriptor, fcntl.LOCK_EX)  # from now on, clients replace none of our files
     with directory.log.open("ab") as file:
         os.dup2(file.fileno(), 2)
+    for path in ways_out(directory.data):
+        cut_off(path)
     if not (directory.keys / NODES).exists():
         _make_own_key(directory)
     # Not ports that the kernel chooses. Any connection could get the Raft port before the node
