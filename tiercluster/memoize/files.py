@@ -6,7 +6,6 @@ See docs/decisions/0064-files-as-inputs.md.
 from __future__ import annotations
 
 import glob
-import hashlib
 import os
 import re
 import stat
@@ -20,16 +19,14 @@ from pathlib import PurePath
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
-from tiercluster.common.file_stamps import is_settled, stamp_of
-from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 
 from .bytecode import FIELD
+from .file_hashes import hashes
 from .origins import STANDARD_LIBRARY, THIS_LIBRARY, is_installed, is_users
 from .outside import NoValidator
 
 MAX_FILES: Final = 100_000  # in one directory and those below it
-MAX_DIGESTS: Final = 2 * MAX_FILES  # files whose hash is remembered
 MAX_OPENED: Final = MAX_FILES  # files whose use by one call is noted
 MAX_SEARCHED: Final = 1000  # items of a value, and possible directories, that may name tables
 DIRECTORY: Final = b"directory"  # in place of a hash
@@ -58,14 +55,15 @@ _PLACEHOLDER = re.compile(r"\{[^{}]*\}|%\d*[sd]")
 _LISTINGS = ("os.listdir", "os.scandir")
 _EVENTS = frozenset(("open", "os.rename", "sqlite3.connect", "pickle.find_class", *_LISTINGS))
 
-_digests: Recent[tuple[int, ...], bytes] = Recent(MAX_DIGESTS)
 _watching: ContextVar[tuple[Opened, ...]] = ContextVar("tiercluster_opened", default=())
 
 
 def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
     """The hash of the file at this path, or of each file below it, by path. Empty if there is none.
-    SerializationError for a directory with more than `MAX_FILES`, `NoValidator` for a pipe."""
+    SerializationError for a directory with more than `MAX_FILES`, `NoValidator` for a pipe or a
+    device, and as in `hashes`."""
     found: dict[str, bytes] = {}
+    regular: dict[str, os.stat_result] = {}
     waiting, entered = [path], set[tuple[int, int]]()
     with suppress(OSError, ValueError):
         if os.path.getsize(log := f"{path}-wal"):  # SQLite's latest commits are only there
@@ -75,7 +73,7 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         try:
             status = os.stat(one)
             if stat.S_ISREG(status.st_mode):
-                found[one] = _digest(one, status)
+                regular[one] = status
             elif stat.S_ISDIR(status.st_mode) and with_directories:
                 found[one] = DIRECTORY
                 if (status.st_dev, status.st_ino) not in entered:  # links can form a loop
@@ -87,26 +85,21 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         except OSError as error:
             found[one] = b"error %d" % (error.errno or 0)
         else:
-            if one == path and stat.S_ISFIFO(status.st_mode):  # such as /dev/stdin
-                raise NoValidator(f"the pipe {path} cannot be checked without consuming it")
-        if len(found) + len(waiting) > MAX_FILES:
+            if one == path and _is_stream(status):
+                raise NoValidator(f"the stream {path} cannot be checked without consuming it")
+        if len(found) + len(regular) + len(waiting) > MAX_FILES:
             raise SerializationError(
                 f"{path} holds more than {MAX_FILES} files; pass it as a str, and give depends_on= "
                 "a file that changes with them"
             )
-    return found
+    return found | hashes(regular)
 
 
-def _digest(path: str, status: os.stat_result) -> bytes:
-    if known := _digests.get(stamp := stamp_of(status)):
-        return known
-    # The files of /proc never change their stamps, and have no size.
-    may_remember = status.st_size and is_settled(status)
-    with open(path, "rb") as file:
-        digest = hashlib.file_digest(file, "sha256").digest()[:16]
-    if may_remember:
-        _digests.put(stamp, digest)
-    return digest
+def _is_stream(status: os.stat_result) -> bool:
+    """Whether this is a pipe or a device, as ``/dev/stdin`` may be. ``/dev/null`` has no input."""
+    if stat.S_ISCHR(status.st_mode):
+        return status.st_rdev != os.stat(os.devnull).st_rdev
+    return stat.S_ISFIFO(status.st_mode) or stat.S_ISBLK(status.st_mode)
 
 
 class Opened:

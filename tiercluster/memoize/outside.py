@@ -24,7 +24,7 @@ _URL_SECRETS = re.compile(r"(?<=//)[^/]*@|[?#].*")
 
 
 class NoValidator(Unavailable):
-    """It is not known whether the resource at a URL, or what is in a pipe, has changed."""
+    """It is not known whether the resource at a URL, or what is in a file, has changed."""
 
 
 class Outside:

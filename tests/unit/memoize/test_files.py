@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import hashlib
 import os
 import sqlite3
 import threading
@@ -23,7 +22,8 @@ from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.errors import SerializationError
-from tiercluster.memoize import default_keys, files
+from tiercluster.memoize import default_keys, file_hashes, files
+from tiercluster.memoize.hashing_process import framed
 
 Log, Patch = pytest.LogCaptureFixture, pytest.MonkeyPatch
 
@@ -50,8 +50,8 @@ def test_a_path_counts_by_its_contents(cache: Client, file: Path, caplog: Log) -
 def test_a_file_is_hashed_once_unless_it_could_change_with_the_same_stamp(
     cache: Client, file: Path, monkeypatch: Patch
 ) -> None:
-    hashed, digest, key = [], hashlib.file_digest, cache.cached(lambda path: 0).key_for
-    monkeypatch.setattr(hashlib, "file_digest", lambda *args: hashed.append(1) or digest(*args))
+    hashed, key = [], cache.cached(lambda path: 0).key_for
+    monkeypatch.setattr(file_hashes, "framed", lambda paths: hashed.append(1) or framed(paths))
     for tick_ns, count in ((10**12, 2), (-1, 3)):
         monkeypatch.setattr("tiercluster.common.file_stamps.TICK_NS", tick_ns)
         assert (key(file), len(hashed) > 0) == (key(file), True)
