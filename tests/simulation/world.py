@@ -86,8 +86,8 @@ def small_ring(seed: int) -> Iterator[None]:
     changed.append((replica_state, "WATCH_S", replica_state.WATCH_S))
     replica_state.WATCH_S = 0.0  # it only avoids doubts, and those are what the worlds should meet
     session: Any = tiercluster.cluster.session.session
-    changed.append((session, "random", session.random))
-    session.random = Random(f"jitter {seed}")
+    changed.append((session, "chance", session.chance))
+    session.chance = Random(f"jitter {seed}")
     try:
         yield
     finally:

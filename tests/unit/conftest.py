@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 
 from tests.harness.memory_node import Memory
 from tiercluster.calls import api, holds, locks
+from tiercluster.common.chance import chance
 from tiercluster.memoize import single_flight
 
 
@@ -17,5 +16,5 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
     made = Memory()
     for module in (api, single_flight, locks, holds):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
-    monkeypatch.setattr(random, "random", lambda: 0.5)
+    monkeypatch.setattr(chance, "random", lambda: 0.5)
     return made

@@ -8,12 +8,12 @@ extension. Each acquisition is a `Hold`.
 from __future__ import annotations
 
 import math
-import random
 from contextlib import suppress
 from hashlib import blake2b
 
 from tiercluster.cluster.session.operations import PeekOp
 from tiercluster.cluster.session.steps import Pause, Procedure
+from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, LockLost, TierclusterError
 from tiercluster.values.keys import Key, encode_key
@@ -94,7 +94,7 @@ class LockState:
         while not (yield from self.try_acquire()):
             if wait_s is not None and waited >= wait_s:
                 return False
-            length = pause * (0.5 + random.random())
+            length = pause * (0.5 + chance.random())
             if wait_s is not None:
                 length = min(length, wait_s - waited)
             yield Pause(length)

@@ -9,7 +9,6 @@ key leaves that set, or fails to enter it, only together with its value.
 from __future__ import annotations
 
 import asyncio
-import random
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
@@ -29,6 +28,7 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.client.async_client import disconnect
 from tiercluster.cluster.session.operations import PeekOp
 from tiercluster.cluster.session.steps import Procedure
+from tiercluster.common.chance import chance
 from tiercluster.errors import InvalidKey, SerializationError, TierclusterError, ValueTooLarge
 
 from .keys import KeyGlob, fit
@@ -353,7 +353,7 @@ def _enter(draft: Draft, values: Sequence[str], expire_s: float) -> list[str]:
     left_s = 0.0 if not members else inf if draft.ttl_s is None else draft.ttl_s
     for value in values:
         known_end = members[value][0] if value in members else 0.0
-        members[value] = [max(known_end, now + expire_s), random.getrandbits(32)]
+        members[value] = [max(known_end, now + expire_s), chance.getrandbits(32)]
     draft.put(members, max(left_s, expire_s))
     return _ended(members, now) if is_first else []  # once a round
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -13,6 +12,7 @@ from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.operations import GetOp
 from tiercluster.cluster.session.steps import Compute, Pause, Procedure
+from tiercluster.common.chance import chance
 from tiercluster.errors import CannotWrite, SerializationError, TierclusterError, Unavailable
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import NO_METADATA, TTL, Large, Metadata, checked_tags
@@ -73,7 +73,7 @@ def update(api: Api, key: str, change: Callable[[Draft], T]) -> Procedure[T]:
         mode, version = (Mode.ADD, 0) if item is None else (Mode.CAS, item.version)
         if (yield from api.store_once(mode, key, draft.value, draft.ttl_s, version)):
             return result
-        yield Pause(random.random() * min(0.001 * 2**attempt, MAX_PAUSE_S))
+        yield Pause(chance.random() * min(0.001 * 2**attempt, MAX_PAUSE_S))
     raise Unavailable(f"{key!r} was modified concurrently in each of {MAX_TRIES} attempts")
 
 

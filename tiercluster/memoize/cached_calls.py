@@ -14,7 +14,6 @@ import inspect
 import logging
 import math
 import os
-import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -28,6 +27,7 @@ from tiercluster.cluster.near_cache.copies import FOREVER
 from tiercluster.cluster.protocol.messages import UNSTORED, Mode
 from tiercluster.cluster.session.operations import DeleteOp, GetOp, OnceStoreOp, PeekOp
 from tiercluster.cluster.session.steps import Compute, FileWork, Procedure, with_one_timeout
+from tiercluster.common.chance import chance
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_TTL_S
@@ -146,22 +146,22 @@ class Freshness:
         """Whether results are ever renewed before they expire."""
         return self.stale_s > 0 or self.early > 0
 
-    def lifetime_s(self, ttl_s: float | None, chance: float) -> float | None:
+    def lifetime_s(self, ttl_s: float | None, draw: float) -> float | None:
         """The TTL to store a result with: ``ttl_s`` less the jitter, plus the time for which it may
-        be served stale. ``chance`` is a random number from 0 to 1."""
+        be served stale. ``draw`` is a random number from 0 to 1."""
         if ttl_s is None or ttl_s <= 0:
             return ttl_s
-        return ttl_s * (1 - self.jitter * chance) + self.stale_s
+        return ttl_s * (1 - self.jitter * draw) + self.stale_s
 
-    def is_due(self, left_s: float, cost_s: float, chance: float) -> bool:
+    def is_due(self, left_s: float, cost_s: float, draw: float) -> bool:
         """Whether this reader should renew a result that expires in ``left_s`` and took ``cost_s``
-        to compute; ``chance`` is random, above 0 and at most 1.
+        to compute; ``draw`` is random, above 0 and at most 1.
 
         This is XFetch: renewal gets more likely as expiry nears, and for costlier results. So one
         of many readers renews it shortly before it is outdated, without asking the others.
         ``early`` = 1 is optimal; higher values renew earlier. A. Vattani, F. Chierichetti, K.
         Lowenstein: Optimal Probabilistic Cache Stampede Prevention. PVLDB 8(8), 2015."""
-        return left_s - self.stale_s <= -cost_s * self.early * math.log(chance)
+        return left_s - self.stale_s <= -cost_s * self.early * math.log(draw)
 
 
 class AgedResult(NamedTuple):
@@ -219,7 +219,7 @@ class CachedCalls:
         return (yield Compute(partial(self._function, *args, **kwargs)))
 
     def _can_complete(self, call: Call) -> Procedure[bool]:
-        """Add the files and URLs to the key; False if a URL cannot be checked."""
+        """Add the files and URLs to the key; False if one cannot be checked."""
         if (yield from self._if_checkable(_completed(self._keys, call))) is None:
             return False
         note_inputs(call.files, call.absent)
@@ -242,7 +242,7 @@ class CachedCalls:
                 return found.value
         else:
             aged = yield from api.or_recompute(self._read_with_age(encoded_key))
-            if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - random.random()):
+            if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - chance.random()):
                 loader = self._loader(call)
                 return (yield from self._recorded(loader, self._renew(aged, loader)))
             if aged is not None:
@@ -315,7 +315,7 @@ class CachedCalls:
             raise
 
     def _loader(self, call: Call) -> CallLoader:
-        ttl_s = self._caching.fresh.lifetime_s(self._ttl_s, random.random())
+        ttl_s = self._caching.fresh.lifetime_s(self._ttl_s, chance.random())
         return CallLoader(self._api, self._function, self._caching, self._keys, call, ttl_s)
 
     def _recompute(self, call: Call) -> Procedure[Any]:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import random
 import threading
 import time
 from collections.abc import Iterable
@@ -37,6 +36,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.members import Members
+from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import ProtocolError, TierclusterError, Unavailable
 from tiercluster.tiermap import TierMap
@@ -267,7 +267,7 @@ class NearFeed:
         with self._lock:
             copies = list(self._copies.copies(now))
         asked: dict[str, list[tuple[bytes, int]]] = {}
-        for key, version, node in random.sample(copies, min(AUDIT_KEYS, len(copies))):
+        for key, version, node in chance.sample(copies, min(AUDIT_KEYS, len(copies))):
             asked.setdefault(node, []).append((key, version))
         for node, some in asked.items():
             link = members.by_node.get(node)

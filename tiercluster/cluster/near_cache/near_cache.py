@@ -8,7 +8,6 @@ the same; copies it inherited are served only until their leases end.
 
 from __future__ import annotations
 
-import random
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Sequence
@@ -17,6 +16,7 @@ from typing import Any, NamedTuple
 
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.session.operations import DeletePrefixOp, GetOp, Operation, ScanOp, WatchOp
+from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
 from tiercluster.values.keys import Key
@@ -217,7 +217,7 @@ class NearCache:
         """Some of the copies that may be served now: encoded keys, versions, nodes."""
         copies: list[tuple[bytes, int, str]] = []
         self._locked(lambda own: copies.extend(own.copies.copies(monotonic())))
-        return random.sample(copies, min(count, len(copies)))
+        return chance.sample(copies, min(count, len(copies)))
 
 
 class _Around:

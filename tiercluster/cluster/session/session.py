@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import math
 import os
-import random
 import threading
 import weakref
 from collections import deque
@@ -42,6 +41,7 @@ from tiercluster.cluster.protocol.messages import (
     WireError,
 )
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand, fork_lock, process
 from tiercluster.errors import (
@@ -424,7 +424,7 @@ class Session:
         parts: list[KeyIndices] | None = None,
     ) -> Attempt:
         return Attempt(
-            operation, began, deadline, random.random, parts, self._budget, self.counts.calls
+            operation, began, deadline, chance.random, parts, self._budget, self.counts.calls
         )
 
     def _add(self, attempt: Attempt) -> None:
