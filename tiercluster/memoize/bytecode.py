@@ -8,6 +8,7 @@ from __future__ import annotations
 import dis
 import inspect
 import marshal
+import math
 import re
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
@@ -83,6 +84,7 @@ class Code(NamedTuple):
         assigned: The globals, closure variables and attributes that it assigns.
         incremented: The attributes that it changes with an operator such as ``+=``.
         mentioned: The attributes that it reads, its literal strings, and its f-strings.
+        course: Its own uses and imports in their order, each with whether every run gets there.
     """
 
     digest: bytes
@@ -91,6 +93,7 @@ class Code(NamedTuple):
     assigned: frozenset[str]
     incremented: frozenset[str]
     mentioned: frozenset[str]
+    course: tuple[tuple[Use | Import, bool], ...]
 
 
 class _Step(NamedTuple):
@@ -112,8 +115,9 @@ def digest_of(described: Any) -> bytes:
 @lru_cache(MAX_CODES)
 def analyze(code: CodeType) -> Code:
     steps = _without_class_notes(list(_steps(code)))
-    uses = [_use(steps, at) for at, step in enumerate(steps) if step.name in _LOADS]
-    imports = list(_imports(steps))
+    course = tuple(_course(steps))
+    uses = [one for one, _ in course if isinstance(one, Use)]
+    imports = [one for one, _ in course if isinstance(one, Import)]
     stores = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")
     assigned = {step.argument for step in steps if step.name in stores}
     incremented = {step.argument for before, step in pairwise(steps) if _is_target(before, step)}
@@ -124,8 +128,30 @@ def analyze(code: CodeType) -> Code:
         assigned |= inner.assigned
         incremented |= inner.incremented
         mentioned |= inner.mentioned
-    names = map(frozenset, (assigned, incremented, mentioned))
-    return Code(_digest(code, steps), tuple(dict.fromkeys(uses)), tuple(imports), *names)
+    return Code(
+        digest=_digest(code, steps),
+        uses=tuple(dict.fromkeys(uses)),
+        imports=tuple(imports),
+        assigned=frozenset(assigned),
+        incremented=frozenset(incremented),
+        mentioned=frozenset(mentioned),
+        course=course,
+    )
+
+
+def _course(steps: Sequence[_Step]) -> Iterator[tuple[Use | Import, bool]]:
+    """A step is certain if no jump or return before it can skip it. Exceptions do not count."""
+    certain_from = 0.0  # an offset
+    for at, step in enumerate(steps):
+        is_certain = step.offset >= certain_from
+        if step.name in _LOADS:
+            yield _use(steps, at), is_certain
+        elif step.name == "IMPORT_NAME":
+            yield from ((one, is_certain) for one in _imports(steps, at))
+        elif step.name in ("RETURN_VALUE", "RETURN_CONST"):
+            certain_from = math.inf
+        elif step.effect is None:
+            certain_from = max(certain_from, step.argument)
 
 
 def shifts_arguments(code: CodeType, name: str, leading: int, wrapped: Collection[str]) -> bool:
@@ -285,15 +311,15 @@ def _is_write(load: _Step, above: int, step: _Step, after: _Step) -> bool:
     return False
 
 
-def _imports(steps: Sequence[_Step]) -> Iterator[Import]:
-    for at in (at for at, step in enumerate(steps) if step.name == "IMPORT_NAME"):
-        level, names, module = (step.argument for step in steps[at - 2 : at + 1])
-        path: tuple[str, ...] = ()
-        for step in steps[at + 1 :]:
-            if step.name == "IMPORT_FROM":
-                path += (step.argument,)
-            elif step.name in _STORES:
-                yield Import(module, level, bool(names), path, step.argument)
-                path = ()
-            elif step.name not in ("SWAP", "POP_TOP"):
-                break
+def _imports(steps: Sequence[_Step], at: int) -> Iterator[Import]:
+    """One for each variable that the import statement at ``at`` assigns."""
+    level, names, module = (step.argument for step in steps[at - 2 : at + 1])
+    path: tuple[str, ...] = ()
+    for step in steps[at + 1 :]:
+        if step.name == "IMPORT_FROM":
+            path += (step.argument,)
+        elif step.name in _STORES:
+            yield Import(module, level, bool(names), path, step.argument)
+            path = ()
+        elif step.name not in ("SWAP", "POP_TOP"):
+            break

@@ -33,6 +33,7 @@ from .arguments import Argument, ClassOf, Parameters
 from .bytecode import digest_of
 from .files import Named
 from .fingerprints import Description, HashBy, Labels
+from .imports import import_ahead
 from .models import torch_mode
 from .origins import checkout_of, innermost, is_users, module_name, portable
 from .outside import Dependency, Outside
@@ -164,6 +165,8 @@ class DefaultKeys:
         """The function's reach as it is now, and the version that follows from it."""
         current = self._current
         if current is None or not current[0].is_current():
+            for warning in import_ahead(self._function, self._tracking.leaves_out):
+                self.warn(warning)
             reach = self._walk(self._function, self._tracking, is_argument=False)
             self._parameters = Parameters(self._function, self._tracking.ignored)
             self._current = current = reach, digest_of([reach.digest, self.options]).hex()[:16]
@@ -192,7 +195,7 @@ class DefaultKeys:
         return call
 
     def complete(self, call: Call) -> Call:
-        """Add the files and URLs to the key. This blocks. `NoValidator` if a URL cannot be
+        """Add the files and URLs to the key. This blocks. `NoValidator` if one cannot be
         checked."""
         inputs, found, labels = dict(call.inputs), dict[str, bytes](), Labels()
         # A directory in a global is mostly a project's root, or the place of its output.
@@ -427,6 +430,12 @@ class DefaultKeys:
             changed = [label for reach in call.reaches for label in reach.adopt_changes()]
         except UnknownVariable as error:
             changed = [f"variable {error.name}"]
+        late = {name for reach in call.reaches for name in reach.unimported if name in sys.modules}
+        if changed and late:
+            raise SerializationError(
+                f"it imported {listed(sorted(late))} while it was running, so that code was not in "
+                "its key; move the import to the top of the module or of the cached function"
+            )
         if changed:
             raise SerializationError(
                 f"the {listed(changed)} changed while it was running; if that cannot change the "

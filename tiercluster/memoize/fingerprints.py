@@ -66,7 +66,7 @@ from tiercluster.values.shapes import (
 
 from .bytecode import analyze, digest_of
 from .models import is_model, is_module, model_state
-from .origins import class_identity, is_users, module_name, portable
+from .origins import class_identity, globals_in, is_users, module_name, portable
 
 HashBy = Mapping[type, Callable[[Any], Any]]
 
@@ -84,6 +84,7 @@ _PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata
 # An address in the vectorizers of scikit-learn, and what a sparse matrix has noted about itself.
 _NOTES = ("_stop_words_id", "_has_sorted_indices", "_has_canonical_format")
 _FORWARDING = ("__class__", "__getattr__", "__setattr__")
+_OF_WRAPT = ("_FunctionWrapperBase", "CallableObjectProxy", "PartialCallableObjectProxy")
 _TYPING = ("typing", "typing_extensions")
 # What defines each form of typing apart from its name, which many in one module may share.
 _DEFINITIONS = {
@@ -254,11 +255,11 @@ class Description:
         if issubclass(kind, type):
             return ["class", *self._class(value)]
         if issubclass(kind, ModuleType):
-            name = f"module {module_name(vars(value))}"
+            name = f"module {module_name(globals_in(value))}"
             return ["module", self._defined(value, name) if is_users(value) else name]
         if kind is CodeType:
             return ["code", analyze(value).digest]
-        if not callable(value):
+        if not callable(value) or _is_disguised(value):
             return None
         if issubclass(kind, StandsFor):
             name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
@@ -278,9 +279,9 @@ class Description:
         options. Its private attributes are caches and compiled code."""
         if type(value) is MEMO:
             self._defined(value, f"the memo of {getattr(value, '__name__', 'a function')}")
-        held = getattr(value, "__dict__", {}).items()
+        held = own_attribute(value, "__dict__", {}).items()
         options = {name: one for name, one in held if name[0] != "_" and _is_option(one)}
-        around = getattr(value, "_self_wrapper", None)  # a decorator that was written with wrapt
+        around = own_attribute(value, "_self_wrapper")  # a decorator that was written with wrapt
         return ["wrapper", type(value).__name__, *self._each((wrapped, around, options), levels)]
 
     def _defined(self, definition: Any, name: str) -> str:
@@ -309,7 +310,8 @@ class Description:
         kind = type(value)
         if module_of(kind) in (*_TYPING, "types") and (parts := type_parts(value)) is not value:
             return ["hint", self.of(parts, levels)]
-        if value.__class__ is not kind:  # Flask's ``current_user`` looks alike for all users
+        # Flask's ``current_user`` looks alike for all users.
+        if _is_disguised(value) or value.__class__ is not kind:
             raise TypeError(f"a {kind.__qualname__} is only a proxy for another object")
         if isinstance(value, Section):
             return ["section", self.of(value.content(), levels)]
@@ -358,12 +360,12 @@ def _imported_name(value: Any) -> str | None:
     kind = type(value)
     if kind is MethodType or is_users(value if kind is FunctionType else kind):
         return None
-    name = getattr(value, "__qualname__", getattr(value, "__name__", None))
+    name = own_attribute(value, "__qualname__", own_attribute(value, "__name__"))
     homes = ("numpy", "scipy.special") if kind.__name__ == "ufunc" else (module_of(value),)
     for home in homes if isinstance(name, str) else ():
         found: Any = (module := sys.modules.get(home))
         for part in str(name).split("."):
-            found = getattr(found, "__dict__", {}).get(part)
+            found = (globals_in(found) or own_attribute(found, "__dict__", {})).get(part)
         found = found.__func__ if type(found) in (classmethod, staticmethod) else found
         if found is value and module is not None and not is_users(module):
             return f"{home}.{name}"
@@ -377,7 +379,7 @@ def _wrapped_by_library(value: Any) -> Any:
     if module_of(type(value)) == "joblib.memory":
         return value.func
     # Not by `__getattr__`, with which the client of a remote service has any name.
-    held = getattr(value, "__dict__", ())
+    held = own_attribute(value, "__dict__", ())
     names = [name for name in _WRAPPED if name in held or hasattr(type(value), name)]
     return next(filter(callable, (getattr(value, name) for name in names)), None)
 
@@ -398,6 +400,24 @@ def _is_estimator(kind: type) -> bool:
     ``==``, but is nothing more than its parameters and what it has learned."""
     is_theirs = any(module_of(base).startswith("sklearn.") for base in kind.__mro__)
     return is_theirs or (hasattr(kind, "get_params") and hasattr(kind, "fit"))
+
+
+def own_attribute(value: Any, name: str, default: Any = None) -> Any:
+    """`getattr` without ``__getattr__``, which may load the object or call a remote service."""
+    kind: Any = type(value)
+    try:
+        return kind.__getattribute__(value, name)
+    except AttributeError:
+        return default
+
+
+def _is_disguised(value: Any) -> bool:
+    """Whether it reports the class of another object. Even `isinstance` would make a lazy proxy
+    load that. Cached functions and wrapt's wrappers do it, too, but are never lazy."""
+    bases = type(value).__mro__[:-1]
+    if not any("__class__" in vars(base) for base in bases):
+        return False
+    return not any(base is StandsFor or base.__name__ in _OF_WRAPT for base in bases)
 
 
 def is_proxy(kind: type) -> bool:

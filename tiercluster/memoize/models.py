@@ -6,14 +6,23 @@ attribute that a later version of a library adds can cost a miss, but never give
 
 from __future__ import annotations
 
+import io
 import json
+import os
 import sys
 from collections.abc import Callable
 from functools import lru_cache
 from hashlib import sha256
 from typing import Any
 
-from tiercluster.values.classes import MAX_CLASSES, attributes, derives_from, module_of, native_base
+from tiercluster.values.classes import (
+    MAX_CLASSES,
+    attributes,
+    derives_from,
+    module_of,
+    native_base,
+    with_attributes,
+)
 
 _MODULE = "torch.nn.modules.module:Module"
 _SENTENCE_NOTES = (
@@ -67,8 +76,9 @@ def _without(held: dict[str, Any], *names: str) -> dict[str, Any]:
 def _module(module: Any) -> Any:
     if not module_of(type(module)).startswith("sentence_transformers."):
         return _without(attributes(module), "_flat_weight_refs")  # an RNN's, to its own parameters
-    getattr(module, "similarity_fn_name", None)  # its first use sets some attributes
-    held = attributes(module)
+    twin = with_attributes(type(module), attributes(module))
+    getattr(twin, "similarity_fn_name", None)  # its first use sets some attributes
+    held = attributes(twin)
     if type(module).__name__ in _WITHOUT_MODE:
         del held["training"]
     return _without(held, *_SENTENCE_NOTES)
@@ -97,6 +107,11 @@ def _image_file(image: Any) -> Any:
 def _file_digest(file: Any) -> bytes:
     if file is None:
         raise TypeError("the file of the image was closed before its load()")
+    # Other threads may be using the file, so its position stays where it is, if possible.
+    if type(file) is io.BytesIO:
+        return sha256(file.getvalue()).digest()
+    if type(getattr(file, "raw", file)) is io.FileIO:
+        return sha256(os.pread(file.fileno(), os.fstat(file.fileno()).st_size, 0)).digest()
     position = file.tell()
     try:
         file.seek(0)

@@ -34,7 +34,15 @@ STANDARD_LIBRARY: Final = os.path.dirname(inspect.__file__) + os.sep
 THIS_LIBRARY: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 _PROJECT_FILES = (".git", "pyproject.toml", "setup.py")
+_MODULE_DICT = vars(ModuleType)["__dict__"]
 _adopted: set[str] = set()  # see `adopt_package`
+
+
+def globals_in(module: object) -> dict[str, Any]:
+    """Empty for anything but a module. Unlike `vars`, this does not load a lazy one."""
+    is_module = issubclass(type(module), ModuleType)
+    known: dict[str, Any] = _MODULE_DICT.__get__(module) if is_module else {}
+    return known
 
 
 def is_installed(path: str) -> bool:
@@ -44,6 +52,8 @@ def is_installed(path: str) -> bool:
 
 def is_users(thing: FunctionType | type | ModuleType) -> bool:
     """Whether this is the user's own code, which counts by its contents and not by its name."""
+    if issubclass(type(thing), ModuleType):  # first: `isinstance` would load a lazy module
+        return _is_users_module(globals_in(thing))
     if isinstance(thing, FunctionType):
         # Not ``__module__``, which `functools.wraps` overwrites with the wrapped function's.
         return _is_users_module(thing.__globals__)
@@ -53,7 +63,7 @@ def is_users(thing: FunctionType | type | ModuleType) -> bool:
         return False
     if not isinstance(name := module_of(thing), str):  # a property, in the proxies of wrapt
         return False
-    return _is_users_module(getattr(sys.modules.get(name), "__dict__", {"__name__": name}))
+    return _is_users_module(globals_in(sys.modules.get(name)) or {"__name__": name})
 
 
 def _is_users_module(known: Mapping[str, Any]) -> bool:
@@ -61,7 +71,7 @@ def _is_users_module(known: Mapping[str, Any]) -> bool:
     if package in SCRIPTS or package in _adopted:
         return True
     # A submodule of an extension has no file of its own.
-    for one in (known, getattr(sys.modules.get(package), "__dict__", {})):
+    for one in (known, globals_in(sys.modules.get(package))):
         if path := one.get("__file__") or next(iter(one.get("__path__", ())), None):
             return not _is_library(package, str(path))
     return package not in sys.stdlib_module_names
@@ -94,7 +104,7 @@ def _package_of(known: Mapping[str, Any]) -> str:
 def is_users_package(name: str) -> bool:
     """`is_users` for a top-level package, without importing it."""
     if (module := sys.modules.get(name)) is not None:
-        return _is_users_module(vars(module))
+        return _is_users_module(globals_in(module) or {"__name__": name})
     if (spec := find_spec(name)) is None:
         return False
     file, path = spec.has_location and spec.origin, spec.submodule_search_locations or ()

@@ -21,8 +21,6 @@ from contextlib import suppress
 from enum import Enum, auto
 from fnmatch import fnmatchcase
 from functools import cached_property, partial, partialmethod, singledispatchmethod
-from importlib import import_module
-from importlib.util import resolve_name
 from pathlib import Path
 from types import (
     CellType,
@@ -47,9 +45,19 @@ from .fingerprints import (
     MergingLabels,
     StandsFor,
     is_proxy,
+    own_attribute,
     type_parts,
 )
-from .origins import checkout_of, file_of, innermost, is_users, is_users_package, module_name
+from .imports import absolute_name, first_unimported, source_files
+from .origins import (
+    checkout_of,
+    file_of,
+    globals_in,
+    innermost,
+    is_users,
+    is_users_package,
+    module_name,
+)
 from .outside import Outside
 from .variables import CONTAINERS, MISSING, Guards, Reading
 
@@ -192,6 +200,7 @@ class Reach:
         classes: The label of each class, by its id.
         paths: The paths in the variables.
         directories: Those of the modules whose ``__file__`` the code reads.
+        unimported: The user's modules that the code may import, and that nothing has imported yet.
         outsides: The ``depends_on`` of the cached functions that were reached.
         warnings: What the code reads that is not in ``parts``.
         unseen_defaults: The same for the root's defaults, by parameter. They matter only if used.
@@ -212,6 +221,7 @@ class Reach:
         self.has_tensors = False  # as in `Description`
         self.paths: set[str] = set()
         self.directories: set[str] = set()
+        self.unimported: set[str] = set()
         self.outsides: list[Outside] = []
         self.warnings: list[str] = []
         self.unseen_defaults: dict[str, str] = {}
@@ -354,7 +364,7 @@ class Reach:
             self._memos[definition] = Tracking(context.tracking.untracked, context.tracking.hash_by)
             return None
         # A module that is passed around, or given to `getattr`: any of its names may be used.
-        self._guards.contents(known := vars(definition))
+        self._guards.contents(known := globals_in(definition))
         names = sorted(name for name in known if not _is_dunder(name))
         return [self._global(known, Use(name, True), context) for name in names]
 
@@ -468,13 +478,11 @@ class Reach:
 
     def _within(self, module: ModuleType, use: Use, context: _Context) -> str | None:
         """Add what the path of a use leads to in a module."""
-        known = vars(module)
+        known = globals_in(module)
         if not use.path or use.path[0] == "__dict__":
             label = f"import of {module_name(known)}"
             return self._variable(module, use.name, label, lambda: module, context)
         if use.path[0] not in known and "__getattr__" in known:
-            with suppress(Exception):  # a lazy import; if it fails, the function will find out
-                getattr(module, use.path[0])
             self._global(known, Use("__getattr__", True), context)
         return self._global(known, use._replace(name=use.path[0], path=use.path[1:]), context)
 
@@ -579,26 +587,28 @@ class Reach:
     def _imported(
         self, known: dict[str, Any], one: Import, code: Code, context: _Context
     ) -> Iterator[str | None]:
-        """Carry out an import of the user's code ahead of the function, and follow its uses."""
+        """Follow the uses of what an import inside a function gives, without carrying it out."""
         uses = [u._replace(path=one.path + u.path) for u in code.uses if u.name == one.variable]
         try:
-            name = resolve_name("." * one.level + one.module, known.get("__package__"))
+            name = absolute_name(one, known)
             package = name.partition(".")[0]
-            is_left_out = _is_untracked(context, f"{name}.{one.variable}", None)
-            if is_left_out or not is_users_package(package):
-                # The function may yet find it, by adding to `sys.path`.
-                self._guards.expect(partial(sys.modules.get, package), sys.modules.get(package))
-                library: Any = sys.modules.get(name if one.is_from else package)
-                for use in () if is_left_out else uses:
-                    if _leads_to_input(library, use.path):
-                        yield self._within(library, use, context)
-                return
-            module = __import__(name, fromlist=one.path if one.is_from else ())
-        except Exception as error:  # noqa: BLE001 - the user's module may raise anything
-            self.warnings.append(f"will not notice changes of {one.module or '.'}: {error!r}")
+            is_own = is_users_package(package)
+        except (ImportError, ValueError):  # the function will find out
             return
-        self._guards.expect(partial(sys.modules.get, name), import_module(name))
-        yield from (self._within(module, use, context) for use in uses)
+        if _is_untracked(context, f"{name}.{one.variable}", None):
+            return
+        if is_own and (unimported := first_unimported(name, one)):
+            self._guards.expect(partial(sys.modules.get, unimported), None)
+            self.unimported.add(unimported)
+            self.paths.update(source_files(unimported))  # an edit may mend an import that fails
+            return
+        # The function may yet find a missing module, by adding to `sys.path`.
+        for watched in (package, name) if is_own else (package,):
+            self._guards.expect(partial(sys.modules.get, watched), sys.modules.get(watched))
+        module: Any = sys.modules.get(name if one.is_from else package)
+        for use in uses:
+            if is_own or _leads_to_input(module, use.path):
+                yield self._within(module, use, context)
 
     def _cached(self, label: str, function: Tracked, context: _Context) -> Any:
         self._guards.attribute(function, "__wrapped__")
@@ -712,7 +722,7 @@ def _package_of(kind: type) -> str:
 
 
 def _wraps(member: Any) -> bool:
-    return callable(member) and "__wrapped__" in getattr(member, "__dict__", ())
+    return callable(member) and "__wrapped__" in own_attribute(member, "__dict__", ())
 
 
 def log_parameters(function: Any) -> frozenset[str]:
@@ -757,7 +767,7 @@ def _leads_to_input(module: Any, path: Sequence[str]) -> bool:
         return False
     if module is sys:
         return path[0] == "argv"
-    found = vars(module).get(path[0])
+    found = globals_in(module).get(path[0])
     if issubclass(type(found), ModuleType | type):
         return _leads_to_input(found, path[1:])
     return is_proxy(type(found))

@@ -25,7 +25,7 @@ from tiercluster.values.classes import attributes, module_of, native_base
 from .bytecode import digest_of
 from .fingerprints import LEAVES, Description, HashBy, Labels, StandsFor, is_proxy
 from .models import is_model
-from .origins import is_users, portable
+from .origins import globals_in, is_users, portable
 
 MISSING: Final = object()  # the value of a variable that is not assigned
 CONTAINERS: Final = frozenset((list, set, deque, dict, OrderedDict, defaultdict, Counter))
@@ -224,5 +224,5 @@ def _singleton_name(value: Any) -> str | None:
     if is_proxy(kind):  # such as the flags of Abseil, which the user defines
         return None
     home = module_of(kind)
-    known = {} if home == "builtins" else getattr(sys.modules.get(home), "__dict__", {})
+    known = {} if home == "builtins" else globals_in(sys.modules.get(home))
     return next((f"{home}.{name}" for name, one in list(known.items()) if one is value), None)

@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
+import io
+import os
 import random
+import sys
+from pathlib import Path
+from typing import Any
 
+import pytest
+from PIL import Image
+
+from tests.harness.projects import Project
 from tiercluster import Client
+from tiercluster.errors import SerializationError
+
+from .test_reach import program
 
 
 def test_the_random_numbers_after_a_seed_stay_the_same(cache: Client) -> None:
@@ -12,3 +24,119 @@ def test_the_random_numbers_after_a_seed_stay_the_same(cache: Client) -> None:
     function = cache.cached(ttl=60, jitter=0.5, early=1, lock=True)(lambda: 0)
     function(), function()
     assert random.getstate() == state
+
+
+LAZY = """
+import importlib.util, sys
+spec = importlib.util.find_spec('rates')
+spec.loader = importlib.util.LazyLoader(spec.loader)
+rates = sys.modules['rates'] = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(rates)
+"""
+KIT = "def __getattr__(name):\n from rates import N\n return N"
+SOMETIMES = {
+    "branch": ("", "if x:\n  import rates\n  return rates.N"),
+    "early return": ("", "if not x: return None\n from rates import N\n return N"),
+    "handler": ("", "try: 1 / (1 - x)\n except ArithmeticError:\n  import rates\n  return rates.N"),
+    "helper": ("def get():\n import rates\n return rates.N", "return get() if x else None"),
+    "submodule": ("import box", "if x:\n  from box import inner\n  return inner.N"),
+    "lazy module": (LAZY, "return rates.N if x else None"),
+    "module's __getattr__": ("import kit", "return kit.N if x else None"),
+}
+
+
+def with_rates(project: Project, source: str, n: int) -> Any:
+    rates = f"import app\napp.RUNS.append('import')\nN = {n}"
+    others = {"kit.py": KIT, "box/__init__.py": "", "box/inner.py": "from rates import N"}
+    return project.load(source, {"rates.py": rates, **others})
+
+
+@pytest.mark.parametrize("kind", SOMETIMES)
+def test_a_module_that_the_call_may_not_need_is_not_imported_and_still_counts(
+    project: Project, kind: str
+) -> None:
+    for n in (1, 2):
+        app = with_rates(project, program(*SOMETIMES[kind]), n)
+        assert (app.f(0), app.f(0)) == (None, None)
+        assert app.RUNS in ([0], [])
+        app.RUNS.clear()
+        assert [app.f(1), app.f(1), app.f(1)] == [n] * 3
+        assert app.RUNS == [1, "import", 1]
+
+
+def test_a_call_that_has_imported_a_module_says_why_it_is_not_stored(project: Project) -> None:
+    app = with_rates(project, program(*SOMETIMES["branch"]), 1)
+    app.f(1)
+    del sys.modules["rates"]
+    assert "it imported rates while it was running" in str(app.f.explain(1))
+
+
+@pytest.mark.parametrize(
+    ("above", "body"),
+    [
+        ("seed = 1", "x += seed\n import rates\n return rates.N"),
+        ("", "for _ in range(x): pass\n import rates\n return rates.N"),
+        ("", "try: import rates\n except ImportError: return 0\n return rates.N"),
+        ("@functools.cache\ndef get():\n import rates\n return rates.N", "return get()"),
+        (LAZY, "return rates.N"),
+        ("import kit", "return kit.N"),
+    ],
+)
+def test_a_module_that_every_call_imports_counts_from_the_first_call(
+    project: Project, above: str, body: str
+) -> None:
+    apps = (with_rates(project, program(above, body), n) for n in (1, 1, 2))
+    assert [(app.f(), app.RUNS.count(0)) for app in apps] == [(1, 1), (1, 0), (2, 1)]
+
+
+def test_a_module_is_not_imported_before_the_function_has_prepared_for_it(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(os.environ, "MODE", "before")
+    source = program("import os", "os.environ['MODE'] = 'set'\n import mode\n return mode.MODE")
+    assert project.load(source, {"mode.py": "import os\nMODE = os.environ['MODE']"}).f() == "set"
+
+
+def test_an_edit_counts_that_mends_an_import(project: Project) -> None:
+    body = "if x:\n  try: import rates\n  except ImportError: return 0\n  return rates.N"
+    texts = "import absent", "N = 1"
+    assert [project.load(program("", body), {"rates.py": one}).f(1) for one in texts] == [0, 1]
+
+
+PROXIES = """
+LOADS = []
+class Lazy:
+    __class__ = property(lambda self: LOADS.append('class') or dict)
+class LazyFunction(Lazy):
+    def __call__(self): ...
+class Remote:
+    __slots__ = ()
+    def __getattr__(self, name): LOADS.append(name); raise AttributeError(name)
+    def __call__(self): ...
+"""
+
+
+@pytest.mark.parametrize("kind", ["Lazy", "LazyFunction", "Remote"])
+@pytest.mark.parametrize("is_library", [True, False])
+def test_a_lazy_object_is_not_loaded(project: Project, kind: str, is_library: bool) -> None:
+    others = {"kit.py": PROXIES} | ({"kit.dist-info/RECORD": "kit.py,,"} if is_library else {})
+    above = f"import kit\nthing = kit.{kind}()\nclass Holder: held = thing"
+    app = project.load(program(above, "return x and (thing.name, Holder)"), others)
+    app.f()
+    with pytest.raises(SerializationError):
+        app.f(app.thing)
+    assert not sys.modules["kit"].LOADS
+
+
+def test_the_file_of_an_image_is_not_moved_even_for_a_moment(cache: Client, tmp_path: Path) -> None:
+    class Watched(io.BufferedReader):
+        def seek(self, *where: Any) -> int:
+            seeks.append(where)
+            return super().seek(*where)
+
+    seeks: list[object] = []
+    Image.new("L", (1, 1)).save(path := tmp_path / "dot.png")
+    with Watched(io.FileIO(path)) as file, Image.open(file) as image:
+        seeks.clear()
+        cache.cached(lambda image: 0).key_for(image)
+    assert not seeks

@@ -1,0 +1,150 @@
+"""Imports inside functions: which of them may be carried out before the call, to derive its key.
+
+An import runs code. So a module of the user's is imported ahead only if the call would import it
+anyway, and in the same surroundings. The reach follows only what has been imported.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from importlib.util import find_spec, resolve_name
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, Final
+
+from .bytecode import Access, Import, Use, analyze
+from .origins import globals_in, is_users, is_users_package
+
+MAX_CALL_DEPTH: Final = 50  # of the helpers that are searched for imports
+MAX_WRAPPERS: Final = 50  # around one function
+
+# Calls that change the surroundings of an import: functions, and methods as of ``sys.path``.
+_SETTERS = ("putenv", "chdir", "seed", "load_dotenv")
+_MUTATORS = ("append", "insert", "extend", "update", "setdefault")
+
+
+def absolute_name(one: Import, known: dict[str, Any]) -> str:
+    """``known``: the globals of the importing code. ImportError if it is in no package."""
+    return resolve_name("." * one.level + one.module, known.get("__package__"))
+
+
+def first_unimported(name: str, one: Import) -> str | None:
+    """The first module that this import would run; None if it would run none."""
+    parts = name.split(".")
+    needed = [".".join(parts[: at + 1]) for at in range(len(parts))]
+    known = globals_in(sys.modules.get(name))
+    if one.is_from and "__path__" in known and one.path[0] not in known:
+        with suppress(ImportError, ValueError):
+            if find_spec(submodule := f"{name}.{one.path[0]}"):
+                needed.append(submodule)
+    return next((module for module in needed if module not in sys.modules), None)
+
+
+def source_files(name: str) -> list[str]:
+    """The file of a module whose parent has been imported, if it has one."""
+    with suppress(ImportError, ValueError):
+        if (spec := find_spec(name)) and spec.has_location and spec.origin:
+            return [spec.origin]
+    return []
+
+
+def import_ahead(function: Any, leaves_out: Callable[..., bool]) -> list[str]:
+    """Import what every call of the function imports, also through its helpers. Returns warnings.
+    ``leaves_out``: as in `Tracking`."""
+    ahead = _Ahead(leaves_out)
+    with suppress(_Prepares):
+        ahead.follow(function, MAX_CALL_DEPTH)
+    return ahead.warnings
+
+
+class _Prepares(Exception):
+    """The code may change the surroundings here, so later imports have to wait for the call."""
+
+
+class _Ahead:
+    def __init__(self, leaves_out: Callable[..., bool]) -> None:
+        self.warnings: list[str] = []
+        self._leaves_out = leaves_out
+        self._followed: set[FunctionType] = set()
+
+    def follow(self, value: Any, levels: int) -> None:
+        for function in _functions_in(value) if levels else ():
+            if function not in self._followed and is_users(function):
+                self._followed.add(function)
+                self._go_through(function, levels - 1)
+
+    def _go_through(self, function: FunctionType, levels: int) -> None:
+        known, variables = function.__globals__, _closure(function)
+        for one, is_certain in analyze(function.__code__).course:
+            if isinstance(one, Import):
+                variables[one.variable] = self._imported(one, known, is_certain)
+                continue
+            value = (known if one.is_global else variables).get(one.name)
+            if _prepares(value, one):
+                raise _Prepares
+            if is_certain:
+                self.follow(_reached(value, one.path), levels)
+
+    def _imported(self, one: Import, known: dict[str, Any], is_certain: bool) -> Any:
+        """What the import assigns, as far as that is known afterwards."""
+        try:
+            name = absolute_name(one, known)
+            package = name.partition(".")[0]
+            is_wanted = is_certain and not self._leaves_out(f"{name}.{one.variable}", one.variable)
+            if is_wanted and is_users_package(package):
+                __import__(name, fromlist=one.path if one.is_from else ())
+        except Exception as error:  # noqa: BLE001 - the user's module may raise anything
+            self.warnings.append(f"will not notice changes of {one.module or '.'}: {error!r}")
+            return None
+        module = sys.modules.get(name if one.is_from else package)
+        return _reached(module, one.path) if is_wanted else None
+
+
+def _closure(function: FunctionType) -> dict[str, Any]:
+    found = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # not assigned yet
+            found[name] = cell.cell_contents
+    return found
+
+
+def _prepares(value: Any, use: Use) -> bool:
+    """Whether this use changes the environment, the search path or another module."""
+    last = (use.name, *use.path)[-1]
+    if value is os.environ:
+        return use.access is Access.WRITE or last in _MUTATORS
+    if issubclass(type(value), ModuleType):
+        is_mutation = len(use.path) > 1 and last in _MUTATORS  # not ``numpy.append``
+        return use.access is Access.WRITE or is_mutation or last in _SETTERS
+    return callable(value) and last in _SETTERS
+
+
+def _reached(value: Any, path: tuple[str, ...]) -> Any:
+    """What these attributes lead to, or None. Only a lazy module of the user's runs any code."""
+    for name in path:
+        if issubclass(type(value), ModuleType) and is_users(value):
+            with suppress(Exception):  # if it fails, the function will find out
+                getattr(value, name)
+        value = inspect.getattr_static(value, name, None)
+    return value
+
+
+def _functions_in(value: Any) -> Iterator[FunctionType]:
+    """What a call of this value runs, from the outermost wrapper inwards."""
+    for _ in range(MAX_WRAPPERS):
+        kind = type(value)
+        if kind is FunctionType:
+            yield value
+        if kind in (MethodType, staticmethod, classmethod):
+            value = value.__func__
+        elif kind is partial:
+            value = value.func
+        elif callable(value):
+            inside = "__init__" if issubclass(kind, type) else "__wrapped__"
+            value = inspect.getattr_static(value, inside, None)
+        else:
+            return
