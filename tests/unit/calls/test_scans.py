@@ -14,7 +14,7 @@ from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Sca
 from tiercluster.cluster.protocol.routing import POSITION_BITS, Router, slot_of
 from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, MapOp, ScanOp
 from tiercluster.cluster.session.steps import Procedure, run
-from tiercluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
+from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
 from tiercluster.tiermap import Member, TierMap
 from tiercluster.values.keys import Space
 
@@ -187,8 +187,8 @@ def go_on(procedure: Procedure[object], owners: Owners, steps: int) -> None:
 
 
 def fail(procedure: Procedure[object]) -> None:
-    with pytest.raises(NoQuorum):
-        procedure.throw(NoQuorum("away"))
+    with pytest.raises(ProtocolError):
+        procedure.throw(ProtocolError("away"))
 
 
 def test_of_two_failed_deletes_of_a_pattern_the_one_that_began_later_is_continued() -> None:
