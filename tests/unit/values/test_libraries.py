@@ -112,11 +112,44 @@ def test_an_array_imports_none_of_the_other_libraries():
         ("csc", [[0, 0, 1, 2], [0, 1, 1, 3, 4]]),
         ("coo", [[0, 0, 1, 2], [0, 2, 2, 3]]),
         ("dia", [[0, 1, 2**63 - 1]]),
+        ("dia", [[0, 1, 2**32 + 2]]),  # cut to 32 bits, it lies inside
+        ("dia", [[0, 1, -(2**30)]]),  # a product adds it to itself
     ],
 )
 def test_sparse_indices_that_point_outside_are_not_read(layout, indexes):
     value = pytest.importorskip("scipy.sparse").csr_array(GRID).asformat(layout)
     assert_unread(value, {2: [*map(numpy.array, indexes)]}, "invalid (index|indptr);")
+
+
+def test_only_a_sparse_array_without_duplicates_may_be_flagged_as_canonical():
+    sparse = pytest.importorskip("scipy.sparse")
+    repeated = sparse.coo_array(([1, 2, 3], ([0, 1, 0], [1, 0, 1])))
+    assert_unread(repeated, {3: True}, "has duplicates")
+    unsorted = sparse.dok_array((2, 2))
+    unsorted[1, 0] = unsorted[0, 1] = 1
+    assert back(unsorted.tocoo()).has_canonical_format == unsorted.tocoo().has_canonical_format
+
+
+@pytest.mark.parametrize("at", [4, 5], ids=["used", "attribute"])
+def test_a_palette_of_a_mode_that_pillow_lacks_is_not_read(at):
+    image = image_file("GIF").copy()
+    assert_unread(image, {at: ("L", bytes(3))}, "the mode of a palette must be RGB or RGBA")
+
+
+def test_a_cmyk_palette_is_read_only_where_pillow_has_them():
+    image = image_file("GIF").copy()
+    image.putpalette(bytes(4), "CMYK")
+    if image.palette.mode == "CMYK":
+        assert back(image).im.getpalettemode() == "CMYK"
+    else:
+        assert_unread(image, {4: ("CMYK", bytes(4))}, "must be RGB or RGBA, not")
+
+
+def test_a_palette_must_fit_its_image():
+    assert_unread(image_file("PNG").copy(), {4: ("RGB", bytes(3))}, "does not fit")
+    (image := image_file("GIF").copy()).load()
+    vars(image.palette).update(mode="L", _mode="L")
+    assert_refused(image, "the mode of a palette")
 
 
 def test_a_sparse_array_that_could_not_be_read_is_not_written():

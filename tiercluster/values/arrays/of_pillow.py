@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from fractions import Fraction
+from functools import cache
 from typing import Any, Final
 
 import numpy
@@ -15,6 +16,7 @@ from tiercluster.values.allowed import exactly
 from tiercluster.values.classes import check_no_added_attributes
 from tiercluster.values.shapes import Shape, checked_shape
 
+_INDEXED = ("P", "PA")
 _LEFT_BY_SAVE = ("encoderinfo", "encoderconfig", "_default_encoderinfo")
 _OWN = frozenset((*vars(Image.new("L", (1, 1))), "format", *_LEFT_BY_SAVE))
 
@@ -45,16 +47,21 @@ def _check_exif(image: Any) -> None:
 def _palettes(image: Any) -> list[Any]:
     """The one that ``convert`` uses, and the attribute. Pillow does not keep them equal."""
     used = None
-    if image.mode in ("P", "PA"):
+    if image.mode in _INDEXED:
         mode = image.im.getpalettemode()
         used = mode, image.im.getpalette(mode, mode)
-    return [used, image.palette and (image.palette.mode, image.palette.tobytes())]
+    shown = image.palette and (image.palette.mode, image.palette.tobytes())
+    if shown:
+        _palette(*shown)  # as the reader will
+    return [used, shown]
 
 
 def _decode(mode: str, width: int, height: int, pixels: Any, *rest: Any) -> Any:
     used, shown, info, file_format = rest
     if pixels.dtype != numpy.uint8 or pixels.shape != (_size_bytes(mode, width, height),):
         raise ValueError("an image does not have as many pixels as its size says")
+    if (used is not None) != (mode in _INDEXED):
+        raise ValueError("the palette does not fit the mode of its image")
     image = Image.new(mode, (width, height), None)
     if width and height and mode == "1":
         image.putdata(pixels.tobytes())
@@ -77,9 +84,21 @@ def _size_bytes(mode: str, width: int, height: int) -> int:
 
 
 def _palette(mode: Any, colors: Any) -> Any:
-    if exactly(str, mode) not in Image.MODES:
-        raise ValueError("a palette has an invalid mode")
+    """Before version 13, Pillow's native code follows a null pointer if it has no palettes of this
+    mode. The attribute gets there too, once something is drawn."""
+    if exactly(str, mode) not in _palette_modes():
+        modes = " or ".join(_palette_modes())
+        raise ValueError(f"the mode of a palette must be {modes}, not {mode!r:.20}")
     return ImagePalette(mode, exactly(bytes, colors))
+
+
+@cache
+def _palette_modes() -> tuple[str, ...]:
+    """Only later versions have CMYK. The public ``putpalette`` of the others converts it."""
+    probe = Image.new("P", (1, 1))
+    probe.putpalette(bytes(4), "CMYK")
+    probe.load()
+    return ("RGB", "RGBA", "CMYK") if probe.im.getpalettemode() == "CMYK" else ("RGB", "RGBA")
 
 
 _PARTS = (str, int, int, numpy.ndarray, tuple | None, tuple | None, dict, str | None)

@@ -21,6 +21,7 @@ _INDEXES = {
     "coo": ("coords",),
     "dia": ("offsets",),
 }
+_MAX_INT32, _MAX_INT64 = 2**31 - 1, 2**63 - 1
 _OWN = {
     *("_shape", "data", "maxprint"),
     *("has_canonical_format", "_has_canonical_format", "_has_sorted_indices"),
@@ -56,9 +57,11 @@ def _decode(
     _check(kind._format, shape, data, indexes)
     held = [tuple(indexes)] if kind._format == "coo" else indexes
     array = kind((data, *held), shape=shape, copy=False)
-    # The constructor may have narrowed the dtype of the indexes.
+    # The constructor may have narrowed the dtype of the indexes. After `_check`, no value changes.
     vars(array).update(zip(_INDEXES[kind._format], held, strict=True), maxprint=maxprint)
     if kind._format == "coo":
+        if is_canonical and _has_duplicates(indexes):
+            raise ValueError("a sparse array is flagged as canonical, but has duplicates")
         array.has_canonical_format = is_canonical
     return array
 
@@ -75,9 +78,9 @@ def _check(layout: str, shape: Any, data: Any, indexes: list[Any]) -> None:
         case "coo":
             for one, size in zip(indexes, shape, strict=True):
                 _check_index(one, len(data), 0, size)
-        case "dia":  # a diagonal may lie outside, but no sum may overflow
+        case "dia":
             (offsets,) = indexes
-            room = numpy.iinfo(offsets.dtype).max - max(longest, data.shape[1])
+            room = _room_for_offsets(max(longest, data.shape[1]))
             _check_index(offsets, len(data), -room, room + 1)
         case "bsr":
             blocks = list(zip(shape, data.shape[1:], strict=True))
@@ -86,6 +89,31 @@ def _check(layout: str, shape: Any, data: Any, indexes: list[Any]) -> None:
         case _:
             sizes = shape[::-1] if layout == "csc" else (1, *shape)[-2:]
             _check_compressed(sizes, len(data), *indexes)
+
+
+def _room_for_offsets(longest: int) -> int:
+    """How far from the main one a diagonal may lie, which may be outside of the array.
+
+    Whatever their dtype, SciPy cuts offsets to 32 bits if the shape fits those, also after a
+    ``resize``. It sizes buffers by the whole offsets, and fills them by the cut ones. A product
+    adds up to four offsets, or two and a side, which must not overflow either."""
+    most = _MAX_INT32 if longest <= _MAX_INT32 else _MAX_INT64
+    return min(most - longest, _MAX_INT32) // 4
+
+
+def _has_duplicates(coords: list[Any]) -> bool:
+    """Their order says nothing: SciPy also flags unsorted arrays, such as those from DOK."""
+    if _are_ascending(coords):  # saves the sorting
+        return False
+    order = numpy.lexsort(coords[::-1])
+    return not _are_ascending([one[order] for one in coords])
+
+
+def _are_ascending(coords: list[Any]) -> bool:
+    rises: Any = False
+    for one in reversed(coords):
+        rises = (one[:-1] < one[1:]) | ((one[:-1] == one[1:]) & rises)
+    return bool(rises.all())
 
 
 def _check_compressed(sizes: Any, count: int, indices: Any, pointers: Any) -> None:
