@@ -189,6 +189,9 @@ def stored_arrays(count, *files):
         (npy("'<M8[s/0]'", (1,), bytes(8)), "not allowed"),
         (npy("'|V0'", (2**60,)), "not allowed"),
         (npy("[('a', '<i8', (0,))]", (2**60,)), "not allowed"),
+        (npy("[('a', '<U999999999', (0,)), ('b', '|b1')]", (1,), b"\0"), "not allowed"),
+        (npy("'<U1'", (1,), b"\0\0\x11\0"), "not a character"),
+        (npy("[('a', '>U1', (1,))]", (1,), b"\0\x11\0\0"), "not a character"),
         (npy("[print('ran')]", (1,)), "malformed"),
         (npy("'<f8'", (2**40,), bytes(8)), "size"),
         (npy("'<f8'", (-1,), bytes(8)), "header"),
@@ -199,6 +202,20 @@ def stored_arrays(count, *files):
 def test_a_hostile_array_is_refused(file, why):
     with pytest.raises(SerializationError, match=why):
         CBOR.decode(*stored_arrays(1, file))
+
+
+def test_fields_whose_sizes_add_up_to_more_than_32_bits_are_refused():
+    fields = [*((f"f{at}", f"|V{2**29}") for at in range(8)), ("last", "|V1")]
+    scalar = cbor2.CBORTag(27, ["numpy.void", repr(fields), b"\0"])
+    with pytest.raises(SerializationError, match="not allowed"):
+        CBOR.decode(cbor2.dumps(scalar), Encoding.CBOR)
+
+
+def test_a_number_that_is_no_character_is_not_written_as_text():
+    record = numpy.array([0x110000], "u4").view([("a", "U1")])
+    for value in (record["a"], record, record[0]):
+        with pytest.raises(SerializationError, match="not a character"):
+            CBOR.encode(value)
 
 
 def test_a_section_makes_only_one_array():

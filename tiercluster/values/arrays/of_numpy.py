@@ -10,6 +10,7 @@ import ast
 import math
 import re
 import struct
+import sys
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any, Final
@@ -23,6 +24,7 @@ from tiercluster.values.shapes import Shape
 
 MAX_DTYPE_CHARS: Final = 32 * 1024  # about 1,500 fields
 MAX_DTYPES: Final = 64  # whose reading is remembered
+MAX_ITEM_BYTES: Final = 2**31 - 1  # numpy adds up the sizes of fields in 32 bits, unchecked
 _ASCII, _UTF8 = b"\x93NUMPY\x01\x00", b"\x93NUMPY\x03\x00"
 _HEADER_LENGTH = {_ASCII: struct.Struct("<H"), _UTF8: struct.Struct("<I")}
 _HEADER = re.compile(
@@ -42,7 +44,7 @@ class Npy(Section):
         self._array = array
 
     def buffers(self) -> Sequence[Buffer]:
-        array = self._array
+        array = _checked(self._array)  # as its readers will
         return [header(array.dtype, array.shape, array.flags.fnc), elements(array)]
 
     def content(self) -> object:
@@ -84,7 +86,20 @@ def read_npy(section: Any, aligned: Any = ()) -> Any:
     shape = [int(size) for size in found[3].replace(",", " ").split()]
     if math.prod(shape) * dtype.itemsize != len(section) - end:
         raise ValueError("an array does not have the size that its header says")
-    return numpy.frombuffer(section[end:], dtype).reshape(shape, order=_order(found[2] == "True"))
+    cells = _checked(numpy.frombuffer(section[end:], dtype))
+    return cells.reshape(shape, order=_order(found[2] == "True"))
+
+
+def _checked(array: Any) -> Any:
+    """numpy makes strings of any numbers, and Python's encoders overrun their buffers on those."""
+    dtype = array.dtype
+    if dtype.kind == "U" and array.size:
+        codes = array[..., None].view(f"{dtype.byteorder}u4")
+        if codes.max() > sys.maxunicode:
+            raise ValueError("an array of text holds a number that is not a character")
+    for name in dtype.names or ():
+        _checked(array[name])
+    return array
 
 
 def _order(is_fortran: bool) -> str:
@@ -123,7 +138,8 @@ def _dtype(text: str) -> Any:
     if len(text) > MAX_DTYPE_CHARS:
         raise ValueError(f"a dtype of more than {MAX_DTYPE_CHARS} characters")
     descr = ast.literal_eval(text) if text.startswith("[") else text.strip("'")
-    if not _is_known(descr) or not (dtype := descr_to_dtype(descr)).itemsize:
+    is_safe = _is_known(descr) and _most_bytes(descr) <= MAX_ITEM_BYTES
+    if not is_safe or not (dtype := descr_to_dtype(descr)).itemsize:
         raise ValueError(f"the dtype {text:.100} is not allowed")
     return dtype
 
@@ -178,6 +194,15 @@ def _is_field(field: Any) -> bool:
     return False
 
 
+def _most_bytes(descr: Any, shape: tuple[int, ...] = ()) -> int:
+    """The size of an item. An empty dimension counts as one, so that it hides no overflow."""
+    if type(descr) is list:
+        size_bytes = sum(_most_bytes(*field[1:]) for field in descr)
+    else:
+        size_bytes = int(descr[2:].partition("[")[0]) * (4 if descr[1] == "U" else 1)
+    return size_bytes * math.prod(max(size, 1) for size in shape)
+
+
 # --- shapes ---------------------------------------------------------------------------------------
 
 
@@ -197,6 +222,8 @@ def _of_array(kind: type, *parts: Any) -> Any:
 
 
 def _scalar_parts(scalar: Any) -> list[Any]:
+    if scalar.dtype.names:
+        _checked(numpy.asarray(scalar))  # as its readers will
     return [_described(scalar.dtype), scalar.tobytes(), *_alignment_parts(scalar.dtype)]
 
 
@@ -206,7 +233,7 @@ def _of_scalar(kind: type, descr: Any, data: Any, aligned: Any = ()) -> Any:
         raise ValueError("a scalar does not have the size of its dtype")
     if dtype.kind in "iu" and dtype == kind:  # ``longlong`` is described as ``int64`` is
         dtype = numpy.dtype(kind)
-    return exactly(kind, numpy.frombuffer(bytearray(data), dtype)[0])
+    return exactly(kind, _checked(numpy.frombuffer(bytearray(data), dtype))[0])
 
 
 _SCALARS = frozenset(numpy.dtype(code).type for code in "?bhilqBHILQefdFDmMSUV")
