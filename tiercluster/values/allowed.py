@@ -8,6 +8,7 @@ TypeError. The reasons: docs/decisions/0055-what-a-value-may-contain.md.
 from __future__ import annotations
 
 import dis
+import re
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import is_dataclass
@@ -50,6 +51,16 @@ def checked_text(text: Any, max_chars: int = MAX_NAME_CHARS) -> str:
         return text
     start = exactly(str, text)[:30]
     raise ValueError(f"{start!r}... has more than {max_chars} characters; store it as a string")
+
+
+_DIVIDED_UNIT = re.compile(r"([Mm]8|datetime64|timedelta64)\[[^\[\],]*/")
+
+
+def check_dtype_names(text: str) -> None:
+    """For a text in which a library will look for the name of a dtype, when the value is converted
+    or saved. numpy's parser ends the process if a unit of time is divided by zero: ``M8[s/0]``."""
+    if found := _DIVIDED_UNIT.search(text):
+        raise ValueError(f"the dtype {found[0]!r:.100}... divides its unit; name a whole unit")
 
 
 # --- Attributes -----------------------------------------------------------------------------------

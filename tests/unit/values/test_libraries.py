@@ -231,3 +231,12 @@ def test_lazy_data_and_coordinates_that_do_not_fit_are_refused():
     assert_unread(array, {0: array[:1].variable}, "do not fit")
     pytest.importorskip("dask")
     assert_refused(array.chunk(), "compute")
+
+
+@slow
+@pytest.mark.parametrize("dtype", ["M8[s/0]", ("M8[s/0]", 1)])
+def test_an_encoding_names_no_dtype_that_numpy_crashes_on(dtype):
+    variable = pytest.importorskip("xarray").Variable("x", [1])
+    assert_unread(variable, {3: ({}, {"dtype": dtype}, None)}, "the dtype")
+    variable.encoding["dtype"] = dtype
+    assert_refused(variable, "the dtype")

@@ -318,6 +318,80 @@ def test_a_hostile_stream_is_refused(kind, why):
         read(named(kind, SECTION), HOSTILE_STREAMS[why]())
 
 
+@pytest.mark.parametrize("scale", [39, -39, 2**31 - 1])
+def test_a_decimal_whose_scale_is_beyond_the_tables_of_arrow_is_refused(scale):
+    table = pyarrow.table({"a": pyarrow.nulls(1, pyarrow.decimal128(5, scale))})
+    with pytest.raises(SerializationError, match="scale is beyond 38"):
+        read(named("pyarrow.Table", SECTION), stream(table))
+
+
+@pytest.mark.parametrize("name", ["M8[s/0]", r"\u006d8[s\/0]", r"datetime64\u005Bs\u002f0]"])
+def test_metadata_for_pandas_names_no_dtype_that_numpy_crashes_on(name):
+    table = pyarrow.table({"a": [1]}, metadata={"pandas": f'{{"numpy_type": "{name}"}}'})
+    with pytest.raises(SerializationError, match="divides its unit"):
+        read(named("pyarrow.Table", SECTION), stream(table))
+    zoned = pyarrow.table(pandas.DataFrame({"m8 [km/h]": BERLIN}, BERLIN))
+    assert_same(back(zoned), zoned)
+
+
+def without_nulls(flat):
+    return pyarrow.Array.from_buffers(flat.type, len(flat), [None, *flat.buffers()[1:]])
+
+
+def with_null_last(flat):
+    present = pyarrow.py_buffer(b"\1")
+    return pyarrow.Array.from_buffers(flat.type, 2, [present, *flat.buffers()[1:]])
+
+
+# How to nest an array of two cells, and how to find it again.
+NESTINGS = {
+    "flat": (lambda cells: cells, lambda array: array),
+    "list": (lambda cells: pyarrow.ListArray.from_arrays([0, 2], cells), lambda one: one.values),
+    "struct": (
+        lambda cells: pyarrow.StructArray.from_arrays(
+            [cells], ["a"], mask=pyarrow.array([False, True])
+        ),
+        lambda array: array.field(0),
+    ),
+    "map": (
+        lambda cells: pyarrow.MapArray.from_arrays([0, 2], ["a", "b"], cells),
+        lambda array: array.items,
+    ),
+}
+
+
+@pytest.mark.parametrize("nesting", NESTINGS)
+def test_no_text_that_is_not_utf8_lies_beneath_a_null(nesting):
+    nest, find = NESTINGS[nesting]
+    value = nest(with_null_last(pyarrow.array([b"a", b"\xf4"])).view(pyarrow.string()))
+    assert (found := back(value)) == value
+    assert without_nulls(find(found)).to_pylist() == ["a", ""]
+
+
+@pytest.mark.parametrize("nesting", NESTINGS)
+@pytest.mark.parametrize(("index", "kept"), [(2**31 - 1, 0), (1, 0), (-2, 0), (-1, -1)])
+def test_no_index_that_points_outside_lies_beneath_a_null(nesting, index, kept):
+    nest, find = NESTINGS[nesting]
+    indices = with_null_last(pyarrow.array([0, index], "int32"))
+    value = nest(pyarrow.DictionaryArray.from_arrays(indices, ["a"], ordered=True))
+    assert (found := back(value)) == value
+    assert without_nulls(find(found).indices).to_pylist() == [0, kept]
+
+
+@pytest.mark.parametrize(("sortorder", "kept"), [(0, 0), (1, 1), (2, None), (3, None), (-1, None)])
+def test_a_multi_index_does_not_claim_an_order_that_it_lacks(sortorder, kept):
+    index = pandas.MultiIndex.from_arrays([[1, 1, 2], [2, 1, 3]])
+    index.sortorder = sortorder
+    assert back(index).sortorder == kept
+
+
+@pytest.mark.parametrize("dtype", [float, object])
+def test_two_nans_do_not_pass_for_unique_labels(dtype):
+    level = pandas.Index([float("nan"), float("nan")], dtype)
+    with pytest.raises(SerializationError, match="must be unique"):
+        CBOR.encode(pandas.MultiIndex([level], [[0, 1]], verify_integrity=False))
+
+
 def test_the_code_of_an_extension_type_does_not_run():
     data = stream(watched())
     pyarrow.register_extension_type(Watched())

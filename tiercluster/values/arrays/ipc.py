@@ -10,11 +10,13 @@ of its Message.fbs and Schema.fbs.
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from tiercluster.values.allowed import check_dtype_names
 from tiercluster.values.sections import Buffer
 
 MAX_CELLS_PER_BYTE: Final = 16  # a column of nulls has any length in no bytes
@@ -25,12 +27,14 @@ MAX_REMEMBERED_BYTES: Final = 4096  # of each
 _UNEXPECTED = "an Arrow stream has an unexpected message"
 _V5 = 4
 _SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
-_TIMESTAMP, _BINARY_VIEW, _STRING_VIEW = 10, 23, 24
+_DECIMAL, _TIMESTAMP, _BINARY_VIEW, _STRING_VIEW = 7, 10, 23, 24
+_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # of a decimal, by its bits
 # From Null to LargeList, without Union (14). Later come run-end encoding and the views.
 _ALLOWED_TYPES = frozenset((*range(1, 14), *range(15, 22)))
 _PREFIX = struct.Struct("<II")
 _CONTINUATION = 0xFFFFFFFF
 _PAIR = struct.Struct("<QQ")
+_JSON_ESCAPE = re.compile(r"\\u([0-9a-fA-F]{4})")
 
 
 def padding_needed(stream: Iterable[Buffer]) -> int:
@@ -105,11 +109,17 @@ def _cells(batch: _Table, body_bytes: int) -> int:
 def _check_schema(schema: _Table) -> None:
     if schema.number(0, "h"):
         raise ValueError("big-endian Arrow data is not allowed")
-    _metadata_keys(schema, 2)
+    for key, text in _metadata(schema, 2):
+        if key == b"pandas":  # JSON, which ``to_pandas`` follows
+            check_dtype_names(_JSON_ESCAPE.sub(_unescaped, text.decode(errors="replace")))
     fields = _fields(schema.tables(1), MAX_TYPE_DEPTH)
     ids = [field.table(4).number(0, "q") for field in map(_checked_field, fields) if field.has(4)]
     if len(set(ids)) < len(ids):
         raise ValueError("Arrow fields share a dictionary")
+
+
+def _unescaped(escape: re.Match[str]) -> str:
+    return chr(int(escape[1], 16))
 
 
 def _fields(fields: Iterable[_Table], levels: int) -> Iterator[_Table]:
@@ -122,7 +132,7 @@ def _fields(fields: Iterable[_Table], levels: int) -> Iterator[_Table]:
 
 def _checked_field(field: _Table) -> _Table:
     name, kind = field.vector(0).decode(errors="replace"), field.number(2, "B")
-    if b"ARROW:extension:name" in _metadata_keys(field, 6):
+    if b"ARROW:extension:name" in (key for key, _ in _metadata(field, 6)):
         raise ValueError(f"{name!r:.100} has an extension type; cast it to its storage type")
     if kind in (_BINARY_VIEW, _STRING_VIEW):  # each of its cells may span all of its bytes
         raise ValueError(f"{name!r:.100} has a view type; cast it to large_string or large_binary")
@@ -133,12 +143,20 @@ def _checked_field(field: _Table) -> _Table:
         )
     if kind == _TIMESTAMP:
         field.table(3).vector(1)  # counts its zone
+    if kind == _DECIMAL:
+        _check_scale(name, field.table(3))
     return field
 
 
-def _metadata_keys(owner: _Table, slot: int) -> list[bytes]:
-    pairs = [(pair.vector(0), pair.vector(1)) for pair in owner.tables(slot)]
-    return [key for key, _ in pairs]
+def _check_scale(name: str, decimal: _Table) -> None:
+    """Arrow takes any scale, and a cast looks it up in a table of powers of ten, unchecked."""
+    most = _DIGITS.get(decimal.number(2, "i") or 128, 0)
+    if abs(decimal.number(1, "i")) > most:
+        raise ValueError(f"{name!r:.100} is a decimal whose scale is beyond {most}; cast it")
+
+
+def _metadata(owner: _Table, slot: int) -> list[tuple[bytes, bytes]]:
+    return [(pair.vector(0), pair.vector(1)) for pair in owner.tables(slot)]
 
 
 class _Source:

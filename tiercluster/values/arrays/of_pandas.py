@@ -315,8 +315,10 @@ def _is_unique(index: Any) -> bool:
         return True
     columns = _sort_keys(index)
     if columns is None:
-        labels = index.tolist()
+        labels = _with_shared_nan(tuple(map(_with_shared_nan, index.tolist())))
         return len(set(checked_keys(labels))) == len(labels)
+    if index.dtype.kind == "f" and index.isna().sum() > 1:  # to pandas they are equal
+        return False
     order = numpy.lexsort(columns)
     repeats = [one[order[1:]] == one[order[:-1]] for one in columns]
     return not numpy.logical_and.reduce(repeats).any()
@@ -349,11 +351,22 @@ def _codes(codes: list[Any], levels: list[Any]) -> list[Any]:
     return codes
 
 
+def _is_sorted(codes: list[Any], depth: int) -> bool:
+    """Whether the rows are sorted by that many levels. Lookups trust ``sortorder``, and find wrong
+    rows if it is false. That is no reason to refuse an index: ``sortlevel`` can leave it so."""
+    in_order: Any = True
+    for one in reversed(codes[:depth]):
+        in_order = (one[:-1] < one[1:]) | ((one[:-1] == one[1:]) & in_order)
+    return 0 <= depth <= len(codes) and bool(numpy.all(in_order))
+
+
 def _of_multi(kind: Any, levels: Any, codes: Any, names: Any, sortorder: Any) -> Any:
+    _codes(exactly(list, codes), _levels(exactly(list, levels)))
+    is_sorted = sortorder is not None and _is_sorted(codes, exactly(int, sortorder))
     return kind(
-        _levels(exactly(list, levels)),
-        _codes(exactly(list, codes), levels),
-        sortorder=None if sortorder is None else exactly(int, sortorder),
+        levels,
+        codes,
+        sortorder=sortorder if is_sorted else None,
         names=[*map(_name, exactly(list, names))],
         verify_integrity=False,
     )

@@ -1,8 +1,10 @@
-"""Arrow's tables, batches and arrays as IPC streams. The metadata of a schema is kept, not read."""
+"""Arrow's tables, batches and arrays as IPC streams. The metadata of a schema is kept, not used."""
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from itertools import groupby
 from struct import calcsize
 from typing import Any, Final, Literal
@@ -59,7 +61,9 @@ def read_stream(section: Any) -> Any:
     if not all(column.num_chunks for column in table.columns):
         raise ValueError("an Arrow stream has no batch")
     _validate(table)  # or an offset may point anywhere in this process
-    return table
+    columns = table.columns
+    safe = [*map(_safe_column, columns)]
+    return table if _are_same(safe, columns) else table.from_arrays(safe, schema=table.schema)
 
 
 def _validate(table: Any) -> None:
@@ -67,10 +71,13 @@ def _validate(table: Any) -> None:
     bytes of a long column are ASCII, checking them at once is several times quicker."""
     table.validate()
     for column in table.columns:
-        is_text = types.is_string(column.type) or types.is_large_string(column.type)
-        is_long_text = is_text and len(column) >= LONG_ROWS * column.num_chunks
+        is_long_text = _is_text(column.type) and len(column) >= LONG_ROWS * column.num_chunks
         if not (is_long_text and all(map(_is_valid_ascii, column.chunks))):
             column.validate(full=True)
+
+
+def _is_text(kind: Any) -> bool:
+    return bool(types.is_string(kind) or types.is_large_string(kind))
 
 
 def _is_valid_ascii(text: Any) -> bool:
@@ -87,6 +94,76 @@ def _is_valid_ascii(text: Any) -> bool:
         bits = pyarrow.Array.from_buffers(pyarrow.bool_(), rows, [None, present], 0, text.offset)
         nulls = bits.false_count
     return bool(nulls == text.null_count and numpy.frombuffer(data, "B").max() < 128)
+
+
+# --- beneath the nulls ----------------------------------------------------------------------------
+#
+# Arrow allows any bytes beneath a null, and its own functions leave some there, so they are no
+# reason to refuse a table. But it follows the indices beneath nulls to merge dictionaries, and
+# polars takes the text beneath them for UTF-8. So those are replaced if they are not valid.
+
+
+def _safe_column(column: Any) -> Any:
+    kind = column.type
+    if not (kind.num_fields or types.is_dictionary(kind) or (_is_text(kind) and column.null_count)):
+        return column
+    chunks = column.chunks
+    safe = [*map(_safe_array, chunks)]
+    return column if _are_same(safe, chunks) else pyarrow.chunked_array(safe, kind)
+
+
+def _safe_array(array: Any) -> Any:
+    """The same object if nothing had to be replaced. An array from a stream has no offset."""
+    kind = array.type
+    if _is_text(kind):
+        return _blanked(array, "") if array.null_count and not _is_all_utf8(array) else array
+    if types.is_dictionary(kind):
+        parts = array.indices, array.dictionary
+        safe = [_safe_indices(*parts), _safe_array(parts[1])]
+        rebuild = partial(pyarrow.DictionaryArray.from_arrays, ordered=kind.ordered, safe=False)
+        return array if _are_same(safe, parts) else rebuild(*safe)
+    if not kind.num_fields:
+        return array
+    is_struct = types.is_struct(kind)
+    children = [*map(array.field, range(kind.num_fields))] if is_struct else [array.values]
+    if _are_same(safe := [*map(_safe_array, children)], children):
+        return array
+    own = array.buffers()[: kind.num_buffers]
+    return pyarrow.Array.from_buffers(kind, len(array), own, children=safe)
+
+
+def _safe_indices(indices: Any, dictionary: Any) -> Any:
+    """-1 is kept, which saves a copy: Arrow is used to it from the categoricals of pandas."""
+    if not indices.null_count:
+        return indices
+    least, most = pyarrow.compute.min_max(_without_nulls(indices)).as_py().values()
+    return indices if least >= -1 and most < len(dictionary) else _blanked(indices, 0)
+
+
+def _is_all_utf8(text: Any) -> bool:
+    bare = _without_nulls(text)
+    try:
+        if len(bare) < LONG_ROWS or not _is_valid_ascii(bare):
+            bare.validate(full=True)
+    except pyarrow.ArrowInvalid:
+        return False
+    return True
+
+
+def _without_nulls(flat: Any) -> Any:
+    return pyarrow.Array.from_buffers(flat.type, len(flat), [None, *flat.buffers()[1:]], 0)
+
+
+def _blanked(flat: Any, blank: str | int) -> Any:
+    cells = flat.fill_null(blank).buffers()[1:]
+    return pyarrow.Array.from_buffers(flat.type, len(flat), [flat.buffers()[0], *cells])
+
+
+def _are_same(ones: Iterable[Any], others: Iterable[Any]) -> bool:
+    return all(map(operator.is_, ones, others))
+
+
+# --- writing --------------------------------------------------------------------------------------
 
 
 class _Sink:

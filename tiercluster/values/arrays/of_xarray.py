@@ -15,7 +15,7 @@ from xarray import DataArray, Dataset, IndexVariable, Variable
 from xarray.core.indexing import PandasIndexingAdapter
 from xarray.indexes import PandasIndex, PandasMultiIndex
 
-from tiercluster.values.allowed import are_texts, checked_keys, exactly
+from tiercluster.values.allowed import are_texts, check_dtype_names, checked_keys, exactly
 from tiercluster.values.shapes import Shape, checked_shape
 
 
@@ -37,12 +37,24 @@ def _dtype(part: Any, index: Any) -> Any:
 def _notes(item: Any) -> tuple[Any, ...]:
     """Its attributes and encoding. The encoding of a variable from a file holds a dtype."""
     dtype = _dtype_part(item.encoding.get("dtype"))
-    return item.attrs, item.encoding if dtype is None else item.encoding | {"dtype": None}, dtype
+    encoding = item.encoding if dtype is None else item.encoding | {"dtype": None}
+    _check_dtypes(item.attrs, encoding)  # as the reader will
+    return item.attrs, encoding, dtype
+
+
+def _check_dtypes(attrs: Any, encoding: Any) -> None:
+    """xarray hands these to numpy when it writes or decodes a file."""
+    if not isinstance(encoding.get("dtype"), str | None):
+        raise ValueError("the dtype in an encoding must be a dtype of numpy, or its name")
+    for name in (attrs.get("dtype"), encoding.get("dtype")):
+        if isinstance(name, str):
+            check_dtype_names(name)
 
 
 def _with_notes(item: Any, notes: Any) -> Any:
     attrs, encoding, dtype = exactly(tuple, notes)
     item.attrs, item.encoding = exactly(dict, attrs), exactly(dict, encoding)
+    _check_dtypes(attrs, encoding)
     if dtype is not None:
         item.encoding["dtype"] = exactly(numpy.ndarray, dtype).dtype
     return item
