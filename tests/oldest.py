@@ -1,6 +1,8 @@
-"""Runs the tests of arrays and tables with the oldest numpy, pandas, pyarrow and polars that
-pyproject.toml allows: `python -m tests.oldest [ARGUMENTS OF PYTEST]`. It needs Python 3.11 or 3.12,
-for which those versions have wheels."""
+"""Runs the tests of arrays, tables and images with the oldest libraries that pyproject.toml allows:
+`python -m tests.oldest [ARGUMENTS OF PYTEST]`. With ``-m ""`` they include the fuzzer of values. It
+needs Python 3.11 or 3.12, for which those versions have wheels.
+
+PyTorch is left out: its wheels on PyPI take several GB."""
 
 from __future__ import annotations
 
@@ -12,10 +14,13 @@ import venv
 from tests import ROOT
 
 WORK = ROOT / "build" / "oldest"
-LIBRARIES = ("numpy", "pandas", "polars", "pyarrow")
+LIBRARIES = ("numpy", "pandas", "pillow", "polars", "pyarrow", "scipy", "xarray")
+TOOLS = ("pytest", "hypothesis", "pydantic")
 TESTS = (
+    "tests/fuzz/test_values.py",
     "tests/property/test_random_tables.py",
     "tests/unit/values/test_arrays.py",
+    "tests/unit/values/test_libraries.py",
     "tests/unit/values/test_tables.py",
     "tests/unit/memoize/test_array_fingerprints.py",
 )
@@ -32,7 +37,7 @@ def main() -> int:
     if not python.exists():
         venv.create(WORK, with_pip=True)
     # pandas 2.2 cannot use the zones of later versions of dateutil.
-    packages = ["--editable", ROOT, "pytest", "hypothesis", "python-dateutil<3", *oldest_versions()]
+    packages = ["--editable", ROOT, *TOOLS, "python-dateutil<3", *oldest_versions()]
     install = [python, "-m", "pip", "install", "--quiet", "--only-binary", ",".join(LIBRARIES)]
     test = [python, "-m", "pytest", *TESTS, *sys.argv[1:]]
     return subprocess.call([*install, *packages]) or subprocess.call(test, cwd=ROOT)

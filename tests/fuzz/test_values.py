@@ -8,10 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.library_values import SAMPLES
 from tests.harness.pages import left_to
 
-from .values import READ, REFUSED, fuzz
+from .values import LIBRARIES, READ, REFUSED, fuzz
 
 CASES, LIBRARY_CASES = 300, 2000
 
@@ -25,7 +24,7 @@ def test_no_value_of_the_grammar_harms_its_reader() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("library", SAMPLES)
+@pytest.mark.parametrize("library", LIBRARIES)
 def test_no_value_of_a_library_harms_its_reader(library: str) -> None:
     pytest.importorskip(library)
     counts, findings = fuzz(seed=0, cases=range(LIBRARY_CASES), seconds=600, library=library)

@@ -9,7 +9,9 @@ values.
 
 from __future__ import annotations
 
-import struct
+import io
+import itertools
+import re
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -33,8 +35,8 @@ import polars
 import pyarrow
 import pydantic
 
-from tests.harness.library_values import SAMPLES
-from tests.harness.tables import all_values
+from tests.harness.library_values import SAMPLES, image_file
+from tests.harness.tables import all_values, arrow_values, pandas_values, polars_values
 from tiercluster.errors import SerializationError
 from tiercluster.values import sections
 from tiercluster.values.serialization import Encoding, ValueCodec
@@ -45,8 +47,13 @@ CBOR = ValueCodec("cbor")
 HOLE, NAMED, SET = "<hole>", 27, 258
 TAGS = (*range(40), 52, 54, 100, 256, SET, 260, 261, 1004, 43000, 55799, 99_999)
 NUMBERS = (0, 1, -1, -2, 2, 8, 255, 10**4, 10**7, 10**9, 2**31, 2**40, 2**63 - 1, -(2**63), 2**8191)
+WIDTHS = (7, 8, 15, 16, 31, 32, 63, 64)
+EDGES = tuple(sign * 2**bits + by for bits in WIDTHS for sign in (1, -1) for by in (-1, 0, 1))
+DTYPES = ("?", "i1", "u1", "i2", "i4", "u4", "i8", "u8", ">i4", ">i8", "f2", "f4", ">f8", "c8")
+DTYPES += ("M8[s]", "M8[D]", "M8[Y]", "M8[7ms]", ">M8[ns]", "m8", "m8[as]", "m8[M]")
 FLOATS = (0.0, -0.0, 1.0, 0.5, 1e308, 5e-324, float("inf"), float("nan"))
 TEXTS = ("", "a", "é", "1e999999999", "-1e-999999999", "sNaN", "../x", "a/", "(a+)+", "::/0", "\0")
+DTYPE_NAMES = ("M8[s/0]", "m8[0s]", "U999999999", "O", "i1,O")
 DISTINCT = "".join(map(chr, range(0x4E00, 0x4E00 + 30_000)))
 UNITS = ("Y", "M", "W", "D", "h", "s", "ms", "ns", "as")
 FREQUENCIES = ("D", "B", "C", "h", "bh", "cbh", "W", "ME", "SME", "CBME", "QE", "YE", "WOM-1MON")
@@ -68,6 +75,10 @@ class Map:
 @dataclass(frozen=True)
 class Section:
     data: bytes
+
+
+# How likely an item is to be the one that is changed. Most changes of others are refused at once.
+WEIGHTS = {Section: 40, str: 10, int: 10, bool: 6, bytes: 6}
 
 
 def named(name: str, *parts: Any) -> Tag:
@@ -134,6 +145,24 @@ def rewritten(tree: Any, change: Callable[[Any], Any]) -> Any:
     return change(tree)
 
 
+def items_of(tree: Any) -> list[Any]:
+    """In the order in which `rewritten` meets them."""
+    items: list[Any] = []
+    rewritten(tree, lambda item: items.append(item) or item)
+    return items
+
+
+def _numbers_in(npy: bytes) -> Any:
+    if not re.search(rb"'descr': '.[biufmM]", npy[:32]):  # numpy crashes on some other dtypes
+        raise ValueError("not an array of numbers")
+    return numpy.load(io.BytesIO(npy))
+
+
+def _npy(array: Any) -> bytes:
+    numpy.save(file := io.BytesIO(), array)
+    return file.getvalue()
+
+
 # --- Samples --------------------------------------------------------------------------------------
 
 
@@ -190,9 +219,87 @@ def _arrow_holders() -> Iterator[Any]:
     yield from (pandas.Series(cells), pandas.Index(cells), pandas.DataFrame({0: cells, 1: cells}))
 
 
+def _arrays() -> Iterator[Any]:
+    grid = numpy.arange(6).reshape(2, 3)
+    record = numpy.dtype([("a", "U2"), ("b", "V2"), ("c", "S2"), ("d", "i2", (2,))], align=True)
+    yield from (grid.astype(code) for code in (*DTYPES, "U2", "S2"))
+    yield from (grid.T, grid[:0], grid.astype(object), numpy.full(99, "text"))
+    yield from (numpy.zeros(2, record), numpy.zeros(0, record), numpy.zeros(1, record)[0])
+    yield from (numpy.datetime64(1, "s"), numpy.timedelta64(1, "D"))
+
+
+def _of_pandas() -> Iterator[Any]:
+    yield from (one for one in pandas_values().values() if len(getattr(one, "index", ())) < 99)
+    yield pandas.MultiIndex.from_product([[0.5, 1.5], ["a", "b"]], sortorder=2)
+    yield from (pandas.Period("2026-01-01", freq) for freq in ("Y", "M", "W", "D", "h", "ns"))
+
+
+def _text_beneath_a_null() -> Any:
+    _, *cells = pyarrow.array(["a", "é" * 8], "large_string").buffers()
+    return pyarrow.Array.from_buffers(pyarrow.large_string(), 2, [pyarrow.py_buffer(b"\1"), *cells])
+
+
+def _of_pyarrow() -> Iterator[Any]:
+    values = arrow_values()
+    yield _text_beneath_a_null()
+    yield pyarrow.table(pandas.DataFrame({"a": numpy.array([1], "M8[ns]")}))
+    yield from (values[name] for name in values if name != "many nulls")
+    yield from values["table"].columns
+    yield from polars_values()["frame"].to_arrow().columns
+
+
+def _of_polars() -> Iterator[Any]:
+    values = polars_values()
+    yield from (*values.values(), polars.from_arrow(_text_beneath_a_null()))
+    for column in values["frame"]:
+        yield from (column, column.sort() if column.dtype.is_numeric() else column.reverse())
+
+
+def _images() -> Iterator[Any]:
+    """Also those whose ``info`` reaches native code when they are converted or saved."""
+    yield from SAMPLES["PIL"][0]()
+    yield image_file("GIF", transparency=0, duration=5, loop=1).copy()
+    yield image_file("PNG", transparency=(1, 2, 3)).copy()
+    yield image_file("TIFF", compression="tiff_lzw", icc_profile=b"profile").copy()
+
+
+def _of_xarray() -> Iterator[Any]:
+    for sample in SAMPLES["xarray"][0]():
+        if hasattr(sample, "dtype") and not sample.encoding:
+            sample.encoding = {"dtype": "float32"}
+        yield sample
+
+
+LIBRARY_SAMPLES: dict[str, Callable[[], Iterator[Any]]] = {
+    "numpy": _arrays,
+    "pandas": _of_pandas,
+    "pyarrow": _of_pyarrow,
+    "polars": _of_polars,
+    **{library: samples for library, (samples, _) in SAMPLES.items()},
+    "PIL": _images,
+    "xarray": _of_xarray,
+}
+
+
 @cache
 def _trees(samples: Callable[..., Iterator[Any]], *arguments: Any) -> list[Any]:
     return [tree_of(sample) for sample in samples(*arguments)]
+
+
+@cache
+def _spare_items(library: str) -> dict[type, list[Any]]:
+    """The distinct items of a library's samples, by type: its words, such as modes, among them."""
+    items = {repr(one): one for one in items_of(_trees(LIBRARY_SAMPLES[library]))}
+    by_type = defaultdict(list)
+    for item in items.values():
+        if item is not None and not _is_name(item):
+            by_type[type(item)].append(item)
+    return dict(by_type)
+
+
+def _is_name(item: Any) -> bool:
+    """That of a class, which no other text can replace."""
+    return type(item) is str and ("." in item or item in ("tuple", "dict", "range"))
 
 
 @cache
@@ -240,6 +347,8 @@ class Grammar:
         return self._random.random() < probability
 
     def number(self) -> int:
+        if self._chance(0.5):
+            return self._pick(EDGES)
         return self._pick(NUMBERS) + self._pick((0, 0, self._random.randrange(-9, 999)))
 
     def text(self, like: str = "") -> str:
@@ -249,6 +358,7 @@ class Grammar:
         return self._pick(
             (
                 piece,
+                self._pick(DTYPE_NAMES),
                 like[:at] + piece * count + like[at:],
                 like[:at] + DISTINCT[:count] + like[at:],
                 times + self._pick(FREQUENCIES),
@@ -281,7 +391,7 @@ class Grammar:
                 case bytes():
                     return self._pick((self._random.randbytes(len(item)), self._with_word(item)))
                 case Section(data):
-                    return Section(self._with_word(data))
+                    return self._section(data)
                 case Tag(number, [str(name), *parts]) if number == NAMED:
                     return named(name, *(self._retyped(part) for part in parts))
             return item
@@ -291,12 +401,59 @@ class Grammar:
     def _retyped(self, part: Any) -> Any:
         return self.text(part) if type(part) is str and self._chance(0.5) else part
 
-    def _with_word(self, data: bytes) -> bytes:
+    def _with_word(self, data: bytes, size: int = 0) -> bytes:
         """One aligned word replaced: a length, an offset, a code or an element."""
-        size = self._pick((4, 8))
+        size = size or self._pick((1, 2, 4, 4, 8, 8))
         at = size * self._random.randrange(len(data) // size or 1)
-        word = struct.pack("<Q", self.number() % 2**64)[:size]
+        near = int.from_bytes(data[at : at + size], "little") + self._pick((-8, -1, 1, 8))
+        number = self._pick((self.number(), self.number(), near, self._random.randrange(-1, 25)))
+        word = (number % 256**size).to_bytes(size, "little")
         return (data[:at] + word + data[at + size :])[: len(data)]
+
+    def _section(self, data: bytes) -> Section:
+        """A .npy array with another element, dtype or header, or a stream with another word."""
+        if data.startswith(b"\x93NUMPY"):
+            changes = (self._with_element, self._converted, self._widened, self._with_header)
+            for change in self._random.sample(changes, self._pick((1, 1, 2))):
+                with suppress(Exception):  # not every change fits every array
+                    data = change(data)
+            return Section(data)
+        if self._chance(0.3):  # in the metadata for pandas
+            name = f'"{self._pick(DTYPE_NAMES)}"'.encode()
+            data = re.sub(rb'"datetime64\[\w+\]"', lambda old: name.ljust(len(old[0])), data)
+        start = self._pick((0, len(data) // 2, max(len(data) - 64, 0))) // 8 * 8  # buffers are last
+        return Section(data[:start] + self._with_word(data[start:]))
+
+    def _with_element(self, npy: bytes) -> bytes:
+        header, end, elements = npy.partition(b"\n")
+        size = re.search(rb"'descr': '.[iufmM]([1248])", header)
+        return header + end + self._with_word(elements, int(size[1]) if size else 0)
+
+    def _converted(self, npy: bytes) -> bytes:
+        """The same numbers in another dtype."""
+        return _npy(_numbers_in(npy).astype(self._pick(DTYPES)))
+
+    def _widened(self, npy: bytes) -> bytes:
+        """In 64 bits, with an element that is the same as before once it is cut to fewer."""
+        wide = _numbers_in(npy).astype("i8")
+        step = self._pick((1, -1)) * 2 ** self._pick((8, 16, 32))
+        wide.flat[self._random.randrange(wide.size)] += step
+        return _npy(wide)
+
+    def _with_header(self, npy: bytes) -> bytes:
+        """Other sizes in its shape and its dtype. Their sum or product may wrap around."""
+        header, _, elements = npy[10:].partition(b"\n")
+        numbers = [*re.finditer(rb"\d+", header)]
+        for one in reversed(numbers):
+            if self._chance(1 / len(numbers)):
+                size = self._pick((0, abs(self.number()) % 2**65, self._pick(EDGES) % 2**32 // 4))
+                header = b"%b%d%b" % (header[: one.start()], size, header[one.end() :])
+        if self._chance(0.2):
+            fields = b"".join(b"('p%d', '|V%d'), " % (at, 2**29) for at in range(8))
+            header = header.replace(b"[(", b"[%b(" % fields, 1)
+        header += b" " * (-(len(header) + 11) % sections.ALIGNMENT) + b"\n"
+        elements = b"" if re.search(rb"'shape': .*\b0\b", header) else elements
+        return npy[:8] + len(header).to_bytes(2, "little") + header + elements
 
     def _filled(self, tree: Any, fill: Callable[[], Any]) -> Any:
         return rewritten(tree, lambda one: fill() if one == HOLE else one)
@@ -373,20 +530,25 @@ class Grammar:
         return self._varied(self._pick(_trees(_tables)), self._pick((0.01, 0.05, 0.3)))
 
     def of_library(self, library: str) -> Any:
-        """A sample with other leaves, other elements in its arrays, or parts of another sample."""
-        trees, spare = _trees(SAMPLES[library][0]), []
-        rewritten(self._pick(trees), lambda item: spare.append(item) or item)
+        """A sample with a few changes. Most values with many would be refused, and not used."""
+        tree = self._pick(_trees(LIBRARY_SAMPLES[library]))
+        for _ in range(self._pick((1, 1, 1, 2, 3))):
+            tree = self._with_change(tree, _spare_items(library))
+        return tree
 
-        def change(item: Any) -> Any:
-            if type(item) is Section and self._chance(0.3):
-                header, end, elements = item.data.partition(b"\n")
-                return Section(header + end + self._with_word(elements))
-            if self._chance(1 / len(spare)):
-                return self._pick([one for one in spare if type(one) is type(item)] or spare)
-            return item
-
-        changes = self._pick((0, 1, 3))
-        return self._varied(rewritten(self._pick(trees), change), changes / len(spare))
+    def _with_change(self, tree: Any, spare: dict[type, list[Any]]) -> Any:
+        """One item varied, or replaced by one of the ``spare`` items."""
+        items, places = items_of(tree), itertools.count()
+        weights = [1 if _is_name(item) else WEIGHTS.get(type(item), 1) for item in items]
+        (chosen,) = self._random.choices(range(len(items)), weights)
+        item = items[chosen]
+        if type(item) in (Section, int, bool, float, bytes) and self._chance(0.9):
+            other = self._varied(item, 1)
+        elif type(item) in spare and self._chance(0.8):
+            other = self._varied(self._pick(spare[type(item)]), 0.1)
+        else:
+            other = self.leaf()
+        return rewritten(tree, lambda one: other if next(places) == chosen else one)
 
     def arrow(self, depth: int) -> Any:
         """A stream of any Arrow type, with no batch, or with batches of few cells."""

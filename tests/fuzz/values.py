@@ -4,13 +4,15 @@
 
 A finding is a value that ends the reader, raises anything but SerializationError, takes time or
 memory out of proportion to its size, runs the application's code, imports a module, or can be
-written again but then not read. `value_grammar` builds the values. With ``--library``,
-they are variations of that library's samples, and each one that is read is also used.
+written again but then not read. `value_grammar` builds the values; with ``--library``, they are
+variations of that library's samples. An array, a table or an image that is read then goes through
+`value_uses`, and is a finding if that ends or stalls the reader, or shows a contradiction.
 """
 
 from __future__ import annotations
 
 import argparse
+import faulthandler
 import os
 import resource
 import signal
@@ -21,6 +23,7 @@ import warnings
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
+from ctypes.util import find_library
 from pathlib import Path
 from random import Random
 
@@ -30,8 +33,26 @@ from tiercluster.errors import CannotWrite, SerializationError
 MAX_CPU_S, MAX_CPU_S_PER_BYTE = 0.5, 5e-6
 MAX_GROWTH_BYTES, MAX_GROWTH_PER_BYTE = 32 * 2**20, 200
 HARD_CPU_S, HARD_DATA_BYTES = 30, 2**30  # the kernel enforces these
-MAX_USED_LENGTH = 2000  # an empty or sparse array may be expensive to use
-MAY_BE_IMPORTED = ("numpy", "pandas", "polars", "pyarrow", "pytz", "tzdata", "encodings")
+LIBRARIES = ("numpy", "pandas", "pyarrow", "polars", *SAMPLES)
+ENVIRONMENT = {
+    "PYTHONHASHSEED": "0",
+    "OPENBLAS_NUM_THREADS": "1",
+    # With the others, the allocators of Python and glibc notice more writes outside of a buffer.
+    "PYTHONMALLOC": "debug",
+    "LD_PRELOAD": find_library("c_malloc_debug") or "",
+    "MALLOC_CHECK_": "3",
+    "MALLOC_PERTURB_": "165",
+}
+MAY_BE_IMPORTED: tuple[str, ...] = (
+    "numpy",
+    "pandas",
+    "polars",
+    "pyarrow",
+    "pytz",
+    "tzdata",
+    "encodings",
+)
+MAY_BE_IMPORTED += ("importlib.",)  # by which zoneinfo reads tzdata
 READ, REFUSED, STARTED = "read", "refused", "started"
 
 
@@ -49,7 +70,7 @@ def fuzz(
             stdout=subprocess.PIPE,
             text=True,
             cwd=Path(__file__).parents[2],
-            env={**os.environ, "PYTHONHASHSEED": "0", "OPENBLAS_NUM_THREADS": "1"},
+            env=os.environ | ENVIRONMENT,
             check=False,
         )
         lines = [line.split(" ", 1) for line in child.stdout.splitlines()]
@@ -72,6 +93,8 @@ def run_child(seed: int, cases: range, seconds: float, library: str) -> None:
     end = time.monotonic() + seconds
     from .value_grammar import Grammar, stored
 
+    faulthandler.enable()  # says which use it was
+    faulthandler.register(signal.SIGPROF, chain=True)
     warnings.simplefilter("ignore")
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_DATA, (HARD_DATA_BYTES, HARD_DATA_BYTES))
@@ -82,16 +105,17 @@ def run_child(seed: int, cases: range, seconds: float, library: str) -> None:
         signal.setitimer(signal.ITIMER_PROF, HARD_CPU_S)
         grammar = Grammar(Random(f"{seed} {number}"))
         tree = grammar.of_library(library) if library else grammar.value()
-        for what in outcomes(*stored(tree), library):
+        for what in outcomes(*stored(tree)):
             print(number, what.replace("\n", " "), flush=True)
         if time.monotonic() > end:
             return
 
 
-def outcomes(data: bytes, flags: int, library: str = "") -> Iterator[str]:
+def outcomes(data: bytes, flags: int) -> Iterator[str]:
     """Whether the value was read, and the findings."""
     from .value_classes import CALLS
     from .value_grammar import CBOR
+    from .value_uses import use
 
     CALLS.clear()
     modules, peak_bytes, start_s = len(sys.modules), _reset_peak_bytes(), time.process_time()
@@ -118,10 +142,7 @@ def outcomes(data: bytes, flags: int, library: str = "") -> Iterator[str]:
             CBOR.decode(b"".join(buffers), flags)
     except SerializationError as refusal:
         yield f"was written again, and then refused: {refusal!s:.200}"
-    if library:  # native code must not crash on it
-        with suppress(Exception):
-            if max(getattr(value, "shape", ()), default=0) <= MAX_USED_LENGTH:
-                SAMPLES[library][1](value)
+    yield from use(value)
 
 
 def _is_out_of_memory(error: BaseException | None) -> bool:
@@ -147,7 +168,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=Random().randrange(10**6))
     parser.add_argument("--first", type=int, default=0, help="the number of the first case")
     parser.add_argument("--cases", type=int, default=10**9)
-    parser.add_argument("--library", choices=[*SAMPLES], default="")
+    parser.add_argument("--library", choices=LIBRARIES, default="")
     parser.add_argument("--child", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()
     run = (given.seed, range(given.first, given.first + given.cases), given.seconds, given.library)

@@ -42,6 +42,7 @@ def _sparse() -> Iterator[Any]:
     wide = sparse.csr_matrix(GRID)
     wide.indices, wide.indptr = wide.indices.astype("i8"), wide.indptr.astype("i8")
     yield wide
+    yield sparse.dia_array((numpy.ones((1, 60)), [7]), shape=(60, 60))
 
 
 def _seen_sparse(one: Any) -> Any:
