@@ -406,11 +406,11 @@ def dumps(plain: object) -> bytes:
         raise ValueError(f"cannot be encoded: {error}") from error
 
 
-def loads(data: bytes, max_bytes: int) -> Any:
+def loads(data: bytes, max_bytes: int, max_items: int = MAX_ITEMS) -> Any:
     """Decode one item, with arrays as lists. ValueError if it is too large or fails `scan`."""
     if len(data) > max_bytes:
         raise ValueError(f"frame of {len(data)} bytes; the limit is {max_bytes}")
-    scan(data, MAX_ITEMS)
+    scan(data, max_items)
     try:
         return cbor2.loads(data, max_depth=MAX_DEPTH)
     except cbor2.CBORDecodeError as error:  # too deep, or a string that is not UTF-8

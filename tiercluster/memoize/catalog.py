@@ -7,6 +7,9 @@ the function's namespace in hexadecimal, by which nodes check rights, and a hash
     NAMESPACE:FUNCTION:vVERSION                      the `Parts` of one version of the code
     NAMESPACE:FUNCTION:hits, ...:saved               counters; the second is in microseconds
 
+Any writer can store any bytes here. So all entries are read by `_read`, and one counts as missing
+unless it is what this module could have written under its key.
+
 See docs/decisions/0065-the-catalog.md.
 """
 
@@ -14,22 +17,30 @@ from __future__ import annotations
 
 import re
 import time
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import compress, islice
+from math import inf
 from typing import Annotated, Final, NamedTuple, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Swallowed
-from tiercluster.cluster.protocol.messages import Incr, Mode
-from tiercluster.cluster.session.operations import GetOp, IncrOp, OnceStoreOp, PeekOp, StoreOp
+from tiercluster.cluster.protocol.messages import Incr, Mode, Reply
+from tiercluster.cluster.session.operations import (
+    GetOp,
+    IncrOp,
+    KeyIndices,
+    OnceStoreOp,
+    PeekOp,
+    StoreOp,
+)
 from tiercluster.cluster.session.steps import Procedure, with_deadline
 from tiercluster.common import codec
 from tiercluster.common.clock import monotonic
-from tiercluster.common.codec import Range, Size
-from tiercluster.errors import TierclusterError
+from tiercluster.common.codec import Range, Size, Unsigned
+from tiercluster.errors import DeadlineExceeded, TierclusterError
 from tiercluster.values.keys import (
     CATALOG,
     MAX_USER_NAMESPACE_BYTES,
@@ -37,11 +48,17 @@ from tiercluster.values.keys import (
     Space,
     decode_text,
     encode_key,
-    scope_of,
     scope_prefix,
 )
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_TTL_S
-from tiercluster.values.serialization import COSTLY_S, PERSISTENT, RAW, RAW_FLAGS
+from tiercluster.values.serialization import (
+    COSTLY_S,
+    PERSISTENT,
+    RAW,
+    RAW_FLAGS,
+    TOKEN_BYTES,
+    unseal,
+)
 
 from .bytecode import digest_of
 from .reports import CachedResult, FunctionStats, visible
@@ -51,18 +68,21 @@ T = TypeVar("T")
 MAX_PARTS: Final = 1000  # of a version, and inputs of a result; a change of others is not named
 MAX_LABEL_CHARS: Final = 200
 MAX_ENTRY_BYTES: Final = 2**20
+MAX_ENTRY_ITEMS: Final = 3 * MAX_PARTS + 20  # in its CBOR: a part has three
 MAX_MARKED: Final = 10_000  # results that `Catalog.clear` marks as invalidated
 MAX_CHECKED: Final = 50  # functions in a limited listing; each takes a few round trips
 KEPT_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outlives it
 BRIEFLY_KEPT_S: Final = 600.0  # the same for a cheap one, of which there may be millions
 MAX_WRITE_S: Final = 2.0  # that a caller waits for its record, however long its timeout is
 REWRITE_S: Final = 60.0  # between two tries to add the same version for cheap results
-BATCH: Final = 1000  # keys that are read within one timeout
+BATCH: Final = 1000  # keys that are asked for at once
 
 _SPACE = Space(CATALOG)
+_MARK = b""
 _DEFAULT_KEY = re.compile(r"\{[0-9a-f]{32}\}:([0-9a-f]{16}):[0-9a-f]{32}$")
 _Seconds = Annotated[float, Range(0, 2**40)]
-Digests = tuple[tuple[str, bytes], ...]
+_Label = Annotated[str, Size(4 * MAX_LABEL_CHARS)]  # in UTF-8
+Digests = tuple[tuple[_Label, Annotated[bytes, Size(4)]], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,15 +91,15 @@ class Record:
     envelope without a value. ``inputs``: see `Call`."""
 
     namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
-    function: Annotated[str, Size(MAX_KEY_BYTES)]
+    function: Annotated[str, Size(MAX_KEY_BYTES - len(":{"))]  # `prune` scans with this ending
     key: Annotated[bytes, Size(MAX_KEY_BYTES, least=1)]
-    version: str
-    arguments: str
-    size_bytes: int
+    version: Annotated[str, Size(16)]
+    arguments: _Label
+    size_bytes: Unsigned
     stored_at: _Seconds
     cost_s: _Seconds
     ttl_s: float | None
-    tokens: bytes
+    tokens: Annotated[bytes, Size(1024), unseal]
     inputs: Digests
 
     @property
@@ -110,7 +130,7 @@ class Catalog:
 
     def __init__(self, api: Api, prefix: str) -> None:
         self._api, self._own, self._prefix = api, _api_for(api, CATALOG), prefix
-        self.start = f"{scope_prefix(api.space.name)}{_hashed(prefix)}:"
+        self.start = _start(api.space.name, prefix)
         self._added = "", 0.0  # the last version, and until when not to add it again
 
     def add(self, record: Record, parts: Mapping[str, bytes], flags: int) -> Procedure[None]:
@@ -135,7 +155,7 @@ class Catalog:
     def _mark(self, encoded_keys: Sequence[bytes]) -> Procedure[None]:
         with suppress(TierclusterError):
             if count := len(encoded_keys):
-                yield StoreOp(Mode.SET, encoded_keys, [b""] * count, RAW_FLAGS * count, KEPT_S)
+                yield StoreOp(Mode.SET, encoded_keys, [_MARK] * count, RAW_FLAGS * count, KEPT_S)
 
     def clear(self) -> Procedure[None]:
         """Delete all records, and mark as many as can be found within one timeout."""
@@ -159,25 +179,25 @@ class Catalog:
         return count
 
     def record(self, key: Key) -> Procedure[Record | None]:
-        (data,) = yield from _read([_record_key(self.start, key)])
-        return _unpacked(Record, data)
+        own = _record_key(self.start, key)
+        return (yield from _read([own], _record))[own]
 
     def group(self, key: Key, most: int) -> Procedure[tuple[list[Record], bool]]:
         """The records for the same arguments as this key, and whether it was invalidated: by its
         own mark, or by that of another version if no record is left."""
         own = _record_key(self.start, key)
         others = yield from _scan(self._own, _SPACE.text(own).partition("}")[0] + "}", most)
-        datas = yield from _read([own, *({*others} - {own})])
-        found = _records_in(datas)
-        return found, datas[0] == b"" or (b"" in datas and not found)
+        entries = yield from _read([own, *({*others} - {own})], _record_or_mark)
+        found = [one for one in entries.values() if isinstance(one, Record)]
+        return found, entries[own] == _MARK or (_MARK in entries.values() and not found)
 
     def records(self, most: int | None = None) -> Procedure[list[Record]]:
         keys = yield from _scan(self._own, f"{self.start}r", most)
-        return _records_in((yield from _read(keys)))
+        return [*filter(None, (yield from _read(keys, _record)).values())]
 
     def parts(self, version: str) -> Procedure[Digests | None]:
-        (data,) = yield from _read([self._version_key(version)])
-        return parts.digests if (parts := _unpacked(Parts, data)) else None
+        (parts,) = (yield from _read([self._version_key(version)], _parts)).values()
+        return parts.digests if parts else None
 
     def results(self, version: str) -> Procedure[list[CachedResult]]:
         """The stored results, newest first. ``version``: the current one."""
@@ -204,27 +224,31 @@ def functions(
 ) -> Procedure[tuple[list[Listed], bool]]:
     """The functions of this namespace or of all, largest first, and whether the figures are partial
     because the catalog has ``most`` entries or more. ``most`` also limits the listing to the
-    `MAX_CHECKED` functions with the largest recorded results."""
+    `MAX_CHECKED` functions with the largest recorded results, and to what is read in time."""
     start = "" if everywhere else scope_prefix(api.space.name)
+    until = inf if most is None else monotonic() + api.options.timeout / 2
     keys = yield from _scan(_api_for(api, CATALOG), start, most)
+    record_keys = {key for key in keys if b":r{" in key}
+    entries = yield from _read([*record_keys], _record, until)
     by_function = defaultdict[tuple[bytes, str], list[Record]](list)
-    record_keys = [key for key in keys if b":r{" in key]
-    for key, data in zip(record_keys, (yield from _read(record_keys)), strict=True):
-        # A record that names another namespace could make `prune` delete the results there.
-        if (record := _unpacked(Record, data)) and record.namespace == scope_of(key):
-            by_function[record.namespace, record.function].append(record)
+    for record in filter(None, entries.values()):
+        by_function[record.namespace, record.function].append(record)
     found = []
     ranked = sorted(by_function.items(), key=lambda one: -sum(r.size_bytes for r in one[1]))
-    for (namespace, name), records in ranked if most is None else ranked[:MAX_CHECKED]:
-        found.append((yield from _listed(_api_for(api, namespace), name, records)))
-    is_partial = len(keys) == most or len(found) < len(ranked)
+    try:
+        for (namespace, name), records in ranked if most is None else ranked[:MAX_CHECKED]:
+            found.append((yield from _listed(_api_for(api, namespace), name, records)))
+    except DeadlineExceeded:
+        if most is None:
+            raise
+    is_partial = len(keys) == most or len(entries) < len(record_keys) or len(found) < len(ranked)
     return sorted(found, key=lambda one: (-one.stats.size_bytes, one.stats.name)), is_partial
 
 
 def _listed(api: Api, name: str, records: list[Record]) -> Procedure[Listed]:
     catalog, stored = Catalog(api, f"{name}:"), (yield from _stored(api, records))
-    counts = yield from _read(_counter_keys(catalog.start))
-    hits, saved_us = (int(one[:20]) if one and one.isdigit() else 0 for one in counts)
+    counts = yield from _read(counters := _counter_keys(catalog.start), _count)
+    hits, saved_us = (counts[key] for key in counters)
     version = max(records, key=lambda one: one.stored_at).version
     stats = FunctionStats(
         namespace=decode_text(api.space.name),
@@ -260,8 +284,9 @@ def clear_namespace(api: Api) -> Procedure[int]:
 def add_hits(start: str, hits: Mapping[Key, int], more: int) -> Procedure[None]:
     """Count the hits on these keys, and ``more`` on others, for the function with this
     `Catalog.start`. A hit whose cost is unknown has saved the average of the others."""
-    datas = yield from _read([_record_key(start, key) for key in hits])
-    records = zip(hits.values(), (_unpacked(Record, data) for data in datas), strict=True)
+    keys = [_record_key(start, key) for key in hits]
+    entries = yield from _read(keys, _record)
+    records = zip(hits.values(), map(entries.get, keys), strict=True)
     known = [(count, record.cost_s) for count, record in records if record]
     total, priced = sum(hits.values()) + more, sum(count for count, _ in known)
     saved_s = sum(count * cost_s for count, cost_s in known) * total / max(priced, 1)
@@ -279,6 +304,10 @@ def _api_for(api: Api, namespace: bytes) -> Api:
 
 def _hashed(name: str | bytes) -> str:
     return digest_of(name).hex()[:16]
+
+
+def _start(namespace: bytes, prefix: str) -> str:
+    return f"{scope_prefix(namespace)}{_hashed(prefix)}:"
 
 
 def _record_key(start: str, key: Key) -> bytes:
@@ -301,13 +330,35 @@ def _packed(entry: Record | Parts) -> bytes:
 
 def _unpacked(kind: type[T], data: bytes | None) -> T | None:
     try:
-        return codec.from_plain(kind, codec.loads(data or b"", MAX_ENTRY_BYTES))
-    except ValueError:  # a mark, or from another release
+        return codec.from_plain(kind, codec.loads(data or b"", MAX_ENTRY_BYTES, MAX_ENTRY_ITEMS))
+    except ValueError:  # a mark, from another release, or forged
         return None
 
 
-def _records_in(datas: Sequence[bytes | None]) -> list[Record]:
-    return [record for data in datas if data and (record := _unpacked(Record, data))]
+def _record(encoded_key: bytes, data: bytes | None) -> Record | None:
+    """Nodes check rights by the key. A record that names another namespace than its key does could
+    make `prune` delete the results there."""
+    record = _unpacked(Record, data)
+    if record is None or record.namespace.startswith(b"\0"):  # an internal one has no functions
+        return None
+    start = _start(record.namespace, f"{record.function}:")
+    return record if _record_key(start, record.key) == encoded_key else None
+
+
+def _record_or_mark(encoded_key: bytes, data: bytes | None) -> Record | bytes | None:
+    return data if data == _MARK else _record(encoded_key, data)
+
+
+def _parts(encoded_key: bytes, data: bytes | None) -> Parts | None:
+    return _unpacked(Parts, data)
+
+
+def _count(encoded_key: bytes, data: bytes | None) -> int:
+    return int(data) if data and len(data) < 20 and data.isdigit() else 0
+
+
+def _token(encoded_key: bytes, data: bytes | None) -> bytes | None:
+    return data if data and len(data) == TOKEN_BYTES else None
 
 
 def _scan(own: Api, start: str, most: int | None) -> Procedure[list[bytes]]:
@@ -317,20 +368,51 @@ def _scan(own: Api, start: str, most: int | None) -> Procedure[list[bytes]]:
     return found
 
 
-def _read(encoded_keys: Sequence[bytes]) -> Procedure[list[bytes | None]]:
-    found = []
-    for at in range(0, len(encoded_keys), BATCH):
-        yield (read := GetOp(encoded_keys[at : at + BATCH]))
-        found += read.datas
+class _ShortGetOp(GetOp):
+    """Ends with one reply from each owner. ``left_out``: the keys whose values did not fit."""
+
+    def __init__(self, keys: Sequence[bytes]) -> None:
+        super().__init__(keys)
+        self.left_out: set[bytes] = set()
+
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
+        self.left_out.update(self.keys[at] for at in super().read_reply(part, reply))
+        return ()
+
+
+def _read(
+    encoded_keys: Sequence[bytes], parse: Callable[[bytes, bytes | None], T], until: float = inf
+) -> Procedure[dict[bytes, T]]:
+    """What ``parse`` makes of each entry, by key; without those that are not reached ``until``.
+
+    Each reply has a timeout of its own, and is dropped once it is parsed. Otherwise a batch of the
+    largest values would take gigabytes, and fail."""
+    found, left = dict[bytes, T](), deque(encoded_keys)
+    while left:
+        yield (read := _ShortGetOp([left.popleft() for _ in range(min(BATCH, len(left)))]))
+        for key, data in zip(read.keys, read.datas, strict=True):
+            if monotonic() > until:
+                return found
+            if key in read.left_out:
+                left.append(key)
+            else:
+                found[key] = parse(key, data)
     return found
 
 
 def _stored(api: Api, records: Sequence[Record]) -> Procedure[list[Record]]:
     """Those whose results are there, and whose tags are valid. No value is read."""
-    found = []
+    there: list[Record] = []
     for start in range(0, len(records), BATCH):
         some = records[start : start + BATCH]
         yield (peek := PeekOp([api.space.encode_key(one.key) for one in some]))
-        there = {at: one.tokens for at, one in enumerate(some) if peek.versions[at]}
-        found += [some[at] for at in (yield from api.tags.valid(there, api.end_of_call()))]
-    return found
+        there += compress(some, peek.versions)
+    needed = [_tokens_of(api, one) for one in there]
+    tokens = yield from _read([*{key for one in needed for key in one}], _token)
+    return [*compress(there, (one.items() <= tokens.items() for one in needed))]
+
+
+def _tokens_of(api: Api, record: Record) -> dict[bytes, bytes]:
+    """The token that each of its tags must have, by the tag's key."""
+    tokens = dict(unseal(record.tokens).metadata.tokens)
+    return dict(zip(api.tags.encode_keys(tokens), tokens.values(), strict=True))

@@ -8,7 +8,7 @@ import itertools
 import json
 import logging
 from collections import UserDict
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,9 +22,11 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, cached_off
 from tiercluster.client import background
 from tiercluster.client.setup import api_of, runner_of
+from tiercluster.cluster.session import steps
 from tiercluster.memoize import catalog, hits, reports, single_flight
 from tiercluster.node.workers import functions_page
 from tiercluster.values.keys import CATALOG, Space
+from tiercluster.values.limits import MAX_VALUE_BYTES
 
 Patch = pytest.MonkeyPatch
 APP = """
@@ -309,3 +311,64 @@ def test_an_unsupported_result_is_explained_with_its_remedy(
     f = cache.cached(lambda: [make()])
     f()
     assert advice in f.explain().detail
+
+
+def forge(cache: Client, **changes: Any) -> None:
+    """Store a changed copy of a record, under the key that the changed one would have."""
+    run, api = runner_of(cache), api_of(cache)
+    (listed,), _ = run(catalog.functions(api))
+    forged = replace(listed.stored[0], **changes)
+    run(catalog.Catalog(api, f"{forged.function}:").add(forged, {}, 0))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"function": "f" * 1023},
+        {"version": "0" * 17},
+        {"arguments": "x" * 1000},
+        {"size_bytes": -1},
+        {"tokens": b"junk"},
+        {"inputs": (("", b""),) * 2000},
+    ],
+    ids=lambda changes: next(iter(changes)),
+)
+def test_a_record_that_no_client_would_write_counts_as_missing(cache: Client, changes: Any) -> None:
+    (f := cache.cached(lambda: 1))()
+    forge(cache, **changes)
+    is_replaced = "function" not in changes
+    assert len(cache.functions()) == len(f.results()) == (0 if is_replaced else 1)
+
+
+def test_a_record_counts_only_under_its_own_key(cache: Client) -> None:
+    (f := cache.cached(lambda: 1))()
+    raw = raw_catalog(cache)
+    (key,) = raw.scan(f"{api_of(cache).space.name.hex()}:", match="*:r{*")
+    raw.set(f"{key}0", raw.get(key))
+    assert (len(f.results()), cache.functions()[0].results) == (1, 1)
+
+
+def test_large_entries_of_the_catalog_are_read_one_reply_at_a_time(cache: Client) -> None:
+    """All at once, they would take more than a timeout, and as much memory as a writer likes."""
+    cache.cached(lambda: 1)()
+    raw, start = raw_catalog(cache), f"{api_of(cache).space.name.hex()}:"
+    for number in range(3):
+        raw.set(f"{start}:r{{0}}{number}", bytes(MAX_VALUE_BYTES))
+    listing, read_bytes = catalog.functions(api_of(cache)), [0]
+
+    def carry_out(step: Any) -> None:
+        runner_of(cache)(one for one in [step])
+        read_bytes.append(sum(len(data or b"") for data in getattr(step, "datas", ())))
+
+    (listed,), _ = steps.run(listing, carry_out)
+    raw.delete_prefix(start)
+    assert listed.stats.results == 1
+    assert MAX_VALUE_BYTES <= max(read_bytes) < 3 * MAX_VALUE_BYTES
+
+
+def test_a_limited_listing_that_runs_out_of_time_is_partial(
+    cache: Client, monkeypatch: Patch
+) -> None:
+    cache.cached(lambda: 1)()
+    monkeypatch.setattr(catalog, "monotonic", itertools.count(step=1000).__next__)
+    assert runner_of(cache)(catalog.functions(api_of(cache), most=100)) == ([], True)
