@@ -217,3 +217,21 @@ def test_set_makes_a_value_persistent_on_request(run: Run, client: Client) -> No
     run("set", "a", "1", "--persist")
     run("set", "b", "1")
     assert persistence(client, "a", "b") == [True, False]
+
+
+def test_an_error_quotes_no_control_characters_of_a_value(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ValueCodec, "encode", lambda *_: stored(named("\x1b]0;title\a:Name")))
+    client.set("k", None)
+    assert "\\x1b]0;title\\x07:Name is not loaded" in run("get", "k").err
+
+
+def test_scan_sends_control_characters_to_a_script_but_not_to_a_terminal(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.set("a\x1b[2J", 1)
+    assert run("scan").out == "a\x1b[2J\n"
+    terminal = SimpleNamespace(isatty=lambda: True)
+    monkeypatch.setattr("tiercluster.cli.data.sys", SimpleNamespace(stdout=terminal))
+    assert run("scan").out == "a\\x1b[2J\n"

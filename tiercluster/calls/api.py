@@ -7,6 +7,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from copy import copy
 from datetime import timedelta
 from math import inf
@@ -327,9 +328,11 @@ class Api:
         entry = yield from self.head(read)
         if entry is None or (found := read.found(0)) is None:
             return None
-        is_large = entry.flags == MANIFEST
-        size_bytes = read_manifest(entry.data).size_bytes if is_large else len(entry.data)
-        return Description(found.node, _place_of(found), size_bytes, is_large)
+        described = functools.partial(Description, found.node, _place_of(found))
+        if entry.flags == MANIFEST:
+            with suppress(SerializationError):  # then it is an entry that cannot be decoded
+                return described(read_manifest(entry.data).size_bytes, is_large=True)
+        return described(len(entry.data), is_large=False)
 
     def _item(self, found: Fetched, encoded_key: bytes, router: Router | None) -> Item[Any]:
         place, degraded = _place_of(found), found.place == Place.REMOTE

@@ -17,7 +17,9 @@ from typing import Any
 import click
 
 from tiercluster.calls.files import NotBytes
+from tiercluster.memoize.reports import visible
 from tiercluster.values.allowed import is_scalar
+from tiercluster.values.keys import encode_text
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import ValueCodec
 from tiercluster.values.shapes import library_name
@@ -358,9 +360,14 @@ def scan(
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         key = None
         for key in client.scan(prefix, limit=limit):
-            click.echo(json.dumps(key) if as_json else os.fsencode(key))
+            click.echo(json.dumps(key) if as_json else _key_line(key))
     if key is None and not namespace:
         print_note(NO_KEYS)
+
+
+def _key_line(key: str) -> bytes:
+    """The exact bytes for a script. A terminal would obey the control characters among them."""
+    return encode_text(visible(key) if sys.stdout.isatty() else key)
 
 
 @click.command()

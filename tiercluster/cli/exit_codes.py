@@ -10,6 +10,7 @@ from typing import TextIO
 import click
 
 from tiercluster import errors
+from tiercluster.memoize.reports import visible
 
 
 class Code(IntEnum):
@@ -93,5 +94,5 @@ def drop_output(stream: TextIO) -> None:
 
 
 def one_line(text: str) -> str:
-    """``text`` on a single line, for scripts and log collectors."""
-    return " ".join(text.split())
+    """``text`` on a single line, for scripts and log collectors. It may quote a stored value."""
+    return visible(" ".join(text.split()))

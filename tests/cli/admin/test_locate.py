@@ -13,6 +13,13 @@ from tests.harness.memory_cluster import failed
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
+from tiercluster.values.serialization import (
+    ENVELOPE,
+    MANIFEST,
+    NO_METADATA,
+    ValueCodec,
+    in_envelope,
+)
 
 KEY = "user:42"  # its preference is n2, n3, n1
 
@@ -73,3 +80,13 @@ def test_locate_shows_the_size_of_a_value_that_it_cannot_decode(
         assert run("locate", KEY).out.splitlines()[1] == "size: 2.0 KiB"
         pickling.invalidate_tag("users")
     assert run("locate", KEY).out.startswith(f"{KEY} does not exist")
+
+
+def test_locate_shows_an_entry_that_only_claims_to_be_a_manifest(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forged = in_envelope(b"junk", MANIFEST, NO_METADATA), ENVELOPE
+    monkeypatch.setattr(ValueCodec, "encode", lambda *_: forged)
+    client.set(KEY, None)
+    ran = run("locate", KEY)
+    assert (ran.code, ran.out.splitlines()[1]) == (0, "size: 4 B")
