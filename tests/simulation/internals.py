@@ -92,7 +92,7 @@ def ledger_work(node: SimNode) -> list[str]:
         return []
     names = "pending displaced dirty cleared expiries gaps deferred unloaded former pending_bytes"
     work = {name: getattr(table, name) for name in names.split()}
-    rows = (row for slot in table.index.parts for row in table.rows(slot, ALL_WORDS, True))
+    rows = (row for slot in table.index.leaves for row in table.rows(slot, ALL_WORDS, True))
     on_disk = {put.id for put in ledger.rows()} if ledger else set()
     work["other rows"] = on_disk ^ {id_at(address) for _, address, _ in rows}
     stored = {part.name for part, held in store.parts.held.items() if held.is_stored}
@@ -119,7 +119,7 @@ def owned_count(node: SimNode) -> int:
 def unchecked(node: SimNode) -> int:
     """How many unchecked entries take room in its indexes."""
     store = _engine(node).store
-    slots = *store.packed.index.parts.values(), *store.ledger.index.parts.values()
+    slots = *store.packed.index.leaves.values(), *store.ledger.index.leaves.values()
     return sum(part.expiries.count(UNCHECKED) for parts in slots for part in parts)
 
 

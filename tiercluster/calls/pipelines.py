@@ -168,8 +168,8 @@ def execute(api: Api, calls: Sequence[Call], raises: bool) -> Procedure[list[Any
     raise the first of these instead, when all calls are done."""
     results: list[Any] = [None] * len(calls)
     for indices in messages(calls):
-        part = [calls[index] for index in indices]
-        for index, result in zip(indices, (yield from _results(api, part)), strict=True):
+        subset = [calls[index] for index in indices]
+        for index, result in zip(indices, (yield from _results(api, subset)), strict=True):
             results[index] = result
     if raises:
         for result in results:

@@ -275,8 +275,8 @@ def _one_of(token: re.Match[str]) -> str:
     if token["one"]:
         return "."
     ranges = re.findall(r"(\\.|.)(?:-(\\.|.))?", token["set"], re.DOTALL)
-    parts = [_range(first[-1], last[-1:]) for first, last in ranges]
-    return f"[{token['not']}{''.join(parts)}]"
+    spans = [_range(first[-1], last[-1:]) for first, last in ranges]
+    return f"[{token['not']}{''.join(spans)}]"
 
 
 def _range(first: str, last: str) -> str:

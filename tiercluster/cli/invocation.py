@@ -167,7 +167,7 @@ def invocation_of(ctx: click.Context) -> Invocation:
 
 def split_list(text: str) -> tuple[str, ...]:
     """Parse and check a comma-separated list of addresses; the port defaults to DEFAULT_PORT."""
-    parts = [part.strip() for part in text.split(",") if part.strip()]
-    if not parts:
+    seeds = [seed.strip() for seed in text.split(",") if seed.strip()]
+    if not seeds:
         raise ValueError("expected an address: HOST:PORT[,HOST:PORT...]")
-    return tuple(join(*split(part, DEFAULT_PORT)) for part in parts)
+    return tuple(join(*split(seed, DEFAULT_PORT)) for seed in seeds)

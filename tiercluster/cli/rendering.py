@@ -66,8 +66,8 @@ def _widest(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> int:
     width = 0
     for heading, *column in zip(headings, *rows, strict=True):
         cells = [heading.removeprefix("#"), *map(str, column)]
-        parts = cells if _is_whole(heading) else [word for cell in cells for word in cell.split()]
-        width += max(map(len, parts)) + GAP
+        texts = cells if _is_whole(heading) else [word for cell in cells for word in cell.split()]
+        width += max(map(len, texts)) + GAP
     return width - GAP
 
 

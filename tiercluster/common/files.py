@@ -23,15 +23,15 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, at: int) -> None:
 
 
 def replace_file(
-    path: str | os.PathLike[str], *parts: bytes, mode: int = 0o666, fsync: bool = True
+    path: str | os.PathLike[str], *chunks: bytes, mode: int = 0o666, fsync: bool = True
 ) -> None:
-    """Replace the file's content with these parts, fully or not at all; durably if ``fsync``."""
+    """Replace the file's content with these chunks, fully or not at all; durably if ``fsync``."""
     beside, at = f"{os.fspath(path)}.new", 0
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
     with open(os.open(beside, flags, mode), "wb", buffering=0) as file:
-        for part in parts:
-            write_all(file.fileno(), part, at)
-            at += len(part)
+        for chunk in chunks:
+            write_all(file.fileno(), chunk, at)
+            at += len(chunk)
         if fsync:
             os.fsync(file.fileno())
     os.replace(beside, path)

@@ -134,5 +134,5 @@ class TierclusterCache(BaseCache):
         return found
 
 
-def _digest(*parts: Any) -> str:
-    return sha256(json.dumps(parts).encode()).hexdigest()
+def _digest(*values: Any) -> str:
+    return sha256(json.dumps(values).encode()).hexdigest()

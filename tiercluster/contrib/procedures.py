@@ -29,7 +29,7 @@ def run(
     *args: P.args,
     **kw: P.kwargs,
 ) -> T:
-    """Run a procedure in this thread. Only its `Api.or_miss` parts follow ``on_error``."""
+    """Run a procedure in this thread. Only its `Api.or_miss` steps follow ``on_error``."""
     result: T = runner_of(client)(procedure(api_of(client), *args, **kw))
     return result
 

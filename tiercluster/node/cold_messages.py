@@ -20,7 +20,7 @@ MAX_TRANSFERS = 64  # of parts, at a time
 
 # Bytes arrive as views of their frame (`cold/frames.py`).
 _Copied = Annotated[bytes, Form(bytes)]
-_Parts = Annotated[tuple[Buffer | None, ...], Form(tuple)]
+_Excerpts = Annotated[tuple[Buffer | None, ...], Form(tuple)]
 _Blocks = Annotated[tuple[tuple[int, Buffer], ...], Form(lambda rows: tuple(map(tuple, rows)))]
 
 # --- shard -> cold ------------------------------------------------------------------------------
@@ -249,7 +249,7 @@ class ColdBlocks:
     describes the first corrupt one."""
 
     token: int
-    blocks: _Parts
+    blocks: _Excerpts
     took_s: float
     damaged: Failure | None = None
 

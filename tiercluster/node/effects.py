@@ -1,10 +1,10 @@
 """The outputs of the shard core, and the one outbox in which they collect.
 
-    any part of the shard --> Outbox --the end of `ShardCore.step`--> Effect: for the shell
+    any component of the shard --> Outbox --the end of `ShardCore.step`--> Effect: for the shell
                                 ^                  \\--> InnerEffect: `Requests.complete`
                                 '------------------------------------------'
 
-No part calls back into the request path while it is in the middle of a change: it leaves an
+No component calls back into the request path while it is in the middle of a change: it leaves an
 `InnerEffect`. Effects are carried out in order. They stay within one thread and are not frozen.
 """
 
@@ -161,7 +161,7 @@ InnerEffect = LateAnswer | Release | Remembered | SetKeys | ToItself | FromItsel
 
 
 class Outbox(list[Effect | InnerEffect]):
-    """The effects of the current step. Every part of the shard appends to this one list."""
+    """The effects of the current step. Every component of the shard appends to this one list."""
 
     __slots__ = ()
 

@@ -1,4 +1,4 @@
-"""The shard's one view of the tier map. Its parts read the view instead of keeping copies."""
+"""The shard's one view of the tier map. Its components read the view instead of keeping copies."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from tiercluster.tiermap import MapState, Member, NodeState, encode_map
 
 
 class MapView:
-    """The applied map as the process ``token`` of ``node`` sees it. It advances before any part of
-    the shard reacts to a new map, so all of them read the same version."""
+    """The applied map as the process ``token`` of ``node`` sees it. It advances before any
+    component of the shard reacts to a new map, so all of them read the same version."""
 
     def __init__(self, node: str, token: str, now: float = 0.0) -> None:
         self.node = node

@@ -284,7 +284,7 @@ class Preview:
 
     @property
     def share_of_hits(self) -> float | None:
-        """The tier's part of its node's hits since the node started; None if there were none."""
+        """The tier's share of its node's hits since the node started; None if there were none."""
         if self.status is None:
             return None
         hits = sum(tier.hits for tier in self.status.tiers) + self.status.count("remote_hits")

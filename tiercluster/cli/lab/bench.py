@@ -68,8 +68,8 @@ class BenchPlan:
         if self.requests is None:
             return found
         # Worker 0 also plays the remainder.
-        part, rest = divmod(self.requests, self.threads)
-        counts = [part + (rest if worker == 0 else 0) for worker in range(self.threads)]
+        each, rest = divmod(self.requests, self.threads)
+        counts = [each + (rest if worker == 0 else 0) for worker in range(self.threads)]
         return list(map(itertools.islice, found, counts))
 
     def _sources(self) -> list[Iterator[str]]:

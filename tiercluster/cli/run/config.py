@@ -248,12 +248,12 @@ def read_map(value: Any) -> str:
 def read_peers(value: Any) -> tuple[tuple[str, str], ...]:
     """``{n2 = "h:p"}``, ``["n2=h:p"]`` or ``n2=h:p,n3=h:p``."""
     if isinstance(value, str):
-        value = [part for part in value.split(",") if part.strip()]
+        value = [item for item in value.split(",") if item.strip()]
     if isinstance(value, dict):
         return tuple((node, read_address(where)) for node, where in value.items())
     if not isinstance(value, list | tuple):
         raise ValueError(f"expected peers as ID=HOST:RAFTPORT, got {value!r}")
-    return tuple(_peer(read_text(part).strip()) for part in value)
+    return tuple(_peer(read_text(item).strip()) for item in value)
 
 
 def _peer(text: str) -> tuple[str, str]:

@@ -237,8 +237,8 @@ def _rotate(
 
 def _export(out: Path, target: Path) -> None:
     """A node accepts the public keys of a rotation, but presents only its current secrets."""
-    parts = [folder / part for folder in key_folders(out) for part in GENERATIONS]
-    public = [file for part in parts for file in key_files(out, part)]
+    folders = [folder / generation for folder in key_folders(out) for generation in GENERATIONS]
+    public = [file for folder in folders for file in key_files(out, folder)]
     target.mkdir(parents=True, mode=0o700)
     secrets = (file.with_suffix(SECRET) for file in key_files(out, out / NODES))  # none is revoked
     for own in secrets:
@@ -254,10 +254,10 @@ def _export(out: Path, target: Path) -> None:
 
 def _hand_server_keys(out: Path, application: Path) -> None:
     """All that a node may present: an application may be added in the middle of a rotation."""
-    for part in GENERATIONS:
-        if (server := _public(out / part / SERVER)).exists():
-            (application / part).mkdir(mode=0o700, exist_ok=True)
-            shutil.copyfile(server, _public(application / part / SERVER))
+    for generation in GENERATIONS:
+        if (server := _public(out / generation / SERVER)).exists():
+            (application / generation).mkdir(mode=0o700, exist_ok=True)
+            shutil.copyfile(server, _public(application / generation / SERVER))
 
 
 def _refuse_revoked(stem: Path) -> None:
@@ -329,8 +329,8 @@ def _switch_keys(out: Path) -> list[Path]:
             (folder / OLD).mkdir(mode=0o700, exist_ok=True)
             old, rights = read_public(_public(stem)), rights_in(_public(stem))
             write_for_rotation(folder / OLD / file.name, old, current=read_public(file))
-            for part in file.parent.glob(f"{file.stem}{SECRET}"):
-                os.replace(part, folder / part.name)
+            for secret in file.parent.glob(f"{file.stem}{SECRET}"):
+                os.replace(secret, folder / secret.name)
             replace_file(_public(stem), with_rights(file.read_bytes(), rights))
             changed.append(stem)
         _remove(out, folder / NEXT)

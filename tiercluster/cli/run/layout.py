@@ -161,29 +161,29 @@ def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
 
 
 def _sized(shard: NodeSettings, on_its_disk: int, used: int, named: int) -> NodeSettings:
-    """Each disk in use gets an equal part of the machine's keys and memory, and its shards divide
-    that. The cold size is that of all ``named`` disks: no disk can hold an idle one's part."""
-    parts = on_its_disk * used
-    hot, warm = (_part(shard, tier, parts) for tier in ("hot", "warm"))
-    cold = _part(shard, "cold", on_its_disk * named)
-    if shard.weight / parts < 2 * MIN_WEIGHT:
+    """Each disk in use gets an equal share of the machine's keys and memory, and its shards divide
+    that. The cold size is that of all ``named`` disks: no disk can hold an idle one's share."""
+    shares = on_its_disk * used
+    hot, warm = (_share(shard, tier, shares) for tier in ("hot", "warm"))
+    cold = _share(shard, "cold", on_its_disk * named)
+    if shard.weight / shares < 2 * MIN_WEIGHT:
         raise ValueError(f"weight {shard.weight:g} is too small for this many shards")
-    return replace(shard, hot=hot, warm=warm, cold=cold, weight=shard.weight / parts)
+    return replace(shard, hot=hot, warm=warm, cold=cold, weight=shard.weight / shares)
 
 
-def _part(settings: NodeSettings, name: str, parts: int) -> TierSettings:
+def _share(settings: NodeSettings, name: str, shares: int) -> TierSettings:
     tier: TierSettings = getattr(settings, name)
-    if tier.capacity_bytes < parts * MiB:
+    if tier.capacity_bytes < shares * MiB:
         raise ValueError(
-            f"--{name} is divided among the shards, and each needs 1MiB: use {parts}MiB or more"
+            f"--{name} is divided among the shards, and each needs 1MiB: use {shares}MiB or more"
         )
-    return replace(tier, capacity_bytes=tier.capacity_bytes // parts)
+    return replace(tier, capacity_bytes=tier.capacity_bytes // shares)
 
 
-def _left_over(shard: NodeSettings, parts: int) -> NodeSettings:
+def _left_over(shard: NodeSettings, shares: int) -> NodeSettings:
     """With the least weight it gives up its keys, like any member whose weight has changed."""
     hot, warm, cold = (
-        replace(tier, capacity_bytes=max(MiB, tier.capacity_bytes // parts))
+        replace(tier, capacity_bytes=max(MiB, tier.capacity_bytes // shares))
         for tier in (shard.hot, shard.warm, shard.cold)
     )
     return replace(shard, hot=hot, warm=warm, cold=cold, weight=MIN_WEIGHT, shared_redis="")

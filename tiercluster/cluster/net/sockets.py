@@ -57,9 +57,9 @@ def _check_descriptors() -> None:
 
 def share(context: Context) -> Context:
     """The same context, with its own list of the sockets made through it."""
-    part: Context = zmq.Context(shadow=context)
-    part._sockets = set()  # type: ignore[assignment]
-    return part
+    shadow: Context = zmq.Context(shadow=context)
+    shadow._sockets = set()  # type: ignore[assignment]
+    return shadow
 
 
 def close_all(context: Context) -> None:
@@ -114,13 +114,13 @@ def receive_frames(socket: Socket, flags: int = 0) -> list[bytes]:
     return frames
 
 
-def receive_parts(socket: Socket) -> list[zmq.Frame]:
+def receive_message(socket: Socket) -> list[zmq.Frame]:
     """The frames of a waiting message, with the metadata of their connection; zmq.Again if there is
     none."""
-    parts = [socket.recv(NOBLOCK, copy=False)]
-    while parts[-1].more:
-        parts.append(socket.recv(NOBLOCK, copy=False))
-    return parts
+    frames = [socket.recv(NOBLOCK, copy=False)]
+    while frames[-1].more:
+        frames.append(socket.recv(NOBLOCK, copy=False))
+    return frames
 
 
 def user_of(frame: zmq.Frame) -> bytes:

@@ -965,7 +965,7 @@ class Role(IntEnum):
 
 
 class Route(Enum):
-    """The part of a node that answers a request."""
+    """The component of a node that answers a request."""
 
     READ = auto()  # of the request's keys
     WRITE = auto()
@@ -990,7 +990,7 @@ class Spec(NamedTuple):
 
 class Kind(IntEnum):
     """Every kind of message: its number, its request and reply, the role that may send it, and the
-    part of the node that answers. Those without a request are pushed by the node, with rid 0."""
+    node's component that answers. Those without a request are pushed by the node, with rid 0."""
 
     GET = 1, Get, Values, Role.CLIENT, Route.READ
     STORE = 2, Store, Stored, Role.CLIENT, Route.WRITE

@@ -275,7 +275,7 @@ def _holders(
     catching_up: OutOfSync,
     copies: int,
 ) -> Choices:
-    """Compute `holders` while slots are moving or replicas lag. The arguments are the parts of the
+    """Compute `holders` while slots are moving or replicas lag. The arguments are the fields of the
     map that matter, so that maps which agree in them share a cached table."""
     among = serving | backfilling
     returning = backfilling & {node for node, *_ in ring.nodes}  # new members all serve in one step
@@ -416,11 +416,11 @@ class Router:
             found.update(map(self._owners.__getitem__, slots_of(keys[_FIRST_KEYS:])))
         return found.pop() if len(found) == 1 else None
 
-    def by_owner(self, keys: Sequence[bytes], part: Sequence[int]) -> dict[str | None, list[int]]:
-        """Group the ascending indices in ``part`` by the owner of their key."""
+    def by_owner(self, keys: Sequence[bytes], subset: Sequence[int]) -> dict[str | None, list[int]]:
+        """Group the ascending indices in ``subset`` by the owner of their key."""
         owners, found = self._owners, defaultdict[str | None, list[int]](list)
-        some = keys if len(part) == len(keys) else [keys[index] for index in part]
-        for index, slot in zip(part, slots_of(some), strict=True):
+        some = keys if len(subset) == len(keys) else [keys[index] for index in subset]
+        for index, slot in zip(subset, slots_of(some), strict=True):
             found[owners[slot]].append(index)
         return dict(found)
 

@@ -1,6 +1,6 @@
 """One call, from its first request to its last answer, as a pure state machine.
 
-Each part of the operation (the keys of one owner) is a `Subcall`, and goes through
+Each subset of the operation's keys (one owner's) is a `Subcall`, and goes through
 
     waiting --send--> asked --OK--> done
        ^                |
@@ -44,9 +44,9 @@ from tiercluster.tiermap import Member, NodeState, Tier, TierMap
 
 from .operations import KeyIndices, MapOp, Operation
 
-MAX_SHED = 3  # SHED answers to one part of a call, after which the call fails
-MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one part of a SET, after which it fails
-MAX_ASKED = 64  # parts of a call that one node has not answered; the others wait
+MAX_SHED = 3  # SHED answers to one subcall, after which the call fails
+MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one subcall of a SET, after which it fails
+MAX_ASKED = 64  # subcalls of a call that one node has not answered; the others wait
 BACKOFF_S = 0.004
 MAX_BACKOFF_S = 0.06
 SILENCE_S = 0.15  # the shortest wait before a request is repeated; doubles each time
@@ -66,7 +66,7 @@ Reach = Callable[[str], int | None]  # epoch of the connection to a node, None: 
 
 
 class Attempt:
-    """``subcalls``: the parts that are not done; ``error``: why the call failed, once it has."""
+    """``subcalls``: those that are not done; ``error``: why the call failed, once it has."""
 
     __slots__ = (
         "_budget",
@@ -91,21 +91,21 @@ class Attempt:
         began: float,
         deadline: float,
         jitter: Callable[[], float],
-        parts: Iterable[KeyIndices] | None = None,
+        subsets: Iterable[KeyIndices] | None = None,
         budget: RetryBudget | None = None,
         calls: int = 0,
     ) -> None:
-        """``jitter`` draws from 0 to 1; ``parts``: the keys to ask for, None: all; ``budget``: that
-        of the session, None: one for this call alone; ``calls``: how many the session has made so
-        far."""
+        """``jitter`` draws from 0 to 1; ``subsets``: the keys to ask for, None: all; ``budget``:
+        that of the session, None: one for this call alone; ``calls``: how many the session has made
+        so far."""
         self.number = next(_NUMBERS)
         self.operation = operation
         self.began = began
         self.deadline = deadline
         self.rids: list[int] = []  # of all requests sent
-        if parts is None:
-            parts = [tuple(range(len(operation.keys)))] if operation.keys else []
-        self.subcalls = list(map(Subcall, parts))
+        if subsets is None:
+            subsets = [tuple(range(len(operation.keys)))] if operation.keys else []
+        self.subcalls = list(map(Subcall, subsets))
         self.error: TierclusterError | None = None
         self.retries = 0
         self.rerouted = 0
@@ -130,9 +130,9 @@ class Attempt:
 
     # --- what was sent before the attempt began ---------------------------------------------------
 
-    def resume(self, part: KeyIndices, member: Member | None, sent: Sent, now: float) -> Subcall:
-        """Add a part that is waiting for its reply. ``member``: its node's record in the map."""
-        subcall = Subcall(part)
+    def resume(self, subset: KeyIndices, member: Member | None, sent: Sent, now: float) -> Subcall:
+        """Add a subcall that is waiting for its reply. ``member``: its node's record in the map."""
+        subcall = Subcall(subset)
         self.subcalls.append(subcall)
         subcall.note_incarnation(member)
         subcall.note_sent(sent, self.began, now + self._silence)
@@ -149,7 +149,7 @@ class Attempt:
     # --- what to send -----------------------------------------------------------------------------
 
     def step(self, now: float, router: Router | None, reach: Reach) -> list[Subcall]:
-        """The parts to send now. Those with ``rid`` 0 need a new id, the others are retries."""
+        """The subcalls to send now. Those with ``rid`` 0 need a new id, the others are retries."""
         if self.is_done:
             return []
         if now >= self.deadline:
@@ -170,7 +170,7 @@ class Attempt:
         return [subcall for subcall in allowed if self._is_due(subcall, now, router, reach)]
 
     def note_sent(self, subcall: Subcall, sent: Sent, now: float) -> None:
-        """The shell has sent this part."""
+        """The shell has sent this subcall."""
         subcall.note_sent(sent, now, now + self._silence * 2 ** min(subcall.tries, 5))
         self.rids.append(sent.rid)
         if subcall.tries > 1:
@@ -180,7 +180,7 @@ class Attempt:
         """The node to ask."""
         if subcall.node is not None:
             return subcall.node
-        return self.operation.node or router.owner_of(self.operation.keys[subcall.part[0]])
+        return self.operation.node or router.owner_of(self.operation.keys[subcall.subset[0]])
 
     def wake_at(self) -> float:
         """When to step again if nothing happens."""
@@ -193,7 +193,7 @@ class Attempt:
             return True
         if self.operation.is_write or self.operation.node is not None:
             return False  # may have been applied: wait until the node answers or dies
-        return router.owner_of(self.operation.keys[subcall.part[0]]) != subcall.node
+        return router.owner_of(self.operation.keys[subcall.subset[0]]) != subcall.node
 
     def _check_serves(self, router: Router) -> None:
         """Its slots are with others now, so the caller must ask these."""
@@ -215,23 +215,23 @@ class Attempt:
             self._fail_as_unknown("two nodes went down during the request")
 
     def _replan(self, subcall: Subcall, why: str, not_before: float) -> None:
-        """Plan this part again, as a new request."""
+        """Plan this subcall again, as a new request."""
         subcall.reset(why, not_before)
         self._unplanned = True
 
     def _plan(self, router: Router) -> None:
-        """Split the waiting parts by owner, each small enough for one message."""
+        """Split the waiting subcalls by owner, each small enough for one message."""
         self._unplanned, operation = False, self.operation
         if operation.node is not None:
             return
         waiting = [subcall for subcall in self.subcalls if subcall.node is None]
         self.subcalls = [subcall for subcall in self.subcalls if subcall.node is not None]
         for subcall in waiting:
-            for indices in router.by_owner(operation.keys, subcall.part).values():
-                self.subcalls += map(subcall.piece, operation.split(tuple(indices)))
+            for indices in router.by_owner(operation.keys, subcall.subset).values():
+                self.subcalls += map(subcall.narrowed, operation.split(tuple(indices)))
 
     def _within_window(self, router: Router) -> list[Subcall]:
-        """The parts that were sent, and those for which their node has room."""
+        """The subcalls that were sent, and those for which their node has room."""
         allowed = [subcall for subcall in self.subcalls if subcall.node is not None]
         asked = Counter[str | None](subcall.node for subcall in allowed)
         for subcall in self.subcalls:
@@ -291,7 +291,7 @@ class Attempt:
     # --- what came back ---------------------------------------------------------------------------
 
     def note_reply(self, subcall: Subcall, reply: Reply, now: float) -> None:
-        """Handle a reply to this part. For STALE_MAP the shell has already applied the new map."""
+        """Handle a subcall's reply. For STALE_MAP the shell has already applied the new map."""
         if subcall not in self.subcalls:
             return
         status, node = reply.status, subcall.node
@@ -344,7 +344,7 @@ class Attempt:
     def _complete(self, subcall: Subcall, reply: Reply) -> None:
         left: KeyIndices = ()
         try:
-            left = self.operation.read_reply(subcall.part, reply)
+            left = self.operation.read_reply(subcall.subset, reply)
         except ProtocolError as error:
             self.fail(error)
         self.subcalls.remove(subcall)
@@ -438,7 +438,7 @@ class Sent(NamedTuple):
 
 
 class Subcall:
-    """One part of the operation, and the state of its request. Only its own methods change it."""
+    """A subset of the keys, and the state of its request. Only its own methods change it."""
 
     __slots__ = (
         "_cold",
@@ -451,7 +451,7 @@ class Subcall:
         "link_epoch",
         "node",
         "not_before",
-        "part",
+        "subset",
         "polls",
         "prior",
         "reason",
@@ -464,10 +464,10 @@ class Subcall:
         "unknown_at",
     )
 
-    def __init__(self, part: KeyIndices) -> None:
-        self.part = part
+    def __init__(self, subset: KeyIndices) -> None:
+        self.subset = subset
         # The request under way: see `Sent`.
-        self.node: str | None = None  # None: there is none, the part is waiting
+        self.node: str | None = None  # None: there is none, the subcall is waiting
         self.rid = self.link_epoch = self.stamp = 0
         self.repeats = 0  # how often it was sent again
         self.hopped = False  # it was sent on more than one connection
@@ -489,14 +489,20 @@ class Subcall:
         self.reason = ""  # why the last one was not applied
         self.not_before = 0.0
 
-    def piece(self, part: KeyIndices) -> Subcall:
+    def narrowed(self, subset: KeyIndices) -> Subcall:
         """Some of the keys of a waiting subcall, with what is known of its earlier requests."""
-        piece = Subcall(part)
-        piece._doubt, piece.prior, piece.began = self._doubt, self.prior, self.began
-        piece.tries, piece.shed, piece.unknown_at = self.tries, self.shed, self.unknown_at
-        piece.polls, piece.reason, piece.not_before = self.polls, self.reason, self.not_before
-        piece.fenced_by = self.fenced_by
-        return piece
+        other = Subcall(subset)
+        other._doubt = self._doubt
+        other.prior = self.prior
+        other.began = self.began
+        other.tries = self.tries
+        other.shed = self.shed
+        other.unknown_at = self.unknown_at
+        other.polls = self.polls
+        other.reason = self.reason
+        other.not_before = self.not_before
+        other.fenced_by = self.fenced_by
+        return other
 
     def note_incarnation(self, member: Member | None) -> None:
         """``member``: the record of the node that is about to be asked."""
@@ -566,13 +572,13 @@ class Subcall:
         one earlier request; returns False if a second one leaves the outcome unknown."""
         if operation.is_set:
             self.prior = self.prior or self.rid
-        elif operation.is_write and len(self.part) == 1:
+        elif operation.is_write and len(self.subset) == 1:
             earlier, self.prior = self.prior, self.rid
             return not earlier or operation.is_repeatable
         return True
 
     def is_in_doubt(self, node: str, member: Member | None) -> bool:
-        """Whether the node may hold the effect of an earlier request for this part without
+        """Whether the node may hold the effect of an earlier request for this subset without
         remembering the request: it restarted, and its cold tier was kept."""
         if self._doubt is None or member is None:
             return False

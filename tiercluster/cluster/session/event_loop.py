@@ -408,15 +408,15 @@ class MergedRead(Operation):
         self.answered = [False] * len(reads)
         self.calls = 0
 
-    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
-        return Get(tuple([self.keys[i] for i in part]), at_once=True), b""
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
+        return Get(tuple([self.keys[i] for i in subset]), at_once=True), b""
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields
         assert isinstance(fields, Values)
-        check(len(fields.sizes) == len(fields.flags) == len(part), "sizes of values")
+        check(len(fields.sizes) == len(fields.flags) == len(subset), "sizes of values")
         datas = cut(reply.body, fields.sizes)
-        for i, data, flags, size in zip(part, datas, fields.flags, fields.sizes, strict=True):
+        for i, data, flags, size in zip(subset, datas, fields.flags, fields.sizes, strict=True):
             read = self.reads[i]
             if size != LEFT_OUT:
                 read.datas[0], read.flags[0] = data, flags

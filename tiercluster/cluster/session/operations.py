@@ -1,7 +1,7 @@
 """The operations: the requests of one call, and its results.
 
-An operation knows its encoded keys, builds the request for any part of them (`build_request`) and
-reads the reply for that part (`read_reply`). `Attempt` decides which node gets which part, and
+An operation knows its encoded keys, builds the request for any subset of them (`build_request`) and
+reads the reply for that subset (`read_reply`). `Attempt` decides which node gets which subset, and
 when.
 """
 
@@ -91,12 +91,12 @@ class Operation:
         """Whether it stores without a condition: applied again, it might undo a newer write."""
         return self.kind is Kind.STORE and self.is_repeatable
 
-    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
         raise NotImplementedError
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         """Read the answer and return the keys that must be asked for again. ProtocolError if it
-        does not answer this part."""
+        does not answer this subset."""
         raise NotImplementedError
 
     def size(self, index: int) -> int:
@@ -108,22 +108,22 @@ class Operation:
         return 0
 
     def fits_one_message(self) -> bool:
-        """Whether all keys, and so any part of them, fit in one message."""
+        """Whether all keys, and so any subset of them, fit in one message."""
         return len(self.keys) <= MAX_REQUEST_KEYS and self.total_size() <= MAX_VALUE_BYTES
 
-    def split(self, part: KeyIndices) -> Iterator[KeyIndices]:
-        """Split a part into pieces that each fit in one message."""
+    def split(self, subset: KeyIndices) -> Iterator[KeyIndices]:
+        """Split a subset into smaller ones that each fit in one message."""
         if self.total_size() <= MAX_VALUE_BYTES:  # only the number of keys matters
-            for at in range(0, len(part), MAX_REQUEST_KEYS):
-                yield part[at : at + MAX_REQUEST_KEYS]
+            for at in range(0, len(subset), MAX_REQUEST_KEYS):
+                yield subset[at : at + MAX_REQUEST_KEYS]
             return
         start = body = 0
-        for at, size in enumerate(map(self.size, part)):
+        for at, size in enumerate(map(self.size, subset)):
             if at - start >= MAX_REQUEST_KEYS or (body + size > MAX_VALUE_BYTES and at > start):
-                yield part[start:at]
+                yield subset[start:at]
                 start, body = at, 0
             body += size
-        yield part[start:]
+        yield subset[start:]
 
     def hits_and_misses(self) -> tuple[int, int]:
         """How many of the keys were found and how many not, if values were read."""
@@ -193,10 +193,10 @@ class GetOp(Operation):
         misses = 0 if all(self.datas) else self.datas.count(None)
         return len(self.datas) - misses, misses
 
-    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
-        return Get(picked(self.keys, part), self.meta), b""
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
+        return Get(picked(self.keys, subset), self.meta), b""
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields
         assert type(fields) is Values
         if len(self.keys) == len(fields.flags) == 1 and not self.meta:
@@ -205,7 +205,7 @@ class GetOp(Operation):
                 return ()
             if fields.sizes == (MISS,) and not reply.body:
                 return ()
-        n = len(part)
+        n = len(subset)
         metas = n if self.meta else 0
         lengths = [*map(len, (fields.sizes, fields.flags, fields.versions, fields.ttls))]
         check(lengths == [n, n, metas, metas] and len(fields.places) == metas, "sizes of values")
@@ -215,18 +215,18 @@ class GetOp(Operation):
         if n == len(self.keys):
             self.datas, self.flags = datas, bytearray(fields.flags)
         else:
-            for i, data, flag in zip(part, datas, fields.flags, strict=True):
+            for i, data, flag in zip(subset, datas, fields.flags, strict=True):
                 self.datas[i], self.flags[i] = data, flag
         if self.meta:
-            for i in part:
+            for i in subset:
                 self.flags[i] &= ENCODING
             persistent = [bool(flags & PERSISTENT) for flags in fields.flags]
             columns = zip(fields.versions, fields.ttls, fields.places, persistent, strict=True)
-            self._metas.update(zip(part, columns, strict=True))
-            self._nodes.update(dict.fromkeys(part, self.answered_by))
+            self._metas.update(zip(subset, columns, strict=True))
+            self._nodes.update(dict.fromkeys(subset, self.answered_by))
         if is_whole:
             return ()
-        return tuple(i for i, size in zip(part, fields.sizes, strict=True) if size == LEFT_OUT)
+        return tuple(i for i, size in zip(subset, fields.sizes, strict=True) if size == LEFT_OUT)
 
 
 class Kept(NamedTuple):
@@ -253,15 +253,15 @@ class WatchOp(GetOp):
         self.ticket = ticket
         self.kept: list[Kept] = []
 
-    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
-        return WatchGet(picked(self.keys, part), self.watcher), b""
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
+        return WatchGet(picked(self.keys, subset), self.watcher), b""
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields
         assert isinstance(fields, Watched)
-        columns = zip(part, fields.versions, fields.ttls, strict=False)
-        check(len(fields.versions) == len(fields.ttls) == len(part), "meta")
-        left = super().read_reply(part, replace(reply, fields=Values(fields.sizes, fields.flags)))
+        columns = zip(subset, fields.versions, fields.ttls, strict=False)
+        check(len(fields.versions) == len(fields.ttls) == len(subset), "meta")
+        left = super().read_reply(subset, replace(reply, fields=Values(fields.sizes, fields.flags)))
         node, datas = self.answered_by, self.datas
         subscription, seq = fields.subscription, fields.seq
         if subscription:
@@ -305,25 +305,28 @@ class StoreOp(Operation):
     def total_size(self) -> int:
         return sum(map(len, self.datas))
 
-    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
         keys, datas, flags = tuple(self.keys), self.datas, self.flags
-        if len(part) != len(keys):
-            keys, datas = picked(keys, part), picked(datas, part)
-            flags = bytes(picked(flags, part))
-        expected = picked(self.each_expected or (self.expected,), part) if self.mode is _CAS else ()
-        ttls = picked(self.ttls, part) if self.ttls else (self.ttl,)
+        if len(subset) != len(keys):
+            keys = picked(keys, subset)
+            datas = picked(datas, subset)
+            flags = bytes(picked(flags, subset))
+        expected = (
+            picked(self.each_expected or (self.expected,), subset) if self.mode is _CAS else ()
+        )
+        ttls = picked(self.ttls, subset) if self.ttls else (self.ttl,)
         sizes, is_at = tuple(map(len, datas)), type(self.ttl) is UnixTime
         fields = Store(self.mode, keys, sizes, flags, ttls, expected, is_at, self.is_costly)
         return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         assert isinstance(reply.fields, Stored)
         versions = reply.fields.versions
-        check(len(versions) == len(part), "versions stored")
-        if len(part) == len(self.keys):
+        check(len(versions) == len(subset), "versions stored")
+        if len(subset) == len(self.keys):
             self.versions = list(versions)
             return ()
-        for i, version in zip(part, versions, strict=True):
+        for i, version in zip(subset, versions, strict=True):
             self.versions[i] = version
         return ()
 
@@ -361,17 +364,19 @@ class LockOp(Operation):
     def is_set(self) -> bool:
         return False
 
-    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
         self.sends += 1
-        keys, claims = picked(self.keys, part), picked(self.claims, part)
-        sizes, ttls = tuple(map(len, claims)), picked(self.ttls, part)
+        keys = picked(self.keys, subset)
+        claims = picked(self.claims, subset)
+        sizes = tuple(map(len, claims))
+        ttls = picked(self.ttls, subset)
         expected = (self.expected,) if self.mode is _CAS else ()
-        return Store(self.mode, keys, sizes, bytes(len(part)), ttls, expected), b"".join(claims)
+        return Store(self.mode, keys, sizes, bytes(len(subset)), ttls, expected), b"".join(claims)
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         assert isinstance(reply.fields, Stored)
-        check(len(reply.fields.versions) == len(part), "versions of locks")
-        for i, version in zip(part, reply.fields.versions, strict=True):
+        check(len(reply.fields.versions) == len(subset), "versions of locks")
+        for i, version in zip(subset, reply.fields.versions, strict=True):
             self.answers[i] = version
         return ()
 
@@ -381,10 +386,10 @@ class _FlagsOp(Operation):
         self.keys = keys
         self.found = [False] * len(keys)
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         assert isinstance(reply.fields, Flags)
-        check(len(reply.fields.found) == len(part), "flags")
-        for i, found in zip(part, reply.fields.found, strict=True):
+        check(len(reply.fields.found) == len(subset), "flags")
+        for i, found in zip(subset, reply.fields.found, strict=True):
             self.found[i] = found
         return ()
 
@@ -396,8 +401,8 @@ class DeleteOp(_FlagsOp):
         super().__init__(keys)
         self.version = version
 
-    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
-        return Delete(picked(self.keys, part), self.version), b""
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
+        return Delete(picked(self.keys, subset), self.version), b""
 
 
 class TouchOp(_FlagsOp):
@@ -410,9 +415,9 @@ class TouchOp(_FlagsOp):
         super().__init__(keys)
         self.ttl = ttl
 
-    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
-        ttls = picked(self.ttls, part) if self.ttls else ()
-        return Touch(picked(self.keys, part), self.ttl, ttls, type(self.ttl) is UnixTime), b""
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
+        ttls = picked(self.ttls, subset) if self.ttls else ()
+        return Touch(picked(self.keys, subset), self.ttl, ttls, type(self.ttl) is UnixTime), b""
 
 
 class IncrOp(Operation):
@@ -426,10 +431,10 @@ class IncrOp(Operation):
         self.fields = fields
         self.counter: Counter | None = None
 
-    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
         return self.fields, b""
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         assert isinstance(reply.fields, Counter)
         self.counter = reply.fields
         return ()
@@ -451,15 +456,15 @@ class PeekOp(Operation):
         """Make a miss of what was found."""
         self.versions[index], self.ttls[index], self.flags[index] = 0, None, 0
 
-    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
-        return Peek(picked(self.keys, part), self.is_at), b""
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
+        return Peek(picked(self.keys, subset), self.is_at), b""
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields
         assert isinstance(fields, Peeked)
         columns = fields.versions, fields.ttls, fields.flags
-        check({*map(len, columns)} == {len(part)}, "versions, TTLs and flags")
-        for i, version, ttl, flags in zip(part, *columns, strict=True):
+        check({*map(len, columns)} == {len(subset)}, "versions, TTLs and flags")
+        for i, version, ttl, flags in zip(subset, *columns, strict=True):
             self.versions[i], self.ttls[i], self.flags[i] = version, ttl, flags
         return ()
 
@@ -474,10 +479,10 @@ class NodeOp(Operation):
         self.fields = fields
         self.result: Result | None = None
 
-    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
         return self.fields, b""
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         self.result = reply.fields
         return ()
 
@@ -511,9 +516,9 @@ class DeletePrefixOp(NodeOp):
         return self.result
 
 
-def picked(items: Sequence[T], part: KeyIndices) -> tuple[T, ...]:
-    """The items of a part. Parts are in order, so one of full length is all of them."""
-    return tuple(items if len(part) == len(items) else map(items.__getitem__, part))
+def picked(items: Sequence[T], subset: KeyIndices) -> tuple[T, ...]:
+    """The items of a subset. Subsets are in order, so one of full length is all of them."""
+    return tuple(items if len(subset) == len(items) else map(items.__getitem__, subset))
 
 
 def check(good: bool, what: str) -> None:

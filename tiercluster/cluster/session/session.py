@@ -4,7 +4,7 @@ A blocking call reads from the top of this file downwards:
 
     Pool.call                 takes an idle session, and gives it back afterwards
       Session.run
-        Session.try_fast_path sends each owner its part and reads the replies; most calls end here
+        Session.try_fast_path sends each owner its subset and reads the replies; most calls end here
         Session.pump          otherwise: drives an `Attempt`, which retries and reroutes
 
 A session has the links of one thread or event loop (`Members`). `pump` never waits, so a caller may
@@ -283,7 +283,7 @@ class Session:
     def try_fast_path(
         self, operation: Operation, now: float, deadline: float, clock: Callable[[], float]
     ) -> Attempt | None:
-        """Send each owner its part, then read the replies in turn; None if that completes the call.
+        """Send each owner its subset, then read the replies in turn; None if the call is done.
 
         Nothing is polled, planned or repeated here, so it costs a quarter of an `Attempt`. Anything
         unusual (no connection, a newer map, a reply that is not OK or does not come at once) ends
@@ -293,24 +293,26 @@ class Session:
         members, router = self.members, self.feed.router
         if router is None or router is not members.routed or self._attempts:
             return self.begin(operation, now, deadline)
-        parts = _parts_by_link(operation, router, members.by_node)
-        if not parts or deadline - now < len(parts) * _MIN_TIME_S:
+        subsets = _subsets_by_link(operation, router, members.by_node)
+        if not subsets or deadline - now < len(subsets) * _MIN_TIME_S:
             return self.begin(operation, now, deadline)
         waiting: list[_InFlight] = []
-        for link, part in parts:
+        for link, subset in subsets:
             members.last_rid = rid = members.last_rid + 1
             epoch, stamp = link.epoch, link.stamp(deadline)
-            way = link.send_request(self._encode(operation, part, rid, stamp))
+            way = link.send_request(self._encode(operation, subset, rid, stamp))
             if way is None:
                 break
-            waiting.append(_InFlight(way, link, part, rid, epoch, stamp))
-        unsent, detour = parts[len(waiting) :], None
+            waiting.append(_InFlight(way, link, subset, rid, epoch, stamp))
+        unsent = subsets[len(waiting) :]
+        detour = None
         while waiting and (detour := self._await_reply(waiting[0], operation, clock)) is None:
             del waiting[0]
         if detour is None and not unsent:
             self._count(operation)
             return None
-        left, detour = [part for _, part in unsent], detour or _Detour()
+        left = [subset for _, subset in unsent]
+        detour = detour or _Detour()
         if detour.left:
             left, waiting = [detour.left, *left], waiting[1:]
         attempt = self._new_attempt(operation, now, deadline, left)
@@ -332,7 +334,7 @@ class Session:
             return _Detour(reply)
         self._note_answer(link, operation)
         try:
-            left = operation.read_reply(request.part, reply)
+            left = operation.read_reply(request.subset, reply)
         except ProtocolError:
             self.counts.bad_answers += 1
             self._count(operation)
@@ -354,7 +356,7 @@ class Session:
         for request in waiting:
             link = request.link
             sent = Sent(link.node, request.rid, request.link_epoch, request.stamp)
-            subcall = attempt.resume(request.part, router.tier_map.member(link.node), sent, now)
+            subcall = attempt.resume(request.subset, router.tier_map.member(link.node), sent, now)
             self._expect_reply(link, attempt, subcall, now)
         self._add(attempt)
         if detour.reply is not None:
@@ -369,14 +371,14 @@ class Session:
     def _encode(
         self,
         operation: Operation,
-        part: KeyIndices,
+        subset: KeyIndices,
         rid: int,
         stamp: int,
         is_retry: bool = False,
         prior: int = 0,
         began_ms: int = 0,
     ) -> list[bytes]:
-        asked, body = operation.build_request(part)
+        asked, body = operation.build_request(subset)
         kind, version = operation.kind, self.feed.version
         return encode_request(
             Request(kind, rid, version, stamp, self.client, is_retry, asked, body, prior, began_ms)
@@ -421,10 +423,10 @@ class Session:
         operation: Operation,
         began: float,
         deadline: float,
-        parts: list[KeyIndices] | None = None,
+        subsets: list[KeyIndices] | None = None,
     ) -> Attempt:
         return Attempt(
-            operation, began, deadline, chance.random, parts, self._budget, self.counts.calls
+            operation, began, deadline, chance.random, subsets, self._budget, self.counts.calls
         )
 
     def _add(self, attempt: Attempt) -> None:
@@ -649,7 +651,7 @@ class Session:
             stamp = link.stamp(attempt.deadline)
         is_retry, began_ms = is_repeated or bool(prior), link.stamp(subcall.began) if prior else 0
         frames = self._encode(
-            attempt.operation, subcall.part, rid, stamp, is_retry, prior, began_ms
+            attempt.operation, subcall.subset, rid, stamp, is_retry, prior, began_ms
         )
         if link.send_request(frames) is None:
             return False
@@ -687,10 +689,10 @@ def _give_up(attempt: Attempt, error: TierclusterError) -> None:
     attempt.fail(error)
 
 
-def _parts_by_link(
+def _subsets_by_link(
     operation: Operation, router: Router, links: Mapping[str, Link]
 ) -> Sequence[tuple[Link, KeyIndices]]:
-    """The part of each owner with the connection to it. Empty if the fast path cannot be tried: a
+    """The subset of each owner with the connection to it. Empty if the fast path cannot be tried: a
     connection is missing, or the keys do not fit in one message."""
     keys = operation.keys
     if len(keys) == 1:
@@ -701,13 +703,13 @@ def _parts_by_link(
     if not keys or not operation.fits_one_message():
         return ()
     node, every = operation.node or router.sole_owner(keys), range(len(keys))
-    parts = {node: every} if node else router.by_owner(keys, every)
+    subsets = {node: every} if node else router.by_owner(keys, every)
     linked = []
-    for owner, part in parts.items():
+    for owner, subset in subsets.items():
         link = links.get(owner or "")
         if link is None or link.offset_ms is None:
             return ()
-        linked.append((link, tuple(part)))
+        linked.append((link, tuple(subset)))
     return linked
 
 
@@ -718,7 +720,7 @@ class _InFlight:
 
     way: Direct | Link
     link: Link
-    part: KeyIndices
+    subset: KeyIndices
     rid: int
     link_epoch: int
     stamp: int
@@ -916,17 +918,17 @@ class _ProcessSockets:
         self._pid = os.getpid()
         self._contexts: dict[str, Context] = {}  # one or none
         self._outages = Outages()
-        self._parts: dict[Context, weakref.ref[Session]] = {}
+        self._shadows: dict[Context, weakref.ref[Session]] = {}
 
     def session(
         self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None
     ) -> Session:
         """A new session, closed when it is collected. It opens nothing before it is used."""
         context = self._contexts.get("ours") or self._first(new_context(has_many=True))
-        part = share(context)
-        session = Session(part, seeds, keys, router, outages=self._outages)
-        weakref.finalize(session, self.close, part).atexit = False
-        self._parts[part] = weakref.ref(session)
+        shadow = share(context)
+        session = Session(shadow, seeds, keys, router, outages=self._outages)
+        weakref.finalize(session, self.close, shadow).atexit = False
+        self._shadows[shadow] = weakref.ref(session)
         return session
 
     def _first(self, made: Context) -> Context:
@@ -937,26 +939,26 @@ class _ProcessSockets:
         return context
 
     def sessions(self) -> list[Session]:
-        found = [known() for known in list(self._parts.values())]
+        found = [known() for known in list(self._shadows.values())]
         return [session for session in found if session is not None]
 
     @property
     def count(self) -> int:
-        return len(self._parts)
+        return len(self._shadows)
 
-    def close(self, part: Context) -> None:
+    def close(self, shadow: Context) -> None:
         """Close the sockets of one session. Does nothing in the child of a fork."""
         if os.getpid() == self._pid:
-            close_all(part)
-            self._parts.pop(part, None)
+            close_all(shadow)
+            self._shadows.pop(shadow, None)
 
     def end(self, *, everything: bool = False) -> None:
         """End the context unless a session uses it. ``everything``: close the sockets of all
         sessions first."""
         if os.getpid() != self._pid:
             return
-        for part, known in list(self._parts.items()):
+        for shadow, known in list(self._shadows.items()):
             if everything or known() is None:  # its finalizer was interrupted
-                self.close(part)
-        if not self._parts and (context := self._contexts.pop("ours", None)) is not None:
+                self.close(shadow)
+        if not self._shadows and (context := self._contexts.pop("ours", None)) is not None:
             context.term()

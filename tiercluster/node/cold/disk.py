@@ -56,7 +56,7 @@ def read_cached(fd: int, start: int, size: int) -> memoryview | None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
+class _Extent:
     """A newly written range of a file. Flushing the last one also syncs the file's metadata."""
 
     fd: int
@@ -72,7 +72,7 @@ class Flusher:
     def __init__(self) -> None:
         self.flushes = 0
         self._changed = threading.Condition()
-        self._waiting: deque[_Part] = deque()
+        self._waiting: deque[_Extent] = deque()
         self._unsynced = 0
         self._error: OSError | None = None
         self._is_running = False
@@ -96,7 +96,7 @@ class Flusher:
             # 2. It evicts that segment, or has too many files open, and closes the descriptor.
             # 3. The thread flushes a closed descriptor and reports a disk error where there is
             #    none; or the number is in use again, and it flushes another file.
-            self._waiting.append(_Part(os.dup(fd), start, size, is_last))
+            self._waiting.append(_Extent(os.dup(fd), start, size, is_last))
             self._unsynced += size
             if not self._is_running:
                 threading.Thread(target=self._run, name="flusher", daemon=True).start()
@@ -115,15 +115,15 @@ class Flusher:
 
     def _run(self) -> None:
         """Flush until the queue is empty."""
-        while (part := self._next()) is not None:
-            error = _flush(part)
+        while (extent := self._next()) is not None:
+            error = _flush(extent)
             with self._changed:
                 self._error = self._error or error
-                self._unsynced -= part.size
+                self._unsynced -= extent.size
                 self.flushes += 1
                 self._changed.notify_all()
 
-    def _next(self) -> _Part | None:
+    def _next(self) -> _Extent | None:
         with self._changed:
             if self._waiting:
                 return self._waiting.popleft()
@@ -132,14 +132,14 @@ class Flusher:
             return None
 
 
-def _flush(part: _Part) -> OSError | None:
+def _flush(extent: _Extent) -> OSError | None:
     try:
-        if part.is_last:
-            os.fsync(part.fd)
+        if extent.is_last:
+            os.fsync(extent.fd)
         else:
-            write_back(part.fd, part.start, part.size)
+            write_back(extent.fd, extent.start, extent.size)
     except OSError as error:
         return error
     finally:
-        os.close(part.fd)
+        os.close(extent.fd)
     return None

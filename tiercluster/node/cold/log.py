@@ -46,11 +46,11 @@ def stored_bytes(blocks: Sequence[Block]) -> int:
 def _with_headers(blocks: Sequence[Block], seed: int) -> bytes:
     """The blocks in their on-disk format. Each store has its own ``seed``, so blocks left by an
     earlier store fail their checksum."""
-    parts: list[Buffer] = []
+    chunks: list[Buffer] = []
     for number, content in blocks:
         total = _checksum(number, content, seed)
-        parts += [HEADER.pack(MAGIC, len(content), number, total), content]
-    return b"".join(parts)
+        chunks += [HEADER.pack(MAGIC, len(content), number, total), content]
+    return b"".join(chunks)
 
 
 def _content_of(stored: Buffer, number: int, seed: int) -> Buffer:
@@ -212,7 +212,7 @@ class BlockLog:
         try:
             write_all(fd, data, segment.end)
         except OSError:
-            # The part that was written must give its room back:
+            # What was written must give its room back:
             # 1. A large write evicts all blocks, fills the disk, and fails. The tier goes out.
             # 2. Its bytes are in no table, so no trim removes them.
             # 3. No probe finds room, and the tier never returns.

@@ -69,11 +69,11 @@ def read_marker(directory: str) -> CleanClose | None:
 
 
 def _read(fd: int, size: int) -> bytes:
-    parts = []
-    while size and (part := os.read(fd, size)):
-        parts.append(part)
-        size -= len(part)
-    return parts[0] if len(parts) == 1 else b"".join(parts)
+    chunks = []
+    while size and (chunk := os.read(fd, size)):
+        chunks.append(chunk)
+        size -= len(chunk)
+    return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
 
 def checksum(table: bytes, index: bytes) -> int:
@@ -86,12 +86,12 @@ def checksum(table: bytes, index: bytes) -> int:
 def _pack(clean: CleanClose) -> bytes:
     incarnation, generation = clean.marker
     name = incarnation.encode()
-    parts = [FACTS.pack(clean.store, clean.session, generation, len(name), len(clean.segments))]
-    parts.append(name)
+    chunks = [FACTS.pack(clean.store, clean.session, generation, len(name), len(clean.segments))]
+    chunks.append(name)
     for segment in clean.segments:
-        parts.append(SEGMENT.pack(segment.serial, segment.first, segment.end, len(segment)))
-        parts += [column.tobytes() for column in segment.columns]
-    return b"".join(parts)
+        chunks.append(SEGMENT.pack(segment.serial, segment.first, segment.end, len(segment)))
+        chunks += [column.tobytes() for column in segment.columns]
+    return b"".join(chunks)
 
 
 def _unpack(table: bytes, index: bytes) -> CleanClose:

@@ -263,8 +263,8 @@ class ColdWorker:
         blocks, damaged = found
         by_number = dict(zip(distinct, blocks, strict=True))
         wanted = map(by_number.get, command.numbers)
-        parts = self._packer.cut(wanted, command.ordinals, command.heads)
-        self._send(ColdBlocks(command.token, parts, took_s, damaged))
+        excerpts = self._packer.cut(wanted, command.ordinals, command.heads)
+        self._send(ColdBlocks(command.token, excerpts, took_s, damaged))
 
     def _probe(self, token: int, commits: range, started: float) -> None:
         self._await_ledger()

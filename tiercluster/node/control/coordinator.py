@@ -90,7 +90,7 @@ REST_S = 2.0  # on a healthy node, ticks skip most checks for this long, or unti
 
 
 class Coordinator:
-    """Routes events to the parts of the control plane, and collects their proposals and actions.
+    """Routes events to the control plane's components, and collects their proposals and actions.
 
     In all methods ``now`` is the monotonic clock and ``wall`` the wall clock, in seconds.
 
@@ -178,7 +178,7 @@ class Coordinator:
     # --- events ---------------------------------------------------------------------------------
 
     def handle(self, event: ControlEvent, now: float, wall: float) -> list[Action]:
-        """Pass an event to the parts that need it, and return the resulting actions.
+        """Pass an event to the components that need it, and return the resulting actions.
 
         Pings, shard turns and peers' latencies are frequent, so they are only recorded. Any other
         event is followed by a `tick`.
@@ -320,7 +320,7 @@ class Coordinator:
         self._lifecycle.note_sole_parts(node, count, now)
 
     def _ping_received(self, ping: PingReceived) -> None:
-        """Pass a member's ping to all parts that track members, and compare its map with ours."""
+        """Pass a member's ping to all components that track members; compare its map with ours."""
         mine = self._state.map
         self._quorum.peer_has(ping.map_version, ping.node)
         self._rebalance.note(

@@ -27,7 +27,7 @@ PAUSE_S: dict[OutcomeCode, float] = {  # until the same command is proposed unde
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """A command that a part of the coordinator wants committed, and repeats at every tick.
+    """A command that a component of the coordinator wants committed, and repeats at every tick.
 
     Attributes:
         subject: What the command is about, such as a tier. A subject has one command in flight.

@@ -16,7 +16,7 @@ from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, Record, record_of
 from tiercluster.node.tiers.entry import GONE
 
-from .cold_queue import BATCH, BATCH_BYTES, SHED, ColdQueue, Parts
+from .cold_queue import BATCH, BATCH_BYTES, SHED, ColdQueue, Excerpts
 from .store import FAILED, LATER, OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 MAX_WAITING = 100_000  # entries with a pending read
@@ -107,7 +107,12 @@ class BlockReads:
             deliver(SHED, now)
 
     def _arrived(
-        self, reading: Reading, batch: _Batch, others: _Readers, read: Parts | Failure, now: float
+        self,
+        reading: Reading,
+        batch: _Batch,
+        others: _Readers,
+        read: Excerpts | Failure,
+        now: float,
     ) -> None:
         results: list[Record | Unknown | None]
         if not isinstance(read, Failure):

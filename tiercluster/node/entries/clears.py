@@ -14,7 +14,7 @@ from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.node.access.shares import may_take
 from tiercluster.node.ledger.table import Cut
 
-from .packed_index import Part
+from .packed_index import Leaf
 
 MAX_MARKS = 1024  # further prefix deletes wait until some have gone
 
@@ -29,7 +29,7 @@ class Mark:
     prefix: bytes
     slots: bytearray  # 1 for each that it covers
     version: int
-    cut: list[Part] = field(default_factory=list)
+    cut: list[Leaf] = field(default_factory=list)
     ledger_cut: list[Cut] = field(default_factory=list)
     count: int = 0
     due: float = 0.0

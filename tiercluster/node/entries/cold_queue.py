@@ -52,8 +52,8 @@ _LATE = Failure(FailureKind.TIMEOUT, "the cold store missed the deadline of an o
 
 ColdResult = ColdAnswer | Failure
 Finish = Callable[[ColdResult, float], None]
-Parts = Sequence[Buffer | None]  # None: it is gone
-Deliver = Callable[[Parts | Failure, float], None]
+Excerpts = Sequence[Buffer | None]  # what was read of each block; None: it is gone
+Deliver = Callable[[Excerpts | Failure, float], None]
 
 _READS, _WRITES, _SERVICE = range(3)
 

@@ -38,8 +38,8 @@ def defragment(store: EntryStore) -> Iterator[None]:
         # Neither a dict nor an array becomes smaller when its items leave one by one.
         if len(by_slot[slot]) <= CROWDED_KEYS:
             by_slot[slot] = dict(by_slot[slot])
-        for part in packed.index.parts.get(slot, [])[:]:
-            part.shrink()
+        for leaf in packed.index.leaves.get(slot, [])[:]:
+            leaf.shrink()
             yield
     for number in range(packed.warm.blocks.first, packed.numbers.last + 1):
         if block := packed.warm.blocks.by_number.get(number):

@@ -22,7 +22,7 @@ from tiercluster.node.tiers.entry import COLD, GONE, WARM
 from tiercluster.node.tiers.warm import BLOCK_BYTES, Blocks, Numbers, WarmTier
 
 from .key_hashes import ALL_WORDS, KeyHashes
-from .packed_index import PackedIndex, Part
+from .packed_index import Leaf, PackedIndex
 
 NO_BLOCK = 1 << 62
 
@@ -44,7 +44,7 @@ class PackedEntries:
         self.hashes = KeyHashes()
         self.ledger = LedgerTable(self.disk, self.hashes)
         self.index = PackedIndex(self.numbers, self.hashes)
-        self.unreleased: deque[Part] = deque()
+        self.unreleased: deque[Leaf] = deque()
         self.dropped_from = NO_BLOCK
         self.unchecked: set[int] = set()
 

@@ -365,7 +365,7 @@ class EntryStore:
 
     def doubt(self, slots: Sequence[int]) -> None:
         """Hide the packed entries of these slots, until their owners say which are current."""
-        for slot in self.packed.index.parts.keys() & slots:
+        for slot in self.packed.index.leaves.keys() & slots:
             self.packed.index.doubt(slot)
             self.packed.unchecked.add(slot)
         self.packed.unchecked |= self.ledger.doubt(slots)

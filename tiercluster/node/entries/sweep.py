@@ -24,7 +24,7 @@ PAUSE_AN_ENTRY_S = 50e-6  # checking an entry takes about a hundredth of this
 SWEPT_KEYS = 2000  # of one slot at a time
 LATEST_S = 0.25  # a late tick catches up on no more than this
 ROWS_PER_S = 125_000  # of the index; about 2 % of the time
-PART_ROWS, DEAD_ROWS = 25, 10  # the cost of looking at a part and of removing a row, in rows
+LEAF_ROWS, DEAD_ROWS = 25, 10  # the cost of looking at a leaf and of removing a row, in rows
 REST_STEPS = 10  # between two rounds of the index
 
 STEP_ROWS = 2000  # released in one turn
@@ -44,7 +44,7 @@ class ExpirySweep:
         self.swept = 0
 
     def tick(self, now: float) -> None:
-        """Sweep the slots of hot, and the parts of the index, that are due."""
+        """Sweep the slots of hot, and the leaves of the index, that are due."""
         self._due, self._now = max(self._due, now - LATEST_S), now
         if now >= self._due:
             tidy_crowded(self._store.directory.rows, self._store.hashes.word_of, now)
@@ -55,7 +55,7 @@ class ExpirySweep:
             self._index_due += (self._release() or next(self._pruning)) / ROWS_PER_S
 
     def sweep_slot(self, now: float) -> int:
-        """Sweep the next slot of hot, or a part of a large one; return how many keys that were."""
+        """Sweep the next slot of hot, or some of a large one; return how many keys that were."""
         store = self._store
         slot = self._slot = (self._slot + (not self._unswept)) % SLOTS
         rows = store.directory.rows[slot]
@@ -75,30 +75,30 @@ class ExpirySweep:
         packed = self._store.packed
         if not packed.unreleased:
             return 0
-        part = packed.unreleased.popleft()
-        for location in part.locations:
+        leaf = packed.unreleased.popleft()
+        for location in leaf.locations:
             packed.release(packed.index.address(location))
-        return PART_ROWS + 2 * len(part.words)
+        return LEAF_ROWS + 2 * len(leaf.words)
 
     def _prune(self) -> Iterator[int]:
-        """Go round the index for ever, and yield the cost of each part. Only parts with an expired
+        """Go round the index for ever, and yield the cost of each leaf. Only leaves with an expired
         row are read, or all if blocks have gone since the last round began."""
         packed, index, oldest = self._store.packed, self._store.packed.index, 0
         while True:
             disk, dropped_from, packed.dropped_from = packed.disk, packed.dropped_from, NO_BLOCK
             has_lost, oldest = dropped_from != NO_BLOCK or disk.oldest != oldest, disk.oldest
-            for slot in list(index.parts):
-                for part in index.parts.get(slot, [])[:]:
+            for slot in list(index.leaves):
+                for leaf in index.leaves.get(slot, [])[:]:
                     before, rows = self._store.expired_before(slot, self._now), 0
-                    is_due = has_lost or part.earliest + index.shift_s <= before
-                    if is_due and part in index.parts.get(slot, ()):
+                    is_due = has_lost or leaf.earliest + index.shift_s <= before
+                    if is_due and leaf in index.leaves.get(slot, ()):
                         end = min(dropped_from, packed.numbers.last + 1)
                         sure = range(disk.lowest or packed.warm.blocks.first, end)
                         spares = slot in packed.unchecked
-                        gone = index.prune(slot, part, before, sure, packed.is_dead, spares)
+                        gone = index.prune(slot, leaf, before, sure, packed.is_dead, spares)
                         self.swept += sum(map(packed.release, gone))
-                        rows = len(part.words) + DEAD_ROWS * len(gone)
-                    yield PART_ROWS + rows
+                        rows = len(leaf.words) + DEAD_ROWS * len(gone)
+                    yield LEAF_ROWS + rows
             # Rest for a second, in steps: the log cannot shrink until `_release` has had its turn.
             yield from [ROWS_PER_S // REST_STEPS] * REST_STEPS
 
@@ -140,7 +140,7 @@ class Purge:
         is_whole = prefix == mark.namespace and self._store.trusts_hashes
         for slot in slots:
             mark.slots[slot] = 1
-            if is_whole and slot in index.parts:
+            if is_whole and slot in index.leaves:
                 mark.cut += index.cut(slot, words)
         if self._store.ledger.is_used:
             mark.ledger_cut = self._store.ledger.clear(prefix, slots, is_whole)
@@ -189,12 +189,12 @@ class Purge:
         packed, index = self._store.packed, self._store.packed.index
         count = rows = 0
         while mark.ledger_cut and rows < STEP_ROWS:
-            rows += len(mark.ledger_cut[-1].part.words)
+            rows += len(mark.ledger_cut[-1].leaf.words)
             count += packed.ledger.release(mark.ledger_cut.pop(), now)
         while mark.cut and rows < STEP_ROWS:
-            part = mark.cut.pop()
-            rows += len(part.words)
-            for location, expires in zip(part.locations, part.expiries, strict=True):
+            leaf = mark.cut.pop()
+            rows += len(leaf.words)
+            for location, expires in zip(leaf.locations, leaf.expiries, strict=True):
                 count += packed.release(index.address(location)) and expires + index.shift_s > now
         return count
 

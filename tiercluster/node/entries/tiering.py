@@ -36,7 +36,7 @@ from tiercluster.values.serialization import PERSISTENT
 
 from .block_writer import BlockWriter
 from .clears import MAX_MARKS
-from .cold_queue import BATCH_BYTES, TIMEOUT_S, ColdQueue, Parts
+from .cold_queue import BATCH_BYTES, TIMEOUT_S, ColdQueue, Excerpts
 from .retention import Retention, pinned_for
 from .store import EntryStore, Found
 
@@ -459,7 +459,7 @@ class SecondChance:
             serial, left = serial + 1, left - disk.stored[row]
         return wanted, serial, size_bytes
 
-    def _arrived(self, wanted: _Wanted, end: int, read: Parts | Failure, now: float) -> None:
+    def _arrived(self, wanted: _Wanted, end: int, read: Excerpts | Failure, now: float) -> None:
         store, disk, self._is_reading = self._store, self._disk, False
         if isinstance(read, Failure) or COLD not in store.tier_health.writable:
             return

@@ -373,10 +373,10 @@ class Verbs:
         idempotency_key = idempotency_key_of(origin, now) if replication.is_on else None
         if len(batch.keys) > ROOM_EACH:
             self._tiering.spend(STORED_US * len(batch.keys))
-        for part in batch.split(ROOM_EACH) if batch.keys else ():
-            places += self._put(part, idempotency_key, now)
+        for subset in batch.split(ROOM_EACH) if batch.keys else ():
+            places += self._put(subset, idempotency_key, now)
             if is_costly:
-                for key, slot in zip(part.keys, part.slots, strict=True):
+                for key, slot in zip(subset.keys, subset.slots, strict=True):
                     self._store.directory.hit(key, slot)
                     self._store.ledger.note_costly(key, slot)
             is_full = self._tiering.make_room(now)

@@ -17,7 +17,7 @@ from tiercluster.node.ledger.table import id_at
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, record_of
 from tiercluster.node.tiers.entry import COLD
 
-from .cold_queue import BATCH_BYTES, SHED, TIMEOUT_S, ColdQueue, Parts
+from .cold_queue import BATCH_BYTES, SHED, TIMEOUT_S, ColdQueue, Excerpts
 from .key_hashes import ALL_WORDS, WORD_BITS
 from .store import EntryStore
 from .walk import PAGE
@@ -85,14 +85,14 @@ class Versions:
                     counts[serial] = disk.counts[serial - disk.first]
                     heads, size_bytes = heads + counts[serial], size_bytes + block_bytes
             if packed.ledger.versions:
-                rows += sum([len(part.words) for part in packed.ledger.index.parts.get(slot, ())])
+                rows += sum([len(leaf.words) for leaf in packed.ledger.index.leaves.get(slot, ())])
         return until, counts, size_bytes
 
     def _arrived(
         self,
         counts: dict[int, int],
         then: Callable[[float], None],
-        read: Parts | Failure,
+        read: Excerpts | Failure,
         now: float,
     ) -> None:
         heads = map(record_of, () if isinstance(read, Failure) else read)

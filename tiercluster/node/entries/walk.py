@@ -15,7 +15,7 @@ from operator import itemgetter
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, Entry
-from tiercluster.node.tiers.hot import part_of
+from tiercluster.node.tiers.hot import bucket_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
 from .cold_queue import TIMEOUT_S
@@ -25,7 +25,7 @@ from .store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 END = 1 << 80  # the position after all slots
 PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read
-PAGE_CHECKS = 20_000  # keys of hot whose prefix is checked; a page completes the part that it began
+PAGE_CHECKS = 20_000  # keys of hot whose prefix is checked; a page completes its last bucket
 
 _Row = tuple[int, bytes | int, float]  # word; a key of hot, or an address and its expiry
 
@@ -93,7 +93,9 @@ class Walk:
         for slot in listing.slots:
             base, rows = slot << WORD_BITS, store.directory.rows[slot]
             is_unloaded = slot in ledger.unloaded
-            is_below = slot in store.packed.index.parts or slot in ledger.index.parts or is_unloaded
+            is_below = (
+                slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
+            )
             if listing.first >= base + words.stop or not (rows or is_below):
                 continue
             is_enough = count >= listing.enough or checked >= PAGE_CHECKS
@@ -102,7 +104,7 @@ class Walk:
                 return
             listing.unloaded += [slot] * is_unloaded
             start, last = max(words.start, listing.first - base), -1
-            keys, span = part_of(store.directory.rows, slot, range(start, words.stop), word_of)
+            keys, span = bucket_of(store.directory.rows, slot, range(start, words.stop), word_of)
             checked += len(keys)
             hot: list[_Row] = [(word_of(key), key, 0.0) for key in keys if key.startswith(prefix)]
             hot = nsmallest(2 * listing.most, [one for one in hot if one[0] >= start])

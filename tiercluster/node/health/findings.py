@@ -274,7 +274,8 @@ def _merged(machine: Machine, alike: list[Finding]) -> Finding:
     example."""
     first, subjects = alike[0], tuple(dict.fromkeys(one.subject for one in alike))
     _, slash, tier = first.subject.partition("/")
-    subject, count = machine.name + slash + tier, f"{len(machine.members)} {machine.parts}"
+    subject = machine.name + slash + tier
+    count = f"{len(machine.members)} {machine.member_noun}"
     share = "" if len(subjects) == len(machine.members) else f"{len(subjects)} of {count}"
     which = listed(one.partition("/")[0] for one in subjects)
     who = f"{subject} ({share}: {which})" if share else f"{subject} (all {count})"
@@ -675,14 +676,14 @@ def _of_serving(member: Member | None, node: str, status: NodeStatus) -> Iterato
 
 
 def _cut_off(node: str, status: NodeStatus) -> str:
-    parts = [f"{node} {'can reach too few members' if status.hears_quorum else 'sees no quorum'}"]
+    clauses = [f"{node} {'can reach too few members' if status.hears_quorum else 'sees no quorum'}"]
     if status.map_age_s:
-        parts.append(f"its map is {short_time(status.map_age_s)} old")
+        clauses.append(f"its map is {short_time(status.map_age_s)} old")
     if status.is_in_minority:
-        parts.append("it refuses all requests until quorum is restored")
+        clauses.append("it refuses all requests until quorum is restored")
     elif status.serving:
-        parts.append("it keeps serving, because it still holds its serving lease")
-    return "; ".join(parts)
+        clauses.append("it keeps serving, because it still holds its serving lease")
+    return "; ".join(clauses)
 
 
 def _of_credentials(node: str, status: NodeStatus) -> Iterator[Finding]:

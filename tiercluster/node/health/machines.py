@@ -27,7 +27,7 @@ class Machine:
         return self.members[0].zone
 
     @property
-    def parts(self) -> str:
+    def member_noun(self) -> str:
         """What its members are called."""
         return "shards" if self.name == self.members[0].first_shard else "nodes"
 

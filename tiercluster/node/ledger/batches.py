@@ -84,7 +84,7 @@ class Committed(NamedTuple):
 
 
 class SlotRows(NamedTuple):
-    """The index of one slot. ``columns``: the bytes of the arrays of a `packed_index.Part`.
+    """The index of one slot. ``columns``: the bytes of the arrays of a `packed_index.Leaf`.
     ``versions``: of the large rows, by id. ``replaced``: the ids of the rows that are left out,
     because their keys have newer ones."""
 

@@ -22,7 +22,7 @@ from math import ceil
 
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.entries.key_hashes import ALL_WORDS, KeyHashes
-from tiercluster.node.entries.packed_index import PackedIndex, Part, size_of
+from tiercluster.node.entries.packed_index import Leaf, PackedIndex, size_of
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, Record
 from tiercluster.node.tiers.cold import ColdTier
 from tiercluster.node.tiers.entry import COLD, UNCHECKED
@@ -60,7 +60,7 @@ class Cut:
     """Rows of a cleared namespace that the disk still has. ``copied``: the ids of those in hot."""
 
     slot: int
-    part: Part
+    leaf: Leaf
     copied: set[int]
 
 
@@ -318,10 +318,10 @@ class LedgerTable:
         words, cuts = self._hashes.words_of(prefix), list[Cut]()
         if any(rows and rows.may_have_any(words, slots) for rows in (self._rows, self.former)):
             self.cleared[prefix] = self.commit
-        for slot in self.index.parts.keys() & slots if is_whole else ():
-            if parts := self.index.cut(slot, words):
+        for slot in self.index.leaves.keys() & slots if is_whole else ():
+            if leaves := self.index.cut(slot, words):
                 copied = {id for id, key in self._copies[slot].items() if key.startswith(prefix)}
-                cuts += [Cut(slot, part, copied) for part in parts]
+                cuts += [Cut(slot, leaf, copied) for leaf in leaves]
                 for id in copied:
                     self._drop_copy(id)
         return cuts
@@ -329,7 +329,7 @@ class LedgerTable:
     def release(self, cut: Cut, now: float) -> int:
         """Delete these rows; return how many were alive, and not in hot."""
         count = 0
-        for location, expires in zip(cut.part.locations, cut.part.expiries, strict=True):
+        for location, expires in zip(cut.leaf.locations, cut.leaf.expiries, strict=True):
             self._release(id := cut.slot << ROW_BITS | location & ROW_MASK)
             count += id not in cut.copied and expires + self.index.shift_s > now
         return count
@@ -348,7 +348,7 @@ class LedgerTable:
 
     def doubt(self, slots: Iterable[int]) -> set[int]:
         """Make the rows of these slots unchecked, and return the slots that may have any."""
-        doubted = (self.index.parts.keys() | self.unloaded) & set(slots)
+        doubted = (self.index.leaves.keys() | self.unloaded) & set(slots)
         if not doubted:
             return doubted
         self.forget_copies(doubted)

@@ -1,4 +1,4 @@
-"""The node's part of a drain: move the entries of a tier away, then stop using it.
+"""The node's side of a drain: move the entries of a tier away, then stop using it.
 
     DRAINING in the map --> moving --> waiting for other copies --> closing --> closed, DrainDone
 

@@ -54,7 +54,7 @@ from tiercluster.node.entries.cold_queue import (
     ColdResult,
 )
 from tiercluster.node.entries.packed import PackedEntries
-from tiercluster.node.entries.packed_index import Part
+from tiercluster.node.entries.packed_index import Leaf
 from tiercluster.node.entries.store import NOBODYS, EntryStore
 from tiercluster.node.entries.sweep import ExpirySweep
 from tiercluster.node.entries.tiering import Tiering
@@ -596,7 +596,7 @@ class Startup:
             holding = replace(holding, incomplete=holding.slots)
         store.doubt([slot for slot in range(SLOTS) if slot not in slots])
         # Incomplete slots may have had unchecked entries at the seal.
-        below = store.packed.index.parts.keys() | store.ledger.unloaded
+        below = store.packed.index.leaves.keys() | store.ledger.unloaded
         store.packed.unchecked |= holding.incomplete & below
         self._resume_replication(
             holding, _unreplicated_in(opened.index, self._wall, now), [0] * SLOTS
@@ -735,6 +735,9 @@ _ROWS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", 
 _COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"
 _SIZES = "size_bytes", "live_bytes", "ahead_bytes", "longest", "segments"
 _FIGURES = *_SIZES, "count", "first", "oldest", "hand"
+# Two keys of the saved index. Their spelling belongs to the format, and is not the glossary's.
+_LEAVES = "parts"  # the leaves of the packed index
+_PARTS = "files"  # the parts of large values
 
 
 def saved(
@@ -756,10 +759,10 @@ def saved(
         commits: The range in which the ledger's last commit lies.
     """
     packed, disk, index = store.packed, store.packed.disk, store.packed.index
-    dead = [*packed.unreleased, *(part for mark in store.clears for part in mark.cut)]
+    dead = [*packed.unreleased, *(leaf for mark in store.clears for leaf in mark.cut)]
     table = [getattr(disk, name) for name in _COLUMNS]
     columns = table + [
-        column for its in (*index.parts.values(), dead) for p in its for column in p.columns
+        column for its in (*index.leaves.values(), dead) for leaf in its for column in leaf.columns
     ]
     head = cbor2.dumps(
         {
@@ -769,9 +772,11 @@ def saved(
             "last": packed.numbers.last,
             "figures": [getattr(disk, name) for name in _FIGURES],
             "columns": list(map(len, table)),
-            "parts": {slot: list(map(_part_header, parts)) for slot, parts in index.parts.items()},
-            "files": store.parts.saved(),
-            "dead": list(map(_part_header, dead)),
+            _LEAVES: {
+                slot: list(map(_leaf_header, leaves)) for slot, leaves in index.leaves.items()
+            },
+            _PARTS: store.parts.saved(),
+            "dead": list(map(_leaf_header, dead)),
             "column_bytes": sum([len(column) * column.itemsize for column in columns]),
         }
     )
@@ -845,12 +850,13 @@ def _leading_item(data: bytes, name: str) -> Any:
 
 
 def unpacked(store: EntryStore, data: bytes, ledger: FoundLedger | None = None) -> Unpacked:
-    """Decode a saved index for `restore`, without changing the store. This is the part whose time
+    """Decode a saved index for `restore`, without changing the store. This is the step whose time
     grows with the number of entries, so that it can be done before the node joins."""
     stream = BytesIO(data)
     found: Unpacked = cbor2.CBORDecoder(stream).decode()
-    rows, found["files"] = found.get("files", ledger and ledger.parts), PartTable(ColdTier(0))
-    found["files"].restore(rows)
+    rows = found.get(_PARTS, ledger and ledger.parts)
+    found[_PARTS] = PartTable(ColdTier(0))
+    found[_PARTS].restore(rows)
     if "columns" not in found:  # the header of the ledger
         return found
     stream.seek(len(data) - found["column_bytes"])
@@ -862,8 +868,10 @@ def unpacked(store: EntryStore, data: bytes, ledger: FoundLedger | None = None) 
     for column, rows in zip(table, found["columns"], strict=True):
         fill(column, rows)
     found["columns"] = table
-    found["parts"] = {slot: [_part(p, fill) for p in its] for slot, its in found["parts"].items()}
-    found["dead"] = [_part(plain, fill) for plain in found["dead"]]
+    found[_LEAVES] = {
+        slot: [_leaf(one, fill) for one in its] for slot, its in found[_LEAVES].items()
+    }
+    found["dead"] = [_leaf(plain, fill) for plain in found["dead"]]
     return found
 
 
@@ -881,12 +889,12 @@ def restore(
     translates expiry times (`WallClock.shift_s`).
     """
     store.directory.version = max(store.directory.version, found["version"])
-    has_entries = has_ledger or any(slot in slots for slot in found.get("parts", ()))
-    if not (has_entries or found["files"]) or store.packed.numbers.last:
+    has_entries = has_ledger or any(slot in slots for slot in found.get(_LEAVES, ()))
+    if not (has_entries or found[_PARTS]) or store.packed.numbers.last:
         return False
     if "columns" in found:
         _restore_log(store.packed, found, shift_s)
-    store.parts.take_over(found["files"])
+    store.parts.take_over(found[_PARTS])
     store.packed.disk.restored()
     for prefix, covered, version in found["marks"]:
         store.clears.add(Mark(prefix, bytearray(covered), version))
@@ -904,8 +912,8 @@ def _restore_log(packed: PackedEntries, found: Unpacked, shift_s: float) -> None
     for name, column in zip(_COLUMNS, found["columns"], strict=True):
         setattr(disk, name, column)
     index.shift_s = found["shift"] + shift_s
-    index.parts = found["parts"]
-    index.count = sum(len(part.words) for parts in index.parts.values() for part in parts)
+    index.leaves = found[_LEAVES]
+    index.count = sum(len(leaf.words) for leaves in index.leaves.values() for leaf in leaves)
     packed.unreleased += found["dead"]
 
 
@@ -926,15 +934,15 @@ def _plain_unreplicated(unreplicated: Unreplicated) -> tuple[object, ...]:
     return changes, ()  # the format of the index has a second item here, which is unused
 
 
-def _part_header(part: Part) -> tuple[object, ...]:
-    """The header of one part of the packed index. Its columns are saved separately."""
-    return part.first, part.earliest, len(part.words)
+def _leaf_header(leaf: Leaf) -> tuple[object, ...]:
+    """The header of one leaf of the packed index. Its columns are saved separately."""
+    return leaf.first, leaf.earliest, len(leaf.words)
 
 
-def _part(plain: list[Any], fill: Callable[[array[Any], int], None]) -> Part:
-    """Rebuild a part of the packed index from its header. ``fill`` reads each of its columns."""
+def _leaf(plain: list[Any], fill: Callable[[array[Any], int], None]) -> Leaf:
+    """Rebuild a leaf of the packed index from its header. ``fill`` reads each of its columns."""
     first, earliest, rows = plain
-    part = Part(first, earliest)
-    for column in part.columns:
+    leaf = Leaf(first, earliest)
+    for column in leaf.columns:
         fill(column, rows)
-    return part
+    return leaf

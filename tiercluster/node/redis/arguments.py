@@ -108,18 +108,18 @@ def matcher(pattern: bytes) -> re.Pattern[bytes]:
     """A pattern of at most MAX_PATTERN_BYTES as a regular expression, for `fullmatch`.
 
     It takes linear time for each star. Between two stars a pattern has a fixed length, so it is
-    enough to try the first place where such a part fits, and an atomic group never tries another.
+    enough to try the first place where such a run fits, and an atomic group never tries another.
     """
-    parts = [b""]
+    runs = [b""]
     for token in _TOKEN.finditer(pattern):
         if token["star"]:
-            parts.append(b"")
+            runs.append(b"")
         else:
-            parts[-1] += _one(token)
-    first, *rest = parts
+            runs[-1] += _one(token)
+    first, *rest = runs
     if not rest:
         return re.compile(first, re.DOTALL)
-    middle = b"".join(b"(?>.*?%b)" % part for part in rest[:-1] if part)
+    middle = b"".join(b"(?>.*?%b)" % run for run in rest[:-1] if run)
     return re.compile(first + middle + b".*" + rest[-1], re.DOTALL)
 
 

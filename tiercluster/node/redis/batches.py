@@ -1,6 +1,6 @@
 """MULTI, EXEC and WATCH: a batch becomes one transaction for each slot.
 
-    queued commands --> parts: a command, or its share for one key --> by slot --> the owners
+    queued commands --> fragments: a command, or its share for one key --> by slot --> the owners
 
 So a batch on one key or one hash tag is atomic and isolated. In any other, the commands of each key
 stay together and in order, and the transactions run side by side as a pipeline does. Commands
@@ -45,9 +45,9 @@ from .values import check_keys, integer_in, prefixed
 
 MAX_QUEUED = 250_000  # commands of a batch; one with many keys counts for each
 MAX_QUEUED_BYTES = 160 * 2**20
-PART_BYTES = 300  # the memory that EXEC needs for each of those commands
+FRAGMENT_BYTES = 300  # the memory that EXEC needs for each of those commands
 MAX_UNDER_WAY, MAX_UNDER_WAY_BYTES = 64, 32 * 2**20  # transactions of one batch
-STEP = 64  # parts that are handled before others may have their turn
+STEP = 64  # fragments that are handled before others may have their turn
 
 QUEUED = Simple(b"QUEUED")
 ABORTED = "EXECABORT Transaction discarded because of previous errors."
@@ -132,9 +132,9 @@ def unwatch(client: ClientState, args: list[bytes]) -> Answer:
 
 
 @dataclass(slots=True)
-class _Part:
+class _Fragment:
     """A command, or its share for one key. Without ``keys`` it runs at this node. ``shares``: how
-    many parts, from this one on, make up the command; 0 if it is not split. ``terms``: the
+    many fragments, from this one on, make up the command; 0 if it is not split. ``terms``: the
     increments of which it is the sum."""
 
     command: Command
@@ -143,16 +143,16 @@ class _Part:
     keys: Sequence[bytes] = ()
     shares: int = 0
     answer: bytes = b""
-    terms: list[_Part] | None = None
+    terms: list[_Fragment] | None = None
 
 
 @dataclass(slots=True)
 class _Stage:
-    by_slot: defaultdict[int, list[_Part]] = field(default_factory=lambda: defaultdict(list))
-    keyless: list[_Part] = field(default_factory=list)
+    by_slot: defaultdict[int, list[_Fragment]] = field(default_factory=lambda: defaultdict(list))
+    keyless: list[_Fragment] = field(default_factory=list)
 
 
-_Group = tuple[Transaction, list[_Part]]
+_Group = tuple[Transaction, list[_Fragment]]
 
 
 def exec_(client: ClientState, args: list[bytes]) -> CommandSteps:
@@ -166,7 +166,7 @@ def exec_(client: ClientState, args: list[bytes]) -> CommandSteps:
         raise CommandError(_UNGUARDED)
     client.running_batch = batch = _Batch(client, watched)
     try:
-        with client.holding(client.queued_bytes + PART_BYTES * client.queued_count):
+        with client.holding(client.queued_bytes + FRAGMENT_BYTES * client.queued_count):
             return (yield from batch.run(queued))
     finally:
         client.running_batch = None
@@ -179,7 +179,7 @@ class _Batch:
     def __init__(self, client: ClientState, watched: dict[bytes, int]) -> None:
         self._client = client
         self._watched = watched
-        self._parts: list[_Part] = []
+        self._fragments: list[_Fragment] = []
         self._stages = [_Stage()]
         self._max_under_way = MAX_UNDER_WAY
         self._sources: dict[int, bytes] = {}  # by id(): the cache may have made one again
@@ -187,8 +187,8 @@ class _Batch:
         self.has_written = False
 
     def discard_answers(self) -> None:
-        for part in self._parts:
-            part.answer = b""
+        for fragment in self._fragments:
+            fragment.answer = b""
         self._client.held_bytes -= self.answer_bytes
         self.answer_bytes = 0
 
@@ -211,14 +211,14 @@ class _Batch:
             elif groups:
                 rest, most = iter(groups), self._max_under_way
                 yield Together([self._transact_each(rest) for _ in groups[:most]])
-            for part in stage.keyless:
-                yield from self._run_here(part)
+            for fragment in stage.keyless:
+                yield from self._run_here(fragment)
         answer = yield from self._answer(len(queued))
         while planned:
             self._stages.pop().by_slot.clear()
             yield from _emptied(planned.pop(), 1)
             yield None
-        yield from _emptied(self._parts, STEP)
+        yield from _emptied(self._fragments, STEP)
         yield from _emptied(queued, STEP)
         return answer
 
@@ -235,16 +235,16 @@ class _Batch:
                 yield None  # to compile a script takes milliseconds, also if it fails
                 tried = yield from _tried(command.for_owner(selecting, request))
                 if isinstance(tried, bytes):
-                    self._parts.append(_Part(command, request, answer=tried))
+                    self._fragments.append(_Fragment(command, request, answer=tried))
                     continue
                 shipped = tried
                 if len(shipped[1]) > len(request[1]):
                     self._keep_source(shipped[1])
-            for part in _parts_of(command, shipped, selecting.prefix):
-                if not part.keys:  # it runs here, as the command that the client has sent
-                    part.request = request
-                self._add(part)
-                if not len(self._parts) % STEP:
+            for fragment in _fragments_of(command, shipped, selecting.prefix):
+                if not fragment.keys:  # it runs here, as the command that the client has sent
+                    fragment.request = request
+                self._add(fragment)
+                if not len(self._fragments) % STEP:
                     yield None
 
     def _keep_source(self, source: bytes) -> None:
@@ -259,33 +259,34 @@ class _Batch:
                 "it names. Send the commands in several batches"
             )
 
-    def _add(self, part: _Part) -> None:
-        self._parts.append(part)
-        stage, flags = self._stages[-1], part.command.flags
-        if part.keys:
-            stage.by_slot[slot_of(part.keys[0])].append(part)
+    def _add(self, fragment: _Fragment) -> None:
+        self._fragments.append(fragment)
+        stage = self._stages[-1]
+        flags = fragment.command.flags
+        if fragment.keys:
+            stage.by_slot[slot_of(fragment.keys[0])].append(fragment)
             return
-        stage.keyless.append(part)
-        if not part.command.first and ("readonly" in flags or "write" in flags):
+        stage.keyless.append(fragment)
+        if not fragment.command.first and ("readonly" in flags or "write" in flags):
             self._stages.append(_Stage())
 
     def _groups(self, stage: _Stage, may_split: bool) -> Steps[list[_Group]]:
         """With ``may_split``, a slot with too much for one transaction gets one for each key."""
         groups = []
         yield None
-        for parts in stage.by_slot.values():
-            transaction = yield from self._transaction_of(parts)
+        for fragments in stage.by_slot.values():
+            transaction = yield from self._transaction_of(fragments)
             if transaction is None:
-                parts = yield from _added_up(parts)
-                transaction = yield from self._transaction_of(parts)
+                fragments = yield from _added_up(fragments)
+                transaction = yield from self._transaction_of(fragments)
             if transaction is not None:
-                groups.append((transaction, parts))
+                groups.append((transaction, fragments))
                 continue
-            by_key = defaultdict[bytes, list[_Part]](list)
-            for part in parts:
-                if not may_split or len(part.keys) > 1:
+            by_key = defaultdict[bytes, list[_Fragment]](list)
+            for fragment in fragments:
+                if not may_split or len(fragment.keys) > 1:
                     raise CommandError(_TOO_LARGE)
-                by_key[part.keys[0]].append(part)
+                by_key[fragment.keys[0]].append(fragment)
                 yield None
             for its in by_key.values():
                 if (transaction := (yield from self._transaction_of(its))) is None:
@@ -293,11 +294,16 @@ class _Batch:
                 groups.append((transaction, its))
         return groups
 
-    def _transaction_of(self, parts: list[_Part]) -> Steps[Transaction | None]:
+    def _transaction_of(self, fragments: list[_Fragment]) -> Steps[Transaction | None]:
         transaction = Transaction(self._watched)
-        for at in range(0, len(parts), STEP):
-            for part in parts[at : at + STEP]:
-                transaction.add(part.prefix, part.request, part.keys, "write" in part.command.flags)
+        for at in range(0, len(fragments), STEP):
+            for fragment in fragments[at : at + STEP]:
+                transaction.add(
+                    fragment.prefix,
+                    fragment.request,
+                    fragment.keys,
+                    "write" in fragment.command.flags,
+                )
             if transaction.is_too_large:
                 return None
             yield None
@@ -316,66 +322,68 @@ class _Batch:
         self.has_written |= may_write
         return True
 
-    def _transact(self, transaction: Transaction, parts: list[_Part]) -> Steps[bool]:
+    def _transact(self, transaction: Transaction, fragments: list[_Fragment]) -> Steps[bool]:
         """False if a watched key has changed."""
         if not self._begin(transaction.is_write):
             return True
         outcome = yield from transaction.run(self._client)
-        for part, answer in zip(parts, outcome.answers, strict=False):
-            if part.terms:
-                yield from self._keep_each(part.terms, _answers_of_terms(part, part.terms, answer))
+        for fragment, answer in zip(fragments, outcome.answers, strict=False):
+            if fragment.terms:
+                yield from self._keep_each(
+                    fragment.terms, _answers_of_terms(fragment, fragment.terms, answer)
+                )
             else:
-                self._keep(part, answer)
+                self._keep(fragment, answer)
         return not outcome.is_aborted
 
     def _transact_each(self, groups: Iterator[_Group]) -> CommandSteps:
         """If a transaction fails, that is the answer of each of its commands."""
-        for transaction, parts in groups:
+        for transaction, fragments in groups:
             if isinstance(
-                failure := (yield from _tried(self._transact(transaction, parts))), bytes
+                failure := (yield from _tried(self._transact(transaction, fragments))), bytes
             ):
-                for part in parts:
-                    failed = part.terms or [part]
+                for fragment in fragments:
+                    failed = fragment.terms or [fragment]
                     yield from self._keep_each(failed, repeat(failure, len(failed)))
         return None
 
-    def _run_here(self, part: _Part) -> Steps[None]:
+    def _run_here(self, fragment: _Fragment) -> Steps[None]:
         def steps() -> Steps[bytes]:
-            outcome = part.command.run(self._client, part.request[1:])
+            outcome = fragment.command.run(self._client, fragment.request[1:])
             answer = (yield from outcome) if isinstance(outcome, GeneratorType) else outcome
             return encode(cast(Answer, answer), self._client.protocol)
 
         yield None
-        if self._begin("readonly" not in part.command.flags):
-            self._keep(part, (yield from _tried(steps())))
+        if self._begin("readonly" not in fragment.command.flags):
+            self._keep(fragment, (yield from _tried(steps())))
 
-    def _keep_each(self, parts: list[_Part], answers: Iterator[bytes]) -> Steps[None]:
-        for count, (part, answer) in enumerate(zip(parts, answers, strict=True), 1):
-            self._keep(part, answer)
+    def _keep_each(self, fragments: list[_Fragment], answers: Iterator[bytes]) -> Steps[None]:
+        for count, (fragment, answer) in enumerate(zip(fragments, answers, strict=True), 1):
+            self._keep(fragment, answer)
             if not count % STEP:
                 yield None
 
-    def _keep(self, part: _Part, answer: bytes) -> None:
+    def _keep(self, fragment: _Fragment, answer: bytes) -> None:
         if self._client.is_closed:
             return
         if self.answer_bytes + len(answer) > MAX_ANSWER_BYTES:
-            part.answer = _NO_ROOM
+            fragment.answer = _NO_ROOM
             return
-        part.answer = answer
+        fragment.answer = answer
         self.answer_bytes += len(answer)
         self._client.held_bytes += len(answer)
 
     def _answer(self, count: int) -> CommandSteps:
         pieces, at = [b"*%d\r\n" % count], 0
-        while at < len(self._parts):
+        while at < len(self._fragments):
             some: list[bytes] = []
-            while at < len(self._parts) and len(some) < SLICE_KEYS:
-                part = self._parts[at]
-                if part.shares:
-                    some += yield from _merged(self._parts[at : at + part.shares])
+            while at < len(self._fragments) and len(some) < SLICE_KEYS:
+                fragment = self._fragments[at]
+                if fragment.shares:
+                    some += yield from _merged(self._fragments[at : at + fragment.shares])
                 else:
-                    some.append(part.answer)
-                at += part.shares or 1
+                    some.append(fragment.answer)
+                at += fragment.shares or 1
             for start in range(0, len(some), SLICE_KEYS):
                 few = some[start : start + SLICE_KEYS]
                 pieces += [b"".join(few)] if sum(map(len, few)) <= SLICE_BYTES else few
@@ -410,78 +418,82 @@ def _tried(steps: Steps[T]) -> Steps[T | bytes]:
 _SIGNS = {"incr": 1, "incrby": 1, "decr": -1, "decrby": -1}
 
 
-def _added_up(parts: list[_Part]) -> Steps[list[_Part]]:
-    """These parts, with one INCRBY for increments of a key that have no other command on that key
-    between them. They have one sign: so if their sum does not overflow the counter, none would."""
-    fewer: list[_Part] = []
-    sums: dict[bytes, _Part] = {}  # those that may take another term, by key
-    for part in parts:
+def _added_up(fragments: list[_Fragment]) -> Steps[list[_Fragment]]:
+    """These fragments, with one INCRBY for increments of a key that have no other command on that
+    key between them. They have one sign: so if their sum does not overflow, none would."""
+    fewer: list[_Fragment] = []
+    sums: dict[bytes, _Fragment] = {}  # those that may take another term, by key
+    for fragment in fragments:
         yield None
-        if (delta := _delta_of(part)) is None:
-            for key in part.keys:
+        if (delta := _delta_of(fragment)) is None:
+            for key in fragment.keys:
                 sums.pop(key, None)
-            fewer.append(part)
+            fewer.append(fragment)
             continue
-        last = sums.get(part.keys[0])
+        last = sums.get(fragment.keys[0])
         total = int(last.request[2]) if last else 0
         if last and last.terms and total * delta >= 0 and total + delta in INT64:
             last.request[2] = b"%d" % (total + delta)
-            last.terms.append(part)
+            last.terms.append(fragment)
         else:
-            request = [b"INCRBY", part.request[1], b"%d" % delta]
-            sums[part.keys[0]] = _Part(part.command, request, part.prefix, part.keys, terms=[part])
-            fewer.append(sums[part.keys[0]])
+            request = [b"INCRBY", fragment.request[1], b"%d" % delta]
+            sums[fragment.keys[0]] = _Fragment(
+                fragment.command, request, fragment.prefix, fragment.keys, terms=[fragment]
+            )
+            fewer.append(sums[fragment.keys[0]])
     return fewer
 
 
-def _delta_of(part: _Part) -> int | None:
+def _delta_of(fragment: _Fragment) -> int | None:
     """None unless it is a valid increment."""
-    sign = _SIGNS.get(part.command.name, 0)
-    amount = integer_in(part.request[2]) if sign and len(part.request) > 2 else 1
+    sign = _SIGNS.get(fragment.command.name, 0)
+    amount = integer_in(fragment.request[2]) if sign and len(fragment.request) > 2 else 1
     return sign * amount if sign and amount is not None and sign * amount in INT64 else None
 
 
-def _answers_of_terms(added_up: _Part, terms: list[_Part], answer: bytes) -> Iterator[bytes]:
+def _answers_of_terms(
+    added_up: _Fragment, terms: list[_Fragment], answer: bytes
+) -> Iterator[bytes]:
     """If the sum has failed, that is the answer of each."""
     if not answer.startswith(b":"):
         return repeat(answer, len(terms))
     before = int(answer[1:]) - int(added_up.request[2])
-    totals = accumulate(_delta_of(part) or 0 for part in terms)
+    totals = accumulate(_delta_of(fragment) or 0 for fragment in terms)
     return (encode(before + total) for total in totals)
 
 
 # --- commands with many keys ----------------------------------------------------------------------
 
 
-def _parts_of(command: Command, request: Request, prefix: bytes) -> Iterator[_Part]:
+def _fragments_of(command: Command, request: Request, prefix: bytes) -> Iterator[_Fragment]:
     """A command whose keys no owner would take has none: run at this node, it says why."""
     keys, step = command.keys(request), command.step
     sizes = set(map(len, keys))
     if not keys or not 0 < min(sizes) <= max(sizes) <= MAX_KEY_BYTES:
-        yield _Part(command, request)
+        yield _Fragment(command, request)
     elif len(keys) == 1:
-        yield _Part(command, request, prefix, (prefix + keys[0],))
+        yield _Fragment(command, request, prefix, (prefix + keys[0],))
     elif command.name not in _MERGES:
         encoded_keys = prefixed(prefix, keys[: MAX_REQUEST_KEYS + 1])
         is_one_slot = len(set(slots_of(encoded_keys))) == 1
-        yield _Part(command, request, prefix, encoded_keys if is_one_slot else ())
+        yield _Fragment(command, request, prefix, encoded_keys if is_one_slot else ())
     elif (len(request) - 1) % step or (step > 1 and max(map(len, request[2::2])) > MAX_VALUE_BYTES):
-        yield _Part(command, request)
+        yield _Fragment(command, request)
     else:
         for at in range(1, len(request), step):
             share = [request[0], *request[at : at + step]]
-            yield _Part(command, share, prefix, (prefix + request[at],), len(keys))
+            yield _Fragment(command, share, prefix, (prefix + request[at],), len(keys))
 
 
-def _merged(parts: list[_Part]) -> Steps[list[bytes]]:
+def _merged(fragments: list[_Fragment]) -> Steps[list[bytes]]:
     """The answer of a command from those of its shares; the first error, if there is one."""
     answers: list[bytes] = []
-    for at in range(0, len(parts), SLICE_KEYS):
-        answers += [part.answer for part in parts[at : at + SLICE_KEYS]]
+    for at in range(0, len(fragments), SLICE_KEYS):
+        answers += [fragment.answer for fragment in fragments[at : at + SLICE_KEYS]]
         if errors := [answer for answer in answers[at:] if answer.startswith(b"-")]:
             return errors[:1]
         yield None
-    return _MERGES[parts[0].command.name](answers)
+    return _MERGES[fragments[0].command.name](answers)
 
 
 def _counted(answers: list[bytes]) -> list[bytes]:

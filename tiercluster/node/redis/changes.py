@@ -146,10 +146,10 @@ class TransactOp(Operation):
     def total_size(self) -> int:
         return len(self._body)
 
-    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
         return self._fields, self._body
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         assert isinstance(reply.fields, Transacted)
         self.result = reply.fields
         if not (self.result.error or self.result.is_aborted):

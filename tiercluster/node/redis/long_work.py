@@ -27,7 +27,7 @@ def slices(sizes: Iterable[int]) -> Iterator[slice]:
 
 
 def check_all(check: Callable[[list[bytes]], object], words: list[bytes]) -> Steps[None]:
-    """Check them part by part: a single pass over the most that a request may have fills a turn."""
+    """Check them in slices: a single pass over the most that a request may have fills a turn."""
     for at in range(0, len(words), CHECKED_AT_ONCE):
         if at:
             yield None

@@ -203,9 +203,9 @@ local function formatting(template, ...)
 end
 
 local function substring(...)
-  local part = sub(...)
-  spend(#part * COPY_NS)
-  return part
+  local text = sub(...)
+  spend(#text * COPY_NS)
+  return text
 end
 
 -- For each function: true, if reading its arguments is all that it costs; what else it costs; or

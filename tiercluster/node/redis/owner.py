@@ -4,7 +4,7 @@
      |--a watched key has changed, or a limit is reached--> nothing is changed
      '--> commit: every change, to the tiers and in one message to each replica
 
-A run and its commit are one step of the shard, so no other request sees or changes a part.
+A run and its commit are one step of the shard, so no other request sees or changes half of it.
 Entries are looked at only when a command needs them: a plain SET does not wait for a disk.
 """
 

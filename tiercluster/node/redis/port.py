@@ -166,7 +166,7 @@ class _LocalCall:
     rid: int
     run: Run
     operation: Operation
-    part: KeyIndices
+    subset: KeyIndices
     began: float
     reply: Reply | None = None
     is_late: bool = False
@@ -221,14 +221,16 @@ class ClusterExecutor:
         server, keys = self._server, operation.keys
         if operation.kind in server.credential.checked and self._is_denied(operation, run):
             return True
-        part, router = _ONE, server.router
+        subset = _ONE
+        router = server.router
         if (operation.node or router.sole_owner(keys)) != server.node:
             return self._forward(operation, run)
         if len(keys) > 1:
             if not operation.fits_one_message():
                 return self._forward(operation, run)
-            part = tuple(range(len(keys)))
-        kind, (fields, body) = operation.kind, operation.build_request(part)
+            subset = tuple(range(len(keys)))
+        kind = operation.kind
+        (fields, body) = operation.build_request(subset)
         if run.queue.client.is_tracking:
             self._watch(run.queue.client.id, keys_read(operation))
         # The clock is read for each operation. The time at which the turn began would not do:
@@ -238,7 +240,7 @@ class ClusterExecutor:
         # 4. By the old time the lease still holds, so the core would answer with the old value.
         now = self._clock()
         self._last_rid = rid = self._last_rid + 1
-        call = self._unanswered[rid] = _LocalCall(rid, run, operation, part, now)
+        call = self._unanswered[rid] = _LocalCall(rid, run, operation, subset, now)
         is_copied = operation.is_write and router.tier_map.may_have_copies
         words = operation.words if isinstance(operation, TransactOp) else None
         self._request(kind, rid, fields, body, now, CALL_S if is_copied else LOCAL_S, words)
@@ -298,7 +300,7 @@ class ClusterExecutor:
         run, operation = call.run, call.operation
         operation.answered_by, operation.router = self._server.node, self._server.router
         try:
-            left_out = operation.read_reply(call.part, reply)
+            left_out = operation.read_reply(call.subset, reply)
         except ProtocolError as error:
             run.error = error
             return True

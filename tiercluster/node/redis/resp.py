@@ -106,7 +106,7 @@ def _encode_other(answer: Answer, protocol: int) -> bytes:
             text = repr(answer).encode()
             return b",%b\r\n" % text if protocol == 3 else encode(text)
         case Mapping():
-            items = [part for pair in answer.items() for part in pair]
+            items = [item for pair in answer.items() for item in pair]
             if protocol == 2:
                 return _many(b"*", items, protocol)
             return b"%%%d\r\n" % len(answer) + encode_each(items, protocol)

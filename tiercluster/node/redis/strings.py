@@ -57,8 +57,8 @@ class BoundedRead(GetOp):
         super().__init__(keys)
         self._room_bytes = room_bytes
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
-        self.left += super().read_reply(part, reply)
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
+        self.left += super().read_reply(subset, reply)
         self.size_bytes = sum(map(len, filter(None, self.datas)))
         if self.size_bytes + bool(self.left) > self._room_bytes:
             raise ProtocolError(f"the values together exceed {MAX_BODY_BYTES} bytes")

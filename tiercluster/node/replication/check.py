@@ -118,7 +118,7 @@ class Checks:
             then(None, now)
 
     def compare(self, check: Check, then: Callable[[list[Same], float], None], now: float) -> None:
-        """Find the entries in the next part of our disk that the replica has too, so that the
+        """Find the entries in the next range of our disk that the replica has too, so that the
         backfill need not send their values. ``then`` gets the entries that both nodes have at that
         moment. The backfill looks up all others by their keys."""
         slots = sorted(check.offered)

@@ -252,7 +252,7 @@ class ReplicationReceiver:
         return _OLD_MAP if version < self._replica_state.since_version else ""
 
     def _apply(self, message: Replicate, body: bytes, now: float) -> None:
-        """Apply an accepted message in one step. Its parts come in the order in which the owner
+        """Apply an accepted message in one step. Its contents come in the order in which the owner
         queued them: changes of keys, entries to keep, a prefix delete, and the end of a
         backfill."""
         source = self._sources.get(message.node)

@@ -329,10 +329,11 @@ class ReplicationSender:
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
             self.put(slot, key, version, flags, expires, value, idempotency_key)
             return
-        replicas, parts = self.owned.replicas, defaultdict[tuple[str, ...], list[Op]](list)
+        replicas = self.owned.replicas
+        by_replicas = defaultdict[tuple[str, ...], list[Op]](list)
         for op in map(_op, zip(repeat(_PUT), *batch, repeat(idempotency_key))):
-            parts[replicas.get(op.slot, ())].append(op)
-        for nodes, ops in parts.items():
+            by_replicas[replicas.get(op.slot, ())].append(op)
+        for nodes, ops in by_replicas.items():
             if len(nodes) > 1:
                 self._position += cost_of(ops)
             for node in nodes:
@@ -362,7 +363,7 @@ class ReplicationSender:
     @contextmanager
     def together(self, slot: int) -> Iterator[None]:
         """Put the changes that are queued within this context into one message to each replica of
-        the slot. A replica applies a message in one step, so it never takes over with a part of
+        the slot. A replica applies a message in one step, so it never takes over with only some of
         them."""
         replicas = self.owned.replicas.get(slot, ())
         streams = [self._streams[node] for node in replicas]

@@ -27,6 +27,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
+from itertools import chain
 
 from tiercluster.cluster.protocol.messages import OpKind
 
@@ -36,7 +37,7 @@ _PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
 
 
 @dataclass(slots=True, eq=False)
-class _Part:
+class _Changeset:
     """The changes of one message. ``source``: the incarnation of the owner that sent it.
     ``position``: they are on all replicas once that owner reports this position as replicated."""
 
@@ -54,23 +55,23 @@ class UncommittedSuffix:
     its size (`sender.MAX_UNREPLICATED_BYTES`)."""
 
     def __init__(self) -> None:
-        # Changes by key, answers by slot. A change without a part is divergent.
-        self._ops: dict[bytes | int, tuple[Op, _Part | None]] = {}
-        self._parts = defaultdict[str, deque[_Part]](deque)  # by source, oldest first
+        # Changes by key, answers by slot. A change without a changeset is divergent.
+        self._ops: dict[bytes | int, tuple[Op, _Changeset | None]] = {}
+        self._changesets = defaultdict[str, deque[_Changeset]](deque)  # by source, oldest first
         self._torn: dict[int, str] = {}  # by slot: the source that has changed it
 
     def __bool__(self) -> bool:
-        return bool(self._ops or self._parts)
+        return bool(self._ops or self._changesets)
 
     def add(self, source: str, position: int, ops: Iterable[Op], clear: Clear | None) -> None:
         """Remember a message's changes, until `mark_replicated` reaches ``position``. A prefix
         delete turns the remembered changes that it covers into deletes."""
-        part = _Part(source, position, clear=clear)
-        self._parts[source].append(part)
+        changeset = _Changeset(source, position, clear=clear)
+        self._changesets[source].append(changeset)
         for op in ops:
             key = op.slot if op.kind == _ANSWER else op.key
-            self._ops[key] = self._after(op), part
-            part.keys.append(key)
+            self._ops[key] = self._after(op), changeset
+            changeset.keys.append(key)
         if clear:
             prefix, slots, version = clear[0], set(clear[1]), clear[2]
             for key, (op, its) in self._ops.items():
@@ -87,23 +88,23 @@ class UncommittedSuffix:
 
     def mark_replicated(self, source: str, position: int) -> None:
         """Forget what this owner had sent up to ``position``: all holders have it."""
-        parts = self._parts[source]
-        while parts and parts[0].position <= position:
-            part = parts.popleft()
-            for key in part.keys:
-                if key in self._ops and self._ops[key][1] is part:
+        changesets = self._changesets[source]
+        while changesets and changesets[0].position <= position:
+            changeset = changesets.popleft()
+            for key in changeset.keys:
+                if key in self._ops and self._ops[key][1] is changeset:
                     del self._ops[key]
-        if not parts:
-            del self._parts[source]
+        if not changesets:
+            del self._changesets[source]
 
     def pop(self, slots: Container[int]) -> tuple[list[Clear], list[Op]]:
         """Remove and return the prefix deletes and the changes in these slots, for a new owner to
         resend, or to be discarded after a gap. The prefix deletes must be applied first."""
         clears: list[Clear] = []
-        for part in (part for parts in self._parts.values() for part in parts):
-            if part.clear:
-                prefix, its, version = part.clear
-                part.clear = prefix, tuple(slot for slot in its if slot not in slots), version
+        for changeset in chain.from_iterable(self._changesets.values()):
+            if changeset.clear:
+                prefix, its, version = changeset.clear
+                changeset.clear = prefix, tuple(slot for slot in its if slot not in slots), version
                 if taken := tuple(slot for slot in its if slot in slots):
                     clears.append((prefix, taken, version))
         keys = [key for key, (op, _) in self._ops.items() if op.slot in slots]
@@ -114,32 +115,33 @@ class UncommittedSuffix:
         slots, which need a backfill to match the new owner. ``source_of`` gives the incarnation of
         a slot's owner."""
         doubtful: set[int] = set()
-        for key, (op, part) in self._ops.items():
-            if part and part.source != source_of(op.slot):
+        for key, (op, changeset) in self._ops.items():
+            if changeset and changeset.source != source_of(op.slot):
                 self._ops[key] = op, None
                 doubtful.add(op.slot)
-        for source, parts in list(self._parts.items()):
-            for part in parts:
-                if part.clear:
-                    prefix, its, version = part.clear
+        for source, changesets in list(self._changesets.items()):
+            for changeset in changesets:
+                if changeset.clear:
+                    prefix, its, version = changeset.clear
                     moved = {slot for slot in its if source_of(slot) != source}
-                    part.clear = prefix, tuple(slot for slot in its if slot not in moved), version
+                    kept = tuple(slot for slot in its if slot not in moved)
+                    changeset.clear = prefix, kept, version
                     doubtful |= moved
-            self._parts[source] = deque(filter(self._has_any, parts))
-            if not self._parts[source]:
-                del self._parts[source]
+            self._changesets[source] = deque(filter(self._has_any, changesets))
+            if not self._changesets[source]:
+                del self._changesets[source]
         return doubtful
 
-    def _has_any(self, part: _Part) -> bool:
-        """Whether the part still has a prefix delete, or the last change of any key."""
-        if part.clear and part.clear[1]:
+    def _has_any(self, changeset: _Changeset) -> bool:
+        """Whether the changeset still has a prefix delete, or the last change of any key."""
+        if changeset.clear and changeset.clear[1]:
             return True
-        return any(key in self._ops and self._ops[key][1] is part for key in part.keys)
+        return any(key in self._ops and self._ops[key][1] is changeset for key in changeset.keys)
 
     def changes(self) -> list[Change]:
         """The contents, in a form from which `add` rebuilds them after a restart."""
-        parts = (part for parts in self._parts.values() for part in parts)
-        clears: list[Change] = [(part.source, (), part.clear) for part in parts if part.clear]
+        changesets = chain.from_iterable(self._changesets.values())
+        clears: list[Change] = [(one.source, (), one.clear) for one in changesets if one.clear]
         return clears + [(of.source if of else "", (op,), None) for op, of in self._ops.values()]
 
     def is_divergent(self, key: bytes | int) -> bool:
@@ -151,7 +153,9 @@ class UncommittedSuffix:
         """The slots whose divergent writes must not be adopted one by one: those of ``slots`` in
         which several may belong to one transaction, and all torn slots."""
         marked = set(filter(self.is_divergent, slots))
-        divergent_writes = (op for op, part in self._ops.values() if not part) if marked else ()
+        divergent_writes = (
+            (op for op, changeset in self._ops.values() if not changeset) if marked else ()
+        )
         counts = Counter(op.slot for op in divergent_writes if op.kind != _ANSWER)
         return {slot for slot in marked if counts[slot] > 1} | self._torn.keys()
 
@@ -174,10 +178,12 @@ class UncommittedSuffix:
         return op.kind == _PUT and op.key in self._ops and self._ops[op.key][0][:4] == op[:4]
 
     def slots_of_divergent_writes(self) -> set[int]:
-        return {op.slot for op, part in self._ops.values() if not part}
+        return {op.slot for op, changeset in self._ops.values() if not changeset}
 
     def pop_divergent_writes(self, slots: Container[int]) -> list[Op]:
         """Remove and return the divergent writes in these slots, which are then no longer torn."""
         self._torn = {slot: source for slot, source in self._torn.items() if slot not in slots}
-        keys = [key for key, (op, part) in self._ops.items() if not part and op.slot in slots]
+        keys = [
+            key for key, (op, changeset) in self._ops.items() if not changeset and op.slot in slots
+        ]
         return [op for op, _ in map(self._ops.pop, keys) if op.kind != _ANSWER]

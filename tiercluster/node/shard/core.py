@@ -1,9 +1,9 @@
 """All decisions of the shard thread: ``step(event, now) -> effects``.
 
-An event goes to the part that it concerns: a data request to `Requests`, a ping to `Heartbeats`, a
-peer's request or the disk's answer to the parts of `ShardEngine`. Whatever they want done, they put
-into the one outbox, which is drained at the end of the step. The core reads no clock and sends
-nothing, so the simulation runs it unchanged.
+An event goes to the component that it concerns: a data request to `Requests`, a ping to
+`Heartbeats`, a peer's request or the disk's answer to the components of `ShardEngine`. Whatever
+they want done, they put into the one outbox, which is drained at the end of the step. The core
+reads no clock and sends nothing, so the simulation runs it unchanged.
 """
 
 from __future__ import annotations
@@ -414,11 +414,11 @@ class ShardCore:
         self._heartbeats.ping_all(now, self._is_fully_synced(now))
 
     def _use_map(self, state: MapState, now: float) -> None:
-        """Apply a new map to every part of the shard.
+        """Apply a new map to every component of the shard.
 
         No request is handled between these calls, and nothing is sent until the step ends. The
-        order matters because each part reads what the ones before it have computed; the comments
-        say what.
+        order matters because each component reads what the ones before it have computed; the
+        comments say what.
         """
         old, new = self.view.map, state.map
         me = new.member(self._settings.id)

@@ -1,4 +1,4 @@
-"""The parts of a shard that keep its entries: how they are wired, and in which order they run.
+"""The components of a shard that keep its entries: how they are wired, and in which order they run.
 
     verbs --> lookup, walk --> block reads --> cold queue --> the cold process
       |         '--> replica reads --> peer requests --> other members
@@ -7,8 +7,8 @@
     the ledger's writer --> cold queue
     parts of large values --> cold queue, peer requests
 
-`ShardCore` and `Requests` use the public parts directly. The methods here are what concerns several
-parts at once. ``now`` is in monotonic seconds.
+`ShardCore` and `Requests` use the public components directly. The methods here are what concerns
+several components at once. ``now`` is in monotonic seconds.
 """
 
 from __future__ import annotations
@@ -439,7 +439,7 @@ class ShardEngine:
         )
 
     def counters(self) -> tuple[tuple[str, int], ...]:
-        parts = (
+        components = (
             self.verbs,
             self.tiering,
             self.writer,
@@ -454,7 +454,7 @@ class ShardEngine:
         )
         return (
             ("entries", self.store.held),
-            *(counter for part in parts for counter in part.counters()),
+            *(counter for component in components for counter in component.counters()),
             ("second_chances", self._second_chance.kept),
             ("compacted", self._second_chance.compacted),
             ("prefix_marks", self.store.clears.count),

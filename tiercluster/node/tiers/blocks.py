@@ -83,20 +83,20 @@ class Packer:
         """Extract one entry per block by ordinal, for `record_of`; None if it is missing or the
         block is damaged. ``heads``: without its value. Once the ordinals run out, return the block
         itself. Nothing is copied."""
-        parts: list[Buffer | None] = []
+        excerpts: list[Buffer | None] = []
         unpacked: Buffer | None = None
         plain: Buffer | Failure = b""
         for block, ordinal in zip_longest(blocks, ordinals):
             if block is None or ordinal is None:
-                parts.append(block)
+                excerpts.append(block)
                 continue
             if block is not unpacked:  # neighbours are often read together
                 unpacked, plain = block, self.unpack(memoryview(block))
             entry = None if isinstance(plain, Failure) else _entry_at(plain, ordinal)
-            parts.append(
+            excerpts.append(
                 entry[: _HEAD_BYTES + _HEAD.unpack_from(entry)[2]] if heads and entry else entry
             )
-        return tuple(parts)
+        return tuple(excerpts)
 
 
 def is_intact(block: Buffer) -> bool:
@@ -106,14 +106,14 @@ def is_intact(block: Buffer) -> bool:
 
 
 def _joined(records: Sequence[Record]) -> bytes:
-    parts: list[bytes] = []
+    chunks: list[bytes] = []
     ends: list[int] = []
     end = 0
     for key, version, flags, value in records:
-        parts += _HEAD.pack(version, flags, len(key)), key, value
+        chunks += _HEAD.pack(version, flags, len(key)), key, value
         end += _HEAD_BYTES + len(key) + len(value)
         ends.append(end)
-    return b"".join((_COUNT.pack(len(ends)), _ENDS[len(ends)].pack(*ends), *parts))
+    return b"".join((_COUNT.pack(len(ends)), _ENDS[len(ends)].pack(*ends), *chunks))
 
 
 def _entry_at(plain: Buffer, ordinal: int) -> memoryview | None:

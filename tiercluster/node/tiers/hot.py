@@ -27,9 +27,9 @@ Stamp = tuple[int, int]
 _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 
 CROWDED_KEYS = 8192  # in a slot; a walk hashes up to so many for a page
-PART_KEYS = 1024  # a larger part is split
-DEALT_KEYS = 1000  # hashed in one step, also for splits: parts fill up at about the same time
-KEPT_S = 30.0  # the parts, after their last use
+BUCKET_KEYS = 1024  # a larger bucket is split
+DEALT_KEYS = 1000  # hashed in one step, also for splits: buckets fill up at about the same time
+KEPT_S = 30.0  # the buckets, after their last use
 
 
 class HotTier:
@@ -128,11 +128,11 @@ class HotTier:
 
 
 class CrowdedRows(dict[bytes, int]):
-    """The hot keys of a slot that has very many, as under one hash tag, in parts for a walk.
+    """The hot keys of a slot that has very many, as under one hash tag, in buckets for a walk.
 
     A walk goes by a hash of the keys, their *word*, and a dict has no such order. Hashing all keys
-    of a slot for each page would stall the node. So they are dealt into parts by word once, over
-    many turns, and the parts are kept true for as long as walks use them.
+    of a slot for each page would stall the node. So they are dealt into buckets by word once, over
+    many turns, and the buckets are kept true for as long as walks use them.
 
     It maps keys to rows. Change it only by assignment and `pop`."""
 
@@ -140,8 +140,8 @@ class CrowdedRows(dict[bytes, int]):
         super().__init__(rows)
         self._word_of = word_of
         # None while no walk is here. Unlike sets, the garbage collector skips dicts of bytes.
-        self._parts: list[dict[bytes, None]] = []
-        self._firsts: list[int] = []  # the word at which each part begins
+        self._buckets: list[dict[bytes, None]] = []
+        self._firsts: list[int] = []  # the word at which each bucket begins
         self._undealt: list[bytes] = []
         self._is_used, self._kept_until = False, 0.0
         # A young collection would walk all keys, however many they are by then. This makes the dict
@@ -150,20 +150,22 @@ class CrowdedRows(dict[bytes, int]):
 
     def __setitem__(self, key: bytes, row: int) -> None:
         super().__setitem__(key, row)
-        if self._parts:
+        if self._buckets:
             self._deal(key)
 
     def pop(self, key: bytes, *default: Any) -> Any:
-        if self._parts:
-            self._parts[self._index(self._word_of(key))].pop(key, None)
+        if self._buckets:
+            self._buckets[self._index(self._word_of(key))].pop(key, None)
         return super().pop(key, *default)
 
-    def part(self, words: range) -> tuple[Collection[bytes], range]:
-        """The part in which these words begin, and those of them that it covers. Both are empty
-        while the parts are being made: ask again."""
+    def bucket(self, words: range) -> tuple[Collection[bytes], range]:
+        """The bucket in which these words begin, and those of them that it covers. Both are empty
+        while the buckets are being made: ask again."""
         self._is_used = True
-        if not self._parts:
-            self._parts, self._firsts, self._undealt = [{}], [0], list(self)
+        if not self._buckets:
+            self._buckets = [{}]
+            self._firsts = [0]
+            self._undealt = list(self)
         if self._undealt:
             hashed = 0
             while self._undealt and hashed < DEALT_KEYS:
@@ -171,13 +173,15 @@ class CrowdedRows(dict[bytes, int]):
             return (), words[:0]
         at = self._index(words.start)
         stop = min([words.stop, *self._firsts[at + 1 : at + 2]])
-        return self._parts[at], range(words.start, stop)
+        return self._buckets[at], range(words.start, stop)
 
     def tidy(self, now: float) -> None:
         if self._is_used:
             self._is_used, self._kept_until = False, now + KEPT_S
-        elif self._parts and now >= self._kept_until:
-            self._parts, self._firsts, self._undealt = [], [], []
+        elif self._buckets and now >= self._kept_until:
+            self._buckets = []
+            self._firsts = []
+            self._undealt = []
 
     def _index(self, word: int) -> int:
         return bisect_right(self._firsts, word) - 1
@@ -185,14 +189,14 @@ class CrowdedRows(dict[bytes, int]):
     def _deal(self, key: bytes) -> int:
         """Return how many keys it has hashed."""
         at = self._index(self._word_of(key))
-        part = self._parts[at]
-        part[key] = None
-        if len(part) <= PART_KEYS:
+        bucket = self._buckets[at]
+        bucket[key] = None
+        if len(bucket) <= BUCKET_KEYS:
             return 1
-        words = dict(zip(part, map(self._word_of, part), strict=True))
+        words = dict(zip(bucket, map(self._word_of, bucket), strict=True))
         middle = sorted(words.values())[len(words) // 2]
         if lower := {key: None for key, word in words.items() if word < middle}:
-            self._parts[at : at + 1] = lower, {key: None for key in part if key not in lower}
+            self._buckets[at : at + 1] = lower, {key: None for key in bucket if key not in lower}
             self._firsts.insert(at + 1, middle)
         return len(words)
 
@@ -200,7 +204,7 @@ class CrowdedRows(dict[bytes, int]):
 def tidy_crowded(
     by_slot: list[dict[bytes, int]], word_of: Callable[[bytes], int], now: float
 ) -> None:
-    """Make slots ready as they become crowded, while that is a small copy; free unused parts."""
+    """Make slots ready as they become crowded, while that is a small copy; free unused buckets."""
     if max(map(len, by_slot)) <= CROWDED_KEYS and CrowdedRows not in map(type, by_slot):
         return  # as on most nodes; the loop takes much longer to find that out
     for slot, rows in enumerate(by_slot):
@@ -210,12 +214,12 @@ def tidy_crowded(
             by_slot[slot] = CrowdedRows(rows, word_of)
 
 
-def part_of(
+def bucket_of(
     by_slot: list[dict[bytes, int]], slot: int, words: range, word_of: Callable[[bytes], int]
 ) -> tuple[Collection[bytes], range]:
-    """All keys of a slot and all these words; if it is crowded, `CrowdedRows.part`."""
+    """All keys of a slot and all these words; if it is crowded, `CrowdedRows.bucket`."""
     if len(rows := by_slot[slot]) <= CROWDED_KEYS:
         return rows, words
     if not isinstance(rows, CrowdedRows):
         rows = by_slot[slot] = CrowdedRows(rows, word_of)
-    return rows.part(words)
+    return rows.bucket(words)

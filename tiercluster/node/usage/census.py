@@ -3,7 +3,7 @@
     hot:    every key
     packed: the rows of the index, in which those of a namespace are neighbours. In a large index
             only a sample is checked for being alive
-    parts:  their table, which knows the key of each large value
+    leaves:  their table, which knows the key of each large value
     names:  a row has only a hash of its namespace, so one entry of each is read
 
 No write keeps any book for this. Only owned slots are counted, so the nodes' figures add up to one
@@ -29,7 +29,7 @@ from tiercluster.node.entries.accounts import SHARED
 from tiercluster.node.entries.block_reads import BlockReads, Reading
 from tiercluster.node.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.entries.key_hashes import TAG_BITS
-from tiercluster.node.entries.packed_index import SIZES, PackedIndex, Part
+from tiercluster.node.entries.packed_index import SIZES, Leaf, PackedIndex
 from tiercluster.node.entries.store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.ledger.batches import ROW_BITS
@@ -125,8 +125,8 @@ class Census:
         if is_small and now >= self._quick_at and self._is_outdated and not self.is_hurried:
             earliest = now - (QUICK_BURST - 1) * QUICK_PAUSE_S
             self._quick_at = max(self._quick_at, earliest) + QUICK_PAUSE_S
-            parts = self._store, self._reads, self._locks
-            self._count = _Count(*parts, self._names, Wish.FIGURES, self._state, now)
+            sources = self._store, self._reads, self._locks
+            self._count = _Count(*sources, self._names, Wish.FIGURES, self._state, now)
             if self._count.step(now, QUICK_US):
                 self._finish(self._count)
 
@@ -140,8 +140,8 @@ class Census:
         self._follow_slots(now)
         may_begin = self._count is None and not self._store.is_loading
         if may_begin and (self._wish or (now >= self._due and self._is_outdated)):
-            parts = self._store, self._reads, self._locks
-            self._count = _Count(*parts, self._names, self._wish, self._state, now)
+            sources = self._store, self._reads, self._locks
+            self._count = _Count(*sources, self._names, self._wish, self._state, now)
             self._wish, self._step_at = Wish.NOTHING, min(self._step_at, now + HURRIED_PAUSE_S)
         if self._count and now >= self._step_at:
             self._step_at = now + (HURRIED_PAUSE_S if self._count.wish else PAUSE_S)
@@ -330,17 +330,19 @@ class _Count:
 
     def _count_packed(self, slot: int, index: PackedIndex) -> Steps:
         cuts = SAMPLE_ROWS // len(self._slots)
-        for part in index.parts.get(slot, [])[:]:
-            stretches, cuts = self._stretches(part, cuts)
+        for leaf in index.leaves.get(slot, [])[:]:
+            stretches, cuts = self._stretches(leaf, cuts)
             for start, end in stretches:
-                self._count_stretch(index, slot, part, start, end)
-            larger = self._find_candidates(index, slot, part) if self.wish is Wish.KEYS else 0
-            yield ROW_US * (1 + len(stretches)) + KEY_US * larger + SUMMED_US * len(part.words)
+                self._count_stretch(index, slot, leaf, start, end)
+            larger = self._find_candidates(index, slot, leaf) if self.wish is Wish.KEYS else 0
+            yield ROW_US * (1 + len(stretches)) + KEY_US * larger + SUMMED_US * len(leaf.words)
 
-    def _stretches(self, part: Part, cuts: int) -> tuple[list[tuple[int, int]], int]:
+    def _stretches(self, leaf: Leaf, cuts: int) -> tuple[list[tuple[int, int]], int]:
         """Divide the rows, and return the ``cuts`` that are left. While there are any, a stretch
         ends with its namespace, so that even the smallest one has stretches of its own."""
-        words, start, stretches = part.words, 0, []
+        words = leaf.words
+        start = 0
+        stretches = []
         while start < len(words):
             end, hashed = min(start + self._stride, len(words)), words[start] >> TAG_BITS
             if cuts and hashed != words[end - 1] >> TAG_BITS:
@@ -350,45 +352,46 @@ class _Count:
         return stretches, cuts
 
     def _count_stretch(
-        self, index: PackedIndex, slot: int, part: Part, start: int, end: int
+        self, index: PackedIndex, slot: int, leaf: Leaf, start: int, end: int
     ) -> None:
         """Count a run of index rows from one sampled row, which decides whether they are alive and,
         if namespaces are mixed, which one they belong to. Sizes are summed where possible: a sample
         would miss the few entries that may take most of the room."""
-        words, rows = part.words, end - start
+        words = leaf.words
+        rows = end - start
         at = start + words[start] % rows  # a word ends in a hash
-        if not (address := self._address_of(index, slot, part, at)):
+        if not (address := self._address_of(index, slot, leaf, at)):
             return
         is_mixed = words[start] >> TAG_BITS != words[end - 1] >> TAG_BITS
-        sizes = part.sizes[at : at + 1] if is_mixed else part.sizes[start:end]
+        sizes = leaf.sizes[at : at + 1] if is_mixed else leaf.sizes[start:end]
         found = self._sum(words[at] >> TAG_BITS)
         size_bytes = sum(map(SIZES.__getitem__, sizes)) * rows / len(sizes)
-        found.add(rows, size_bytes, SIZES[max(sizes)], rows * (part.expiries[at] < inf))
-        if found.name is None and (found.example is None or part.sizes[at] < found.example[0]):
-            found.example = part.sizes[at], NeedsFetch(slot, address)
+        found.add(rows, size_bytes, SIZES[max(sizes)], rows * (leaf.expiries[at] < inf))
+        if found.name is None and (found.example is None or leaf.sizes[at] < found.example[0]):
+            found.example = leaf.sizes[at], NeedsFetch(slot, address)
 
-    def _find_candidates(self, index: PackedIndex, slot: int, part: Part) -> int:
-        """Note the part's large values; return how many rows that took."""
+    def _find_candidates(self, index: PackedIndex, slot: int, leaf: Leaf) -> int:
+        """Note the leaf's large values; return how many rows that took."""
         least = bisect_right(SIZES, self._big_bytes)
-        if max(part.sizes, default=0) < least:
+        if max(leaf.sizes, default=0) < least:
             return 0
-        larger = list(compress(count(), map(least.__le__, part.sizes)))
+        larger = list(compress(count(), map(least.__le__, leaf.sizes)))
         for at in larger:
-            size_bytes = SIZES[part.sizes[at]]
+            size_bytes = SIZES[leaf.sizes[at]]
             if size_bytes > self._big_bytes and (
-                address := self._address_of(index, slot, part, at)
+                address := self._address_of(index, slot, leaf, at)
             ):
                 self._note_big(_Candidate(size_bytes, packed=NeedsFetch(slot, address)))
         return len(larger)
 
-    def _address_of(self, index: PackedIndex, slot: int, part: Part, at: int) -> int:
+    def _address_of(self, index: PackedIndex, slot: int, leaf: Leaf, at: int) -> int:
         """0 unless the row's entry can be read; also for a writer's lease, or an entry in hot."""
         if (
-            part.expiries[at] + index.shift_s <= self._now
-            or part.words[at] >> TAG_BITS in self._uncounted
+            leaf.expiries[at] + index.shift_s <= self._now
+            or leaf.words[at] >> TAG_BITS in self._uncounted
         ):
             return 0
-        address = index.address(part.locations[at])
+        address = index.address(leaf.locations[at])
         if index is not self._packed.index:
             if self._store.ledger.is_copied(id := slot << ROW_BITS | address):
                 return 0

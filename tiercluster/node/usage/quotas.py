@@ -223,7 +223,7 @@ class Quotas:
 
 def _evict(account: Account, kinds: list[_Ranking], max_bytes: float, fixed_bytes: float) -> Steps:
     """Hot has the newest and the most read entries, so it is served first. The ages of the other
-    kinds cannot be compared: each may claim an equal part of the rest, less ``fixed_bytes``."""
+    kinds cannot be compared: each may claim an equal share of the rest, less ``fixed_bytes``."""
     *lower, hot = kinds
     left_bytes = max(max_bytes - hot.size_bytes - fixed_bytes, 0)
     for at, kind in enumerate(sorted(lower, key=lambda kind: kind.size_bytes)):
@@ -381,14 +381,14 @@ class _Entries:
         self, index: Callable[[], PackedIndex], evict: Callable[[int, int, int], bool]
     ) -> Iterator[_Chunk]:
         ledger = self._store.ledger
-        for slot in [*index().parts]:
-            for part in index().parts.get(slot, [])[:]:
-                is_current = part in index().parts.get(slot, ())
-                expired = index().expired(part, self._words, self._clock()) if is_current else []
+        for slot in [*index().leaves]:
+            for leaf in index().leaves.get(slot, [])[:]:
+                is_current = leaf in index().leaves.get(slot, ())
+                expired = index().expired(leaf, self._words, self._clock()) if is_current else []
                 for address, word, size in expired:
                     if not self._spares_expired(_CHARGED[size]):
                         evict(slot, address, word)
-                rows = index().unexpired(part, self._words, self._clock()) if is_current else []
+                rows = index().unexpired(leaf, self._words, self._clock()) if is_current else []
                 if index() is ledger.index:
                     rows = [row for row in rows if not ledger.is_copied(slot << ROW_BITS | row[0])]
                 addresses, words, sizes = zip(*rows, strict=True) if rows else ((), (), ())

@@ -127,11 +127,11 @@ class ClientPort:
             if self._is_discarding:
                 self._discard_some()
             else:
-                parts = [router.recv(NOBLOCK, copy=False)]
-                while parts[-1].more and len(parts) <= MAX_FRAMES:
-                    parts.append(router.recv(NOBLOCK, copy=False))
-                self._is_discarding = parts[-1].more
-                self._pass_on(parts)
+                message = [router.recv(NOBLOCK, copy=False)]
+                while message[-1].more and len(message) <= MAX_FRAMES:
+                    message.append(router.recv(NOBLOCK, copy=False))
+                self._is_discarding = message[-1].more
+                self._pass_on(message)
         except zmq.Again:  # only its state has changed
             pass
         if is_readable(router):
@@ -145,23 +145,23 @@ class ClientPort:
             if not self._is_discarding:
                 return
 
-    def _pass_on(self, parts: list[zmq.Frame]) -> None:
+    def _pass_on(self, message: list[zmq.Frame]) -> None:
         """A request counts by its connection's metadata: the verified key and the source."""
-        source = source_of(parts[-1])
-        key = user_of(parts[-1]) if self._access else b""
+        source = source_of(message[-1])
+        key = user_of(message[-1]) if self._access else b""
         sender = self._access.credentials.get(key) if self._access else ANYBODY
         if sender is None:
             # The key was revoked while the request was queued: hang up without an answer. A client
             # that has a new key reconnects with it and asks again; ZAP refuses any other.
             self._counters["forbidden"] += 1
             self.connections.shut(source)
-        elif source < 0 or len(parts[0]) == ID_BYTES:
+        elif source < 0 or len(message[0]) == ID_BYTES:
             # A connection in ZMTP 1.0 has no known source, so it could never be closed. And a
             # client may choose an identity whose answers would go to the direct port.
             self._counters["bad_requests"] += 1
             self.connections.shut(source)
-        elif (identity := parts[0].bytes + key) not in self._unread_requests.dropped:
-            frames = [part.bytes for part in parts[1:]]
+        elif (identity := message[0].bytes + key) not in self._unread_requests.dropped:
+            frames = [one.bytes for one in message[1:]]
             if key:
                 self._sockets.note(identity, source)
                 if source in self.connections.without_room:

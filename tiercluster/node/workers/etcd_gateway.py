@@ -209,14 +209,15 @@ class Gateway:
         until = monotonic() + CALL_S
         connection.request("POST", path, json.dumps(body), self._headers())
         response = connection.getresponse()
-        parts, size = list[bytes](), 0
-        while part := response.read1(CHUNK_BYTES):
-            parts.append(part)
-            size += len(part)
+        chunks: list[bytes] = []
+        size = 0
+        while chunk := response.read1(CHUNK_BYTES):
+            chunks.append(chunk)
+            size += len(chunk)
             if size > MAX_ANSWER_BYTES or monotonic() > until:
                 raise ValueError(f"no complete answer within {CALL_S} s, after {size} bytes")
         response.read()  # read1 does not close a response that has a Content-Length
-        raw = b"".join(parts)
+        raw = b"".join(chunks)
         if response.status != 200:
             raise ValueError(_reason(raw) or f"HTTP status {response.status}")
         answer = json.loads(raw)

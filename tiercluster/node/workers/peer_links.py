@@ -19,7 +19,7 @@ from typing import NamedTuple
 import zmq
 
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
-from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS, is_readable, receive_parts
+from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS, is_readable, receive_message
 from tiercluster.cluster.protocol.codec import decode_reply, encode_request
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
@@ -163,14 +163,14 @@ class PeerLinks:
     def _read(self, node: str, socket: zmq.Socket[bytes]) -> Reply | None:
         """None if there is no reply, or it is invalid."""
         try:
-            parts = receive_parts(socket)
+            frames = receive_message(socket)
             # Each node names itself when a peer connects, because addresses change hands:
             # 1. n2 dies, and n3 is started again at the address that n2 had.
             # 2. Our link to n2 reconnects, so our pings to both of them reach n3.
             # 3. n3 grants the lease on both links, and one member would count as two.
             # Only the question which cluster listens at that address is meant for anybody.
-            reply = decode_reply([part.bytes for part in parts])
-            if parts[0].get("Identity") == node or reply.kind is Kind.PEER_CLUSTER:
+            reply = decode_reply([frame.bytes for frame in frames])
+            if frames[0].get("Identity") == node or reply.kind is Kind.PEER_CLUSTER:
                 return reply
         except zmq.Again:
             pass

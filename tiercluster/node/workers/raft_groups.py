@@ -124,7 +124,7 @@ class RaftWorkers:
         self._settings, self._token, self._deliver = settings, token, deliver
         self.keys = keys
         group = groups.newest_group(settings.data)
-        self._part = groups.Participation(settings.id, group, settings.peers)
+        self._participation = groups.Participation(settings.id, group, settings.peers)
         self._worker: RaftWorker[MapState] | None = None
         self._learner: Learner | None = None  # while this node is to get a vote
         self._learners: Voters = ()  # another node that is
@@ -135,7 +135,7 @@ class RaftWorkers:
         """The Raft worker at the start of the process; None if this node does not vote."""
         if self._settings.joins_through:
             return None
-        self._part = replace(self._part, is_voter=True)
+        self._participation = replace(self._participation, is_voter=True)
         settings = self._raft_settings()
         known = _known_before(settings)
         if known is not None:  # it names the members to subscribe at until this one votes
@@ -143,11 +143,11 @@ class RaftWorkers:
         return self._make_worker(settings, has_vote=known is None)
 
     def fits(self, tier_map: TierMap) -> bool:
-        return self._part.fits(tier_map)
+        return self._participation.fits(tier_map)
 
     def use_map(self, tier_map: TierMap) -> None:
         """Look for the other voters also where the map has them, and help a change that waits."""
-        if tier_map.voters_since != self._part.group:
+        if tier_map.voters_since != self._participation.group:
             return
         change = tier_map.voter_change
         if self._worker is None:
@@ -166,7 +166,7 @@ class RaftWorkers:
             return
         wait = self._retire()
         if change.learner == self._settings.id:
-            self._part = replace(self._part, peers=tier_map.raft_voters)
+            self._participation = replace(self._participation, peers=tier_map.raft_voters)
             self._learner = Learner(self._raft_settings(), change.since, self._deliver, wait)
             self._learner.start()
 
@@ -189,20 +189,23 @@ class RaftWorkers:
         """The worker for the map's new voters; None if this node has no vote. Stop the previous
         worker first. ``had_vote``: this node voted in the previous group. The disk is left to the
         new Raft worker's thread."""
-        wait, last = self._retire(), self._part
-        self._part = part = last.after(state.map, self._token, had_vote)
-        if not part.is_voter and not last.is_given_up_by(state.map):
+        wait = self._retire()
+        last = self._participation
+        self._participation = participation = last.after(state.map, self._token, had_vote)
+        if not participation.is_voter and not last.is_given_up_by(state.map):
             return None
         settings = self._raft_settings()
 
         def enter() -> None:
             wait()
             # Drop the outcomes, which differ on non-voters; a waiting proposer proposes again.
-            groups.enter(settings, encode_state(replace(state, outcomes=())), part.may_begin)
+            groups.enter(
+                settings, encode_state(replace(state, outcomes=())), participation.may_begin
+            )
             groups.forget_earlier(self._settings.data, settings.group)
 
-        if part.is_voter:
-            return self._make_worker(settings, part.may_begin, enter)
+        if participation.is_voter:
+            return self._make_worker(settings, participation.may_begin, enter)
         leaving = threading.Thread(target=_leave, args=(enter,), name="leaving", daemon=True)
         leaving.start()
         self._earlier = [leaving]
@@ -229,11 +232,11 @@ class RaftWorkers:
             node_id=settings.id,
             raft_address=settings.raft,
             advertised=settings.raft_address,
-            peers=self._part.peers,
-            directory=groups.directory_of(settings.data, self._part.group),
+            peers=self._participation.peers,
+            directory=groups.directory_of(settings.data, self._participation.group),
             cluster=settings.cluster,
-            group=self._part.group,
-            keys=raft_keys_of(self.keys, self._part.peers),
+            group=self._participation.group,
+            keys=raft_keys_of(self.keys, self._participation.peers),
             compact_entries=settings.compact_entries or COMPACT_ENTRIES,
         )
 
@@ -244,7 +247,8 @@ class RaftWorkers:
 
     def _pass_keys_on(self) -> None:
         worker = self._worker or self._learner
-        if worker and (keys := raft_keys_of(self.keys, (*self._part.peers, *self._learners))):
+        peers = self._participation.peers
+        if worker and (keys := raft_keys_of(self.keys, (*peers, *self._learners))):
             worker.use_keys(keys)
 
 

@@ -95,7 +95,7 @@ class TcpClient(Connection):
                 break
 
     def send(self, now: float) -> None:
-        """Send the next part of the output."""
+        """Send the next chunk of the output."""
         protocol = self.protocol
         for _ in range(SENDS):
             output = self.unsent or protocol.take_output()

@@ -59,7 +59,7 @@ class Participation:
     may_begin: bool = False
 
     def fits(self, tier_map: TierMap) -> bool:
-        """Whether this is the part that the map gives the node, or the map is out of date."""
+        """Whether this is the role that the map gives the node, or the map is out of date."""
         voters = set(dict(tier_map.raft_voters))
         if not voters or tier_map.voters_since < self.group:
             return True
@@ -70,7 +70,7 @@ class Participation:
         return voters == {self.node, *dict(self.peers)}
 
     def after(self, tier_map: TierMap, process: str, had_vote: bool) -> Participation:
-        """The part that the map gives the node. ``process``: the token of the node's process."""
+        """The role that the map gives the node. ``process``: the token of the node's process."""
         group, me = tier_map.voters_since, tier_map.member(self.node)
         peers = tuple(voter for voter in tier_map.raft_voters if voter[0] != self.node)
         is_voter = peers != tier_map.raft_voters

@@ -38,7 +38,7 @@ def test_each_owner_is_asked_once_for_all_of_its_keys() -> None:
     assert sorted(node for node, *_ in sent) == ["n1", "n2", "n3"]
     for node, _, is_retry, subcall in sent:
         assert not is_retry
-        assert {owner_of(KEYS[i]) for i in subcall.part} == {node}
+        assert {owner_of(KEYS[i]) for i in subcall.subset} == {node}
     assert world.step() == []
     assert not world.attempt.is_done
 
@@ -47,8 +47,8 @@ def test_answers_in_any_order_make_one_result() -> None:
     operation = GetOp(KEYS)
     world = world_of(operation)
     for _, _, _, subcall in reversed(world.step()):
-        sizes = tuple(len(KEYS[i]) for i in subcall.part)
-        body = b"".join(KEYS[i] for i in subcall.part)
+        sizes = tuple(len(KEYS[i]) for i in subcall.subset)
+        body = b"".join(KEYS[i] for i in subcall.subset)
         world.answer(subcall, Status.OK, Values(sizes, b"\1" * len(sizes)), body)
     assert world.attempt.is_done
     assert world.attempt.error is None
@@ -62,7 +62,7 @@ def test_keys_left_out_of_a_reply_are_requested_again() -> None:
     while not world.attempt.is_done:
         for _, rid, is_retry, subcall in world.step():
             assert (rid, is_retry) == (subcall.rid, False)
-            first, *others = subcall.part
+            first, *others = subcall.subset
             sizes = (len(KEYS[first]), *[LEFT_OUT] * len(others))
             values = Values(sizes, b"\1" + bytes(len(others)))
             world.answer(subcall, Status.OK, values, KEYS[first])
@@ -118,7 +118,7 @@ def test_a_stale_map_is_planned_again_at_once() -> None:
     world.answer(subcall, Status.STALE_MAP, MapUpdate(0, b""))
     again = world.step()
     assert {n for n, *_ in again} == {n for n, *_ in sent} - {node}
-    assert sorted(i for _, _, _, a in again for i in a.part) == sorted(subcall.part)
+    assert sorted(i for _, _, _, a in again for i in a.subset) == sorted(subcall.subset)
 
 
 def test_a_late_answer_to_a_request_that_was_given_up_changes_nothing() -> None:
@@ -133,7 +133,7 @@ def test_a_late_answer_to_a_request_that_was_given_up_changes_nothing() -> None:
 
 
 def copy_of(subcall: Subcall) -> Subcall:
-    copy = Subcall(subcall.part)
+    copy = Subcall(subcall.subset)
     copy.node, copy.rid = subcall.node, subcall.rid
     return copy
 
@@ -220,7 +220,7 @@ def test_no_write_is_applied_twice_by_a_node_that_remembers_ids(events: Any) -> 
     outstanding: list[Subcall] = []
     for what, number, passed in events:
         for node, rid, is_retry, subcall in world.step(world.now + passed):
-            for index in subcall.part:
+            for index in subcall.subset:
                 known = open_ids.get((index, node))
                 assert known is None or (known == rid and is_retry)
                 open_ids[index, node] = rid
@@ -242,14 +242,14 @@ def test_no_write_is_applied_twice_by_a_node_that_remembers_ids(events: Any) -> 
                 continue
             node = subcall.node
             if what == "ok":
-                world.answer(subcall, Status.OK, Stored((1,) * len(subcall.part)))
+                world.answer(subcall, Status.OK, Stored((1,) * len(subcall.subset)))
                 continue
             status = {"retry": Status.RETRY, "shed": Status.SHED, "stale": Status.STALE_MAP}.get(
                 what, Status.UNKNOWN_OUTCOME
             )
             fields = MapUpdate(0, b"") if what == "stale" else Refusal("no")
             world.answer(subcall, status, fields)
-            for index in subcall.part:
+            for index in subcall.subset:
                 open_ids.pop((index, node), None)
     world.step(max(world.now, 1.0))
     assert world.attempt.is_done
@@ -266,9 +266,9 @@ def test_pieces_are_small_enough_and_lose_nothing(sizes: list[int]) -> None:
             return sum(sizes)
 
     operation = Sized(tuple(b"\0k%d" % i for i in range(len(sizes))))
-    part = tuple(range(len(sizes)))
-    pieces = list(operation.split(part))
-    assert tuple(i for piece in pieces for i in piece) == part
+    subset = tuple(range(len(sizes)))
+    pieces = list(operation.split(subset))
+    assert tuple(i for piece in pieces for i in piece) == subset
     assert all(sum(sizes[i] for i in piece) <= MAX_VALUE_BYTES for piece in pieces)
 
 

@@ -108,11 +108,11 @@ def test_the_outcome_is_unknown_after_two_nodes_went_down(operation: Any) -> Non
 
 def test_each_piece_of_a_batch_of_sets_names_the_request_that_had_its_keys() -> None:
     world = world_of(store(count=10))
-    rid, part = next((a.rid, a.part) for node, *_, a in world.step() if node == "n1")
+    rid, subset = next((a.rid, a.subset) for node, *_, a in world.step() if node == "n1")
     go_down(world, "n1")
-    named = {index: subcall.prior for *_, subcall in world.step(0.5) for index in subcall.part}
-    assert len(part) > 1
-    assert named == dict.fromkeys(part, rid)
+    named = {index: subcall.prior for *_, subcall in world.step(0.5) for index in subcall.subset}
+    assert len(subset) > 1
+    assert named == dict.fromkeys(subset, rid)
 
 
 def test_a_set_of_unknown_outcome_is_tried_once_more_and_names_its_prior() -> None:

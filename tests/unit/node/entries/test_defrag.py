@@ -88,5 +88,5 @@ def test_the_tables_of_keys_that_have_left_become_small() -> None:
         store.packed.index.remove(one, 5)
         del store.directory.rows[5][one]
     list(defragment(store))
-    (part,) = store.packed.index.parts[5]
-    assert max(map(sys.getsizeof, (store.directory.rows[5], part.words, part.expiries))) < 300
+    (leaf,) = store.packed.index.leaves[5]
+    assert max(map(sys.getsizeof, (store.directory.rows[5], leaf.words, leaf.expiries))) < 300

@@ -90,6 +90,6 @@ def test_the_rest_between_two_rounds_does_not_keep_the_room_of_forgotten_slots()
     sweep = ExpirySweep(world.shard.store)
     sweep.tick(now)
     assert packed.disk.live_bytes
-    packed.forget_slots(list(packed.index.parts))
+    packed.forget_slots(list(packed.index.leaves))
     sweep.tick(now + 0.2)
     assert not packed.disk.live_bytes

@@ -35,8 +35,8 @@ def test_pruning_keeps_the_rows_of_the_blocks_that_are_left(base: int) -> None:
     numbers.last = base + 10
     for at in range(10):
         index.put(key(at), 5, (base + at) * MAX_ENTRIES + 63, 1.0 if at == 9 else NEVER)
-    (part,) = index.parts[5]
-    index.prune(5, part, 2.0, range(base + 6, base + 11), lambda at: at >> 6 != base + 2)
+    (leaf,) = index.leaves[5]
+    index.prune(5, leaf, 2.0, range(base + 6, base + 11), lambda at: at >> 6 != base + 2)
     assert [at for at in range(10) if index.find(key(at), 5)] == [2, 6, 7, 8]
     assert index.find(key(6), 5) == ((base + 6) * MAX_ENTRIES + 63, NEVER)
     assert index.count == 4

@@ -66,7 +66,7 @@ def test_a_slot_with_very_many_keys_is_given_in_pages(tier: Tier) -> None:
 @pytest.fixture
 def crowd(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Names that crowd a slot."""
-    for name, small in (("CROWDED_KEYS", 20), ("PART_KEYS", 8), ("DEALT_KEYS", 10)):
+    for name, small in (("CROWDED_KEYS", 20), ("BUCKET_KEYS", 8), ("DEALT_KEYS", 10)):
         monkeypatch.setattr(hot, name, small)
     return [f"{{tag}}{number}" for number in range(300)]
 
@@ -105,7 +105,7 @@ def test_a_prefix_of_a_crowded_slot_is_deleted_and_the_parts_are_freed(crowd: li
     world.tick(hot.KEPT_S, times=3)
     assert not world.shard.store.clears.count
     assert rows.keys() == {key(name) for name in crowd if name[5] != "1"}
-    assert not rows._parts  # noqa: SLF001 - only memory shows it
+    assert not rows._buckets  # noqa: SLF001 - only memory shows it
 
 
 def test_a_key_that_moves_between_tiers_during_a_scan_is_listed_once() -> None:

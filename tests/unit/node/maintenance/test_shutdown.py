@@ -14,7 +14,7 @@ from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.large import parts
 from tiercluster.node.cold_messages import ColdOpen
 from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
-from tiercluster.node.entries.packed_index import Part
+from tiercluster.node.entries.packed_index import Leaf
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.maintenance import restart
 from tiercluster.node.messages import ColdAwaited, Probed, StoreClosed, TierTripped
@@ -125,7 +125,7 @@ def test_a_disk_that_is_replaced_during_a_start_loses_its_index_too(is_replaced:
 
 def test_a_stop_copies_the_index_only_once() -> None:
     world = only(Tier.COLD)
-    world.shard.store.packed.index.parts[0] = [Part(sizes=array("B", bytes(20 * MiB)))]
+    world.shard.store.packed.index.leaves[0] = [Leaf(sizes=array("B", bytes(20 * MiB)))]
     tracemalloc.start()
     try:
         world.shard.begin_stop(world.now, 5.0)

@@ -18,7 +18,7 @@ const WORDS = {
   node_drained: "drained",
   tier_drained: "drained",
 };
-const MAX_WORDS = 5; // parts of the headline
+const MAX_WORDS = 5; // clauses of the headline
 const ROLES = ["VOTER", "NON_VOTER"]; // their events say nothing about a node's health
 
 /** A tier's state for readers: DOWN with its node, unless an operator took it out. */
@@ -127,7 +127,7 @@ function listed(words) {
   return words.length < 2 ? words.join("") : `${words.slice(0, -1).join(", ")} and ${words.at(-1)}`;
 }
 
-export const percent = (part, whole) => (whole ? `${((100 * part) / whole).toFixed(1)} %` : "–");
+export const percent = (some, whole) => (whole ? `${((100 * some) / whole).toFixed(1)} %` : "–");
 export const count = (n) => (n == null ? "–" : Math.round(n).toLocaleString("en"));
 
 export function size(bytes) {
@@ -145,17 +145,17 @@ export function milliseconds(seconds) {
 }
 
 export function duration(seconds) {
-  const parts = [
+  const amounts = [
     ["d", 86400],
     ["h", 3600],
     ["min", 60],
     ["s", 1],
   ];
-  const at = parts.findIndex(([, unit]) => seconds >= unit);
+  const at = amounts.findIndex(([, unit]) => seconds >= unit);
   if (at < 0) return "under 1 s";
-  const [name, unit] = parts[at];
+  const [name, unit] = amounts[at];
   const whole = `${Math.floor(seconds / unit)} ${name}`;
-  const [small, smaller] = parts[at + 1] ?? ["", Infinity];
+  const [small, smaller] = amounts[at + 1] ?? ["", Infinity];
   const rest = Math.floor((seconds % unit) / smaller);
   return rest && seconds < 10 * unit ? `${whole} ${rest} ${small}` : whole;
 }
