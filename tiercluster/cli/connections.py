@@ -25,7 +25,7 @@ from .invocation import AdminLike, ClientLike, Invocation
 from .suggestions import correction
 
 CALL_S = 1.5  # per request: "no quorum" must be reported within two seconds
-MAX_CONCURRENT = 32  # STATUS requests: the shards of a silent machine take one timeout
+MAX_CONCURRENT = 32  # STATUS requests: the members of a silent machine take one timeout
 
 
 def open_admin(invocation: Invocation) -> AbstractContextManager[AdminLike]:

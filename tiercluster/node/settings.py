@@ -156,16 +156,13 @@ class NodeSettings:
     recovery: RecoverySettings = field(default_factory=RecoverySettings)
     detector: DetectorSettings = field(default_factory=DetectorSettings)
     slowness: SlownessSettings = field(default_factory=SlownessSettings)
-    shard_of: str = field(
-        default="", metadata=NOT_CONFIGURABLE
-    )  # the id of its machine's first shard
-    shared_redis: str = field(
-        default="", metadata=NOT_CONFIGURABLE
-    )  # where all shards listen together
+    # Under a supervisor: the id of the machine's first member, and where all its nodes listen.
+    shard_of: str = field(default="", metadata=NOT_CONFIGURABLE)
+    shared_redis: str = field(default="", metadata=NOT_CONFIGURABLE)
 
     @property
     def key_name(self) -> str:
-        """The node whose key this one uses: the shards of a machine share one."""
+        """The node whose key this one uses: the nodes of a machine share one."""
         return self.shard_of or self.id
 
     @property

@@ -63,7 +63,7 @@ from .types import (
     check_domain_name,
     check_node_id,
     evidence,
-    first_shard_of,
+    first_member_of,
     listed,
     process_of,
 )
@@ -206,7 +206,7 @@ __all__ = [
     "encode_state",
     "event_to_json",
     "evidence",
-    "first_shard_of",
+    "first_member_of",
     "listed",
     "outcome_of",
     "patch",

@@ -286,7 +286,7 @@ class TierRecovered(CommandHeader):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drain(CommandHeader):
     """An operator takes tiers of one node out of service. Guarded unless ``force``. ``along``:
-    further members, such as the other shards of its machine. It takes effect for all or none."""
+    further members, such as the others of its machine. It takes effect for all or none."""
 
     node: NodeId
     tiers: Tiers

@@ -531,8 +531,8 @@ def _raft_address_of(tier_map: TierMap, command: NodeJoined) -> str:
 def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
     """Put the joining member into the map. The first member founds the cluster, and fixes the
     shared settings; a later member with different settings is told that they are ignored."""
-    if not command.expected and _is_shard_of_drained_node(tier_map, member):
-        why = f"{member.first_shard} is drained"
+    if not command.expected and _joins_drained_machine(tier_map, member):
+        why = f"{member.first_member} is drained"
         out = tuple(replace(r, admin=AdminState.OUT, reason=why) for r in member.tiers)
         member = replace(member, tiers=out)
     if not tier_map.cluster and not tier_map.members:
@@ -554,11 +554,11 @@ def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
     return done(_with_joined(tier_map, noted, command), noted.reason)
 
 
-def _is_shard_of_drained_node(tier_map: TierMap, member: Member) -> bool:
-    """Whether a new member must start drained, because its node's other shards are drained.
+def _joins_drained_machine(tier_map: TierMap, member: Member) -> bool:
+    """Whether a new member must start drained, because its machine's other members are.
 
     An operator who drained a machine expects it to hold nothing, even after shards are added.
-    Readmitted shards that have not joined yet are ignored."""
+    Readmitted members that have not joined yet are ignored."""
     node_of = with_member(tier_map, member).started_as()
     node = node_of[member.id]
     others = [m for m in tier_map.present if node_of[m.id] == node and m.incarnation]

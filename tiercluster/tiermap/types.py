@@ -298,8 +298,8 @@ def process_of(incarnation: str) -> str:
     return incarnation.partition("#")[0]
 
 
-def first_shard_of(node: str) -> str:
-    """The id of a node's first shard: ``n1`` for ``n1.3``, as `start --shards` names them. Any
+def first_member_of(node: str) -> str:
+    """The id of a machine's first member: ``n1`` for ``n1.3``, as `start --shards` names them. Any
     other id is returned unchanged."""
     first, _, number = node.rpartition(".")
     return first if first and number.isdigit() else node
@@ -364,10 +364,10 @@ class Member:
         return f"zone {self.zone}" if self.zone else self.machine
 
     @property
-    def first_shard(self) -> str:
-        """The first shard of this member's node, guessed from the id. `TierMap.started_as` verifies
-        the guess."""
-        return first_shard_of(self.id) if self.host else self.id
+    def first_member(self) -> str:
+        """The first member of this one's machine, guessed from the id. `TierMap.started_as`
+        verifies the guess."""
+        return first_member_of(self.id) if self.host else self.id
 
     @property
     def votes(self) -> bool:
@@ -763,11 +763,11 @@ class TierMap:
         )
 
     def started_as(self) -> dict[str, str]:
-        """Map each member to the id that was given to `start`, which all shards of a node share. An
-        id such as 10.0.0.2 counts as a shard only if 10.0.0 is a member on the same host."""
+        """Map each member to the id that was given to `start`, which all its processes share. An
+        id such as 10.0.0.2 counts as one of several only if 10.0.0 is a member on the same host."""
         hosts = {m.id: m.host for m in self.members}
         return {
-            m.id: m.first_shard if hosts.get(m.first_shard) == m.host else m.id
+            m.id: m.first_member if hosts.get(m.first_member) == m.host else m.id
             for m in self.members
         }
 

@@ -72,7 +72,7 @@ def test_a_dead_disk_is_one_finding_that_names_its_shards(run: Run, cluster: Sta
     assert sum(line.startswith("n3.") for line in out.splitlines()) == 8
 
 
-def test_the_first_shard_is_not_taken_for_its_machine(cluster: StagedCluster) -> None:
+def test_the_first_member_is_not_taken_for_its_machine(cluster: StagedCluster) -> None:
     change(cluster, ["n2"], DOWN)
     assert texts(cluster) == ["n2 (1 of 32 shards: n2) is DOWN: unreachable"]
 

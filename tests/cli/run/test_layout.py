@@ -23,10 +23,10 @@ def laid_out(before: Record | None = None, **flags: Any) -> Layout:
 
 
 def disks_of(machine: Layout) -> list[str]:
-    return [str(shard.cold_directory) for shard in machine.shards.values()]
+    return [str(shard.cold_directory) for shard in machine.nodes.values()]
 
 
-def test_the_first_shard_is_the_node_and_the_others_follow_it_at_the_next_ports() -> None:
+def test_the_first_member_is_the_node_and_the_others_follow_it_at_the_next_ports() -> None:
     first, _, third = laid_out(
         shards=3,
         data="/d",
@@ -35,7 +35,7 @@ def test_the_first_shard_is_the_node_and_the_others_follow_it_at_the_next_ports(
         direct="[::]:7601",
         redis="[::]:6379",
         peers=["n2=b.example:7801"],
-    ).shards.values()
+    ).nodes.values()
     assert (first.id, first.data, first.cold_directory) == ("n1", Path("/d"), Path("/d/cold"))
     assert (first.has_vote, third.has_vote) == (True, False)
     assert (third.id, third.key_name, third.host) == ("n1.2", "n1", first.host)
@@ -45,17 +45,17 @@ def test_the_first_shard_is_the_node_and_the_others_follow_it_at_the_next_ports(
 
 
 def test_shards_show_the_cluster_over_http_only_if_their_machine_does() -> None:
-    assert not any(shard.http for shard in laid_out(shards=2).shards.values())
-    assert laid_out(shards=2, http="[::]:7901").shards[1].http == "127.0.0.1:0"
+    assert not any(shard.http for shard in laid_out(shards=2).nodes.values())
+    assert laid_out(shards=2, http="[::]:7901").nodes[1].http == "127.0.0.1:0"
 
 
 def test_on_etcd_no_shard_follows_another() -> None:
-    second = laid_out(shards=2, map="etcd://127.0.0.1:2379/x").shards[1]
+    second = laid_out(shards=2, map="etcd://127.0.0.1:2379/x").nodes[1]
     assert (second.join, second.map) == ("", "etcd://127.0.0.1:2379/x")
 
 
 def test_each_disk_gets_an_equal_part_of_the_sizes_and_the_keys() -> None:
-    shards = laid_out(shards=3, cold_dir=["/a", "/b"], weight=2).shards.values()
+    shards = laid_out(shards=3, cold_dir=["/a", "/b"], weight=2).nodes.values()
     assert [shard.weight for shard in shards] == [0.5, 1, 0.5]
     assert [shard.hot.capacity_bytes // MiB for shard in shards] == [16, 32, 16]
     assert [shard.cold.capacity_bytes // MiB for shard in shards] == [64, 128, 64]
@@ -80,7 +80,7 @@ def test_shards_that_are_left_over_run_on_their_disks_even_without_the_flag() ->
     after = laid_out(laid_out(cold_dir=["/a", "/b"]).record, cold_dir=["/a"])
     assert (after.is_supervised, after.count) == (True, 1)
     assert disks_of(after) == ["/a/n1", "/b/n1.1"]
-    assert [shard.weight for shard in after.shards.values()] == [1, MIN_WEIGHT]
+    assert [shard.weight for shard in after.nodes.values()] == [1, MIN_WEIGHT]
 
 
 def test_a_node_without_shards_needs_no_supervisor_and_leaves_no_record(tmp_path: Path) -> None:
@@ -151,7 +151,7 @@ def test_settings_that_cannot_be_divided_are_refused(flags: dict[str, Any], erro
 def test_a_disk_without_a_shard_does_not_pass_its_size_on_to_the_others() -> None:
     before = laid_out(shards=4, cold_dir=["/a", "/b"]).record
     size = {"cold.size": "600MiB"}
-    shards = laid_out(before, shards=4, cold_dir=["/a", "/b", "/c"], **size).shards.values()
+    shards = laid_out(before, shards=4, cold_dir=["/a", "/b", "/c"], **size).nodes.values()
     assert [shard.cold.capacity_bytes // MiB for shard in shards] == [100] * 4
     assert [(shard.hot.capacity_bytes // MiB, shard.weight) for shard in shards] == [(16, 0.25)] * 4
 

@@ -54,7 +54,7 @@ class Machine:
         return [one.settings.id for one in self.tell(*events) if isinstance(one, Spawn)]
 
     def serving(self) -> Machine:
-        ready = [Ready(shard.id) for shard in self.layout.shards.values()]
+        ready = [Ready(shard.id) for shard in self.layout.nodes.values()]
         self.tell(*ready)
         if self.started != [one.node for one in ready]:
             self.tell(MapSeen(TierMap()), *ready)
@@ -62,7 +62,7 @@ class Machine:
 
     def map(self, *others: Member, **last: Any) -> MapSeen:
         """All shards are UP; ``last`` changes the last of them."""
-        members = [Member(s.id, s.address, weight=s.weight) for s in self.layout.shards.values()]
+        members = [Member(s.id, s.address, weight=s.weight) for s in self.layout.nodes.values()]
         return MapSeen(TierMap(members=(*members[:-1], replace(members[-1], **last), *others)))
 
 
@@ -91,7 +91,7 @@ def test_a_shard_that_keeps_dying_waits_twice_as_long_each_time_until_it_has_bee
     assert pauses == [0.5, 1, 2, 4, 8, 16, 30, 30, 0.5]
 
 
-def test_while_the_first_shard_is_down_another_joins_through_the_voters_elsewhere() -> None:
+def test_while_the_first_member_is_down_another_joins_through_the_voters_elsewhere() -> None:
     machine = Machine(2).serving()
     machine.tell(machine.map(Member("n2", "b:7701", raft="b:7801")), Ended("n1.1", 1))
     machine.now = 0.4

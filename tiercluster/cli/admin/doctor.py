@@ -140,15 +140,15 @@ def diagnose_host(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosi
     failed = {one.check for one in problems}
     if "data" not in failed:
         yield _directory(settings.data, "data")
-    for shard in preflight.shards_of(settings) or [settings]:
-        if shard.cold_dirs:
-            yield _directory(shard.cold_directory, "cold_dir")
+    for node in preflight.nodes_of(settings) or [settings]:
+        if node.cold_dirs:
+            yield _directory(node.cold_directory, "cold_dir")
     if settings.map and "etcd secrets" not in failed:  # it would send the password unencrypted
         yield _etcd(settings)
     running = _node_at(admin, settings.address)
     for port in preflight.ports(settings):
-        is_first = port.shard in ("", settings.id)
-        name = port.name if is_first else f"{port.name} of {port.shard}"
+        is_first = port.node in ("", settings.id)
+        name = port.name if is_first else f"{port.name} of {port.node}"
         yield _port(name, port.address, running)
 
 

@@ -85,7 +85,7 @@ def find_members(tier_map: TierMap, name: str) -> list[Member]:
     """A node with all its shards, or all members of a host; exit code 4 lists the known names."""
     if members := members_named(tier_map, name):
         return members
-    nodes = (member.first_shard for member in tier_map.members)
+    nodes = (member.first_member for member in tier_map.members)
     raise not_found(
         "node", name, dict.fromkeys([*nodes, *(one.name for one in machines(tier_map))])
     )

@@ -204,7 +204,7 @@ def read_addresses(value: Any) -> str:
 
 
 def read_shards(value: Any) -> str:
-    """A number, ``auto``, or empty for a node without shards."""
+    """A number, ``auto``, or empty for a node without a supervisor."""
     text = str(value)
     if text not in ("", layout.AUTO, *map(str, range(1, layout.MAX_SHARDS + 1))):
         raise ValueError(f"expected auto or a number from 1 to {layout.MAX_SHARDS}, got {value!r}")

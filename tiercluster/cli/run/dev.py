@@ -474,8 +474,8 @@ def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
 
 
 def _saved(plan: NodePlan, nodes: Nodes) -> dict[str, dict[str, int]]:
-    """The facts of the line ``saved`` in a node's log of this run, by member; empty for a shard
-    that has died since. One that was stopped without that line had not opened its disk yet. Shards
+    """The facts of the line ``saved`` in a node's log of this run, by member; empty for one
+    that has died since. One that was stopped without that line had not opened its disk yet. Members
     that were removed do not count."""
     saved: dict[str, dict[str, int]] = {}
     removed: set[str] = set()

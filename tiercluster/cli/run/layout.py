@@ -1,10 +1,10 @@
-"""The shards of a machine: their number, and the id, ports, disk and share of each.
+"""The nodes of a machine, one for each shard: the id, ports, disk and sizes of each.
 
-    shard 0    ID      the ports        DATA             the vote, if there is one
-    shard k    ID.k    the ports + k    DATA/shards/k    non-voter
+    node 0    ID      the ports        DATA             the vote, if there is one
+    node k    ID.k    the ports + k    DATA/shards/k    non-voter
 
-The Redis address is shared, so shard k has a port of its own at + 1 + k. A `Record` in the data
-directory keeps each shard on its disk, and names those that a lower number leaves over.
+The Redis address is shared, so node k has a port of its own at + 1 + k. A `Record` in the data
+directory keeps each node on its disk, and names those that a lower number leaves over.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from tiercluster.tiermap import MAX_NODE_ID_CHARS, MIN_WEIGHT
 AUTO = "auto"
 MAX_SHARDS = 100  # with more, the client ports would reach the Raft port
 BELOW_DATA = ""  # in place of a disk
-SHARD_HTTP = "127.0.0.1:0"  # for the machine's HTTP port to ask
+NODE_HTTP = "127.0.0.1:0"  # for the machine's HTTP port to ask
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """``disks``: of each shard that may be a member, by its number. ``kept``: the shards below this
+    """``disks``: of each node that may be a member, by its number. ``kept``: the nodes below this
     number have not been left over since the last change was complete. ``seeds``: the addresses of
     the voters, as last seen."""
 
@@ -40,24 +40,24 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """``shards``: the settings of each by its number; those from ``count`` on are left over.
+    """``nodes``: the settings of each by its number; those from ``count`` on are left over.
     ``before``: the record of the last run; ``record``: that of this one."""
 
     settings: NodeSettings
     count: int
-    shards: Mapping[int, NodeSettings]
+    nodes: Mapping[int, NodeSettings]
     before: Record
     record: Record
 
     @property
     def is_supervised(self) -> bool:
-        return bool(self.settings.shards) or len(self.shards) > 1
+        return bool(self.settings.shards) or len(self.nodes) > 1
 
     def warnings(self) -> Iterator[str]:
         for number, disk in self.record.disks.items():
             if (was := self.before.disks.get(number, disk)) != disk:
-                node = self.shards[number].id
-                old = Path(was, node) if was else self.shards[number].data / "cold"
+                node = self.nodes[number].id
+                old = Path(was, node) if was else self.nodes[number].data / "cold"
                 yield (
                     f"{node} now uses another disk and starts with an empty cold tier: remove {old}"
                 )
@@ -91,7 +91,7 @@ def problems(settings: NodeSettings) -> Iterator[str]:
 
 
 def lay_out(settings: NodeSettings, before: Record) -> Layout:
-    """ValueError says why a shard cannot have its id, its directory, its ports or its sizes."""
+    """ValueError says why a node cannot have its id, its directory, its ports or its sizes."""
     count = count_of(settings)
     given = [str(disk) for disk in settings.cold_dirs] or [BELOW_DATA]
     disks = _dealt(given, count, before)
@@ -102,18 +102,18 @@ def lay_out(settings: NodeSettings, before: Record) -> Layout:
         return layout
     _check_ports(settings, max(disks) + 1)
     on_disk = Counter(disks[number] for number in range(count))
-    shards = {
+    nodes = {
         number: _sized(_placed(settings, number, disk), on_disk[disk], len(on_disk), len(given))
         if number < count
         else _left_over(_placed(settings, number, disk), len(disks))
         for number, disk in disks.items()
     }
-    return replace(layout, shards=shards)
+    return replace(layout, nodes=nodes)
 
 
 def _dealt(given: list[str], count: int, before: Record) -> dict[int, str]:
-    """A shard keeps its disk while that is given, or while it is left over. Any other gets the disk
-    with the fewest shards."""
+    """A node keeps its disk while that is given, or while it is left over. Any other gets the disk
+    with the fewest nodes."""
     disks = {n: disk for n, disk in before.disks.items() if disk in given or n >= count}
     for number in range(count):
         used = Counter(disk for n, disk in disks.items() if n < count)
@@ -126,7 +126,7 @@ def _id_of(settings: NodeSettings, number: int) -> str:
 
 
 def _check_data(settings: NodeSettings, disks: Mapping[int, str]) -> None:
-    """A cold tier deletes files in its directory, and a shard that is removed deletes all of it."""
+    """A cold tier deletes files in its directory, and a node that is removed deletes all of it."""
     data = Path(os.path.abspath(settings.data))
     for cold in (Path(disk, _id_of(settings, n)) for n, disk in disks.items() if disk):
         if data.is_relative_to(cold):
@@ -139,7 +139,7 @@ def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
         shards="",
         shard_of=settings.id,
         cold_dirs=(Path(disk),) if disk else (),
-        http=SHARD_HTTP if settings.http else "",
+        http=NODE_HTTP if settings.http else "",
         redis=_above(settings.redis, 1 + number),
         shared_redis=settings.redis,
     )
@@ -160,15 +160,15 @@ def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
     )
 
 
-def _sized(shard: NodeSettings, on_its_disk: int, used: int, named: int) -> NodeSettings:
-    """Each disk in use gets an equal share of the machine's keys and memory, and its shards divide
+def _sized(node: NodeSettings, on_its_disk: int, used: int, named: int) -> NodeSettings:
+    """Each disk in use gets an equal share of the machine's keys and memory, and its nodes divide
     that. The cold size is that of all ``named`` disks: no disk can hold an idle one's share."""
     shares = on_its_disk * used
-    hot, warm = (_share(shard, tier, shares) for tier in ("hot", "warm"))
-    cold = _share(shard, "cold", on_its_disk * named)
-    if shard.weight / shares < 2 * MIN_WEIGHT:
-        raise ValueError(f"weight {shard.weight:g} is too small for this many shards")
-    return replace(shard, hot=hot, warm=warm, cold=cold, weight=shard.weight / shares)
+    hot, warm = (_share(node, tier, shares) for tier in ("hot", "warm"))
+    cold = _share(node, "cold", on_its_disk * named)
+    if node.weight / shares < 2 * MIN_WEIGHT:
+        raise ValueError(f"weight {node.weight:g} is too small for this many shards")
+    return replace(node, hot=hot, warm=warm, cold=cold, weight=node.weight / shares)
 
 
 def _share(settings: NodeSettings, name: str, shares: int) -> TierSettings:
@@ -180,13 +180,13 @@ def _share(settings: NodeSettings, name: str, shares: int) -> TierSettings:
     return replace(tier, capacity_bytes=tier.capacity_bytes // shares)
 
 
-def _left_over(shard: NodeSettings, shares: int) -> NodeSettings:
+def _left_over(node: NodeSettings, shares: int) -> NodeSettings:
     """With the least weight it gives up its keys, like any member whose weight has changed."""
     hot, warm, cold = (
         replace(tier, capacity_bytes=max(MiB, tier.capacity_bytes // shares))
-        for tier in (shard.hot, shard.warm, shard.cold)
+        for tier in (node.hot, node.warm, node.cold)
     )
-    return replace(shard, hot=hot, warm=warm, cold=cold, weight=MIN_WEIGHT, shared_redis="")
+    return replace(node, hot=hot, warm=warm, cold=cold, weight=MIN_WEIGHT, shared_redis="")
 
 
 def local_address(settings: NodeSettings) -> str:

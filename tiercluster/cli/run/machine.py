@@ -1,6 +1,6 @@
 """`start --shards`: the supervisor's processes, signals, files and threads.
 
-`layout.py` says what the shards are, and `supervision.py` what to do about them.
+`layout.py` says which nodes run, one for each shard, and `supervision.py` what to do about them.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from .supervision import Action, AskingFailed, CheckDue, Deleted, MapSeen, Super
 
 RECORD = "shards/record.json"
 MAX_RECORD_BYTES = 2**20
-CHECK_S = 5.0  # between two health checks of the shards
+CHECK_S = 5.0  # between two health checks of the nodes
 LOOK_S, CALM_LOOK_S = 0.25, 30.0  # between two looks at the map: during a change, and otherwise
 SYSTEMD = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")  # meant for the supervisor only
 
@@ -61,8 +61,8 @@ log = structlog.get_logger("tiercluster.machine")
 
 
 def read_layout(settings: NodeSettings) -> Layout | None:
-    """Deal the shards to their disks, without changing anything. None if the node has never had
-    shards or disks of its own. Stop if that is not possible."""
+    """Deal the nodes to their disks, without changing anything. None if the machine has never had
+    --shards or --cold-dir. Stop if that is not possible."""
     try:
         if not (settings.shards or settings.cold_dirs or os.path.exists(settings.data / RECORD)):
             return None
@@ -75,8 +75,8 @@ def read_layout(settings: NodeSettings) -> Layout | None:
 
 
 def open_machine(settings: NodeSettings) -> Layout | None:
-    """Deal the shards to their disks, and record that. None if a single process will do: it has no
-    shards, and none are left over."""
+    """Deal the nodes to their disks, and record that. None if a single process will do: there is no
+    --shards, and no node is left over."""
     if read_layout(settings) is None:
         return None
     try:
@@ -121,7 +121,7 @@ def _write_record(data: Path, record: Record) -> None:
 
 
 def supervise(layout: Layout, announce: Callable[[bool], None]) -> int:
-    """Run the shards until all have ended. Once all serve, ``announce`` is told whether the first
+    """Run the nodes until all have ended. Once all serve, ``announce`` is told whether the first
     is a voter. Stop if any has failed to start or to stop, or if all were removed."""
     settings = layout.settings
     try:
@@ -215,7 +215,7 @@ class Machine:
         inherited = {name: value for name, value in os.environ.items() if name not in SYSTEMD}
         environment = python_environment(inherited)
         try:
-            # Ctrl-C or a reload would kill a shard that Python is still loading.
+            # Ctrl-C or a reload would kill a process that Python is still loading.
             with blocked(signal.SIGINT, signal.SIGHUP):
                 pid = self._children.spawn(settings.id, command, env=environment, bufsize=0)
         except OSError as error:
@@ -238,7 +238,7 @@ class Machine:
             process.stdin.close()
 
     def _handle_signals(self) -> None:
-        """As a node without shards: the first stops cleanly, the second at once."""
+        """As a node without a supervisor: the first stops cleanly, the second at once."""
 
         def pass_on(number: int, frame: object = None) -> None:
             for process in list(self._children.running.values()):
@@ -296,9 +296,9 @@ class Machine:
         return Admin(self._seeds, credentials=keys)
 
     def _delete(self, number: int) -> None:
-        shard = self._layout.shards[number]
-        for directory in (shard.cold_directory, shard.data):
+        settings = self._layout.nodes[number]
+        for directory in (settings.cold_directory, settings.data):
             shutil.rmtree(directory, ignore_errors=True)
             if os.path.exists(directory):
-                log.warning("directory_not_removed", shard=shard.id, directory=str(directory))
+                log.warning("directory_not_removed", shard=settings.id, directory=str(directory))
         self._children.report(Deleted(number))

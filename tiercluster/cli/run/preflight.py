@@ -33,11 +33,11 @@ class Problem(NamedTuple):
 
 
 class Port(NamedTuple):
-    """``name``: that of its setting. ``shard``: the id of the shard that binds it, if any."""
+    """``name``: that of its setting. ``node``: the supervised node that binds it, if any."""
 
     name: str
     address: str
-    shard: str
+    node: str
 
 
 def problems(settings: NodeSettings) -> Iterator[Problem]:
@@ -48,7 +48,7 @@ def problems(settings: NodeSettings) -> Iterator[Problem]:
     except Stop as error:
         yield Problem("shards", error.code, error.message)
         return
-    for check, failure in start_errors(layout.shards[0] if layout else settings):
+    for check, failure in start_errors(layout.nodes[0] if layout else settings):
         yield Problem(check, code_of(failure), str(failure))
 
 
@@ -72,18 +72,18 @@ def _unprotected(settings: NodeSettings) -> Iterator[Problem]:
         yield Problem("Redis secrets", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
 
 
-def shards_of(settings: NodeSettings) -> list[NodeSettings]:
-    """The settings of the shards; none for a node that is a single process."""
+def nodes_of(settings: NodeSettings) -> list[NodeSettings]:
+    """The settings of the supervised nodes; none if there is no supervisor."""
     with suppress(Stop):  # `problems` reports it
         if (layout := read_layout(settings)) and layout.is_supervised:
-            return list(layout.shards.values())
+            return list(layout.nodes.values())
     return []
 
 
 def ports(settings: NodeSettings) -> list[Port]:
-    """The ports that must be free: those of the shards, then the machine's."""
+    """The ports that must be free: those of the nodes, then the machine's."""
     found: dict[str, Port] = {}
-    for one in (*shards_of(settings), settings):
+    for one in (*nodes_of(settings), settings):
         wanted = {"listen": one.listen, "http": one.http, "redis": one.redis, "direct": one.direct}
         for name, where in (wanted | {"raft": one.raft if one.has_vote else ""}).items():
             if where and not where.endswith(":0"):  # any free port

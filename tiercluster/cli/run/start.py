@@ -208,7 +208,7 @@ def ready_line(settings: NodeSettings, is_voter: bool) -> str:
 def _check_ports(settings: NodeSettings) -> None:
     for port in preflight.ports(settings):
         if problem := port_problem(port.address):
-            whose = f" of shard {port.shard}" if port.shard else ""
+            whose = f" of shard {port.node}" if port.node else ""
             raise Stop(Code.FAILED, f"--{port.name} {port.address}{whose}: {problem}")
 
 

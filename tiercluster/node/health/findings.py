@@ -263,7 +263,7 @@ def _by_machine(view: View, found: list[Finding]) -> Iterator[Finding]:
         if machine and len({one.subject for one in alike}) > 1:
             yield _merged(machine, alike)
         elif machine and machine.name == node and machine.members[1:]:
-            # "n1 is drained", said of its first shard alone, would be taken for the machine.
+            # "n1 is drained", said of its first member alone, would be taken for the machine.
             yield from (_merged(machine, [one]) for one in alike)
         else:
             yield from alike

@@ -13,7 +13,7 @@ MANY_MACHINES = 16  # with more, each gets one line, even if it has one member
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """``name``: the id of its node, or its host if it runs several. Shards are in their order."""
+    """``name``: the id of its node, or its host if it runs several. Members are in their order."""
 
     name: str
     members: tuple[Member, ...]
@@ -29,7 +29,7 @@ class Machine:
     @property
     def member_noun(self) -> str:
         """What its members are called."""
-        return "shards" if self.name == self.members[0].first_shard else "nodes"
+        return "shards" if self.name == self.members[0].first_member else "nodes"
 
 
 def machines(tier_map: TierMap) -> list[Machine]:
@@ -67,4 +67,4 @@ def _name(members: list[Member], node_of: dict[str, str]) -> str:
 
 
 def _order(member: Member) -> tuple[str, int, str]:
-    return member.first_shard, len(member.id), member.id
+    return member.first_member, len(member.id), member.id

@@ -1,12 +1,12 @@
-"""What a machine tells monitors: the answers of its shards, put together."""
+"""What a machine tells monitors: the answers of its nodes, put together."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
 
-Answers = Mapping[str, tuple[int, bytes] | None]  # status and body by shard; None: no answer
-# These describe the cluster and not the shard that says so. They get no label, and appear once.
+Answers = Mapping[str, tuple[int, bytes] | None]  # status and body by node; None: no answer
+# These describe the cluster and not the node that says so. They get no label, and appear once.
 OF_THE_CLUSTER = frozenset(
     ("tiercluster_finding", "tiercluster_tier_state", "tiercluster_node_state")
 )
@@ -15,7 +15,7 @@ _SAMPLE = re.compile(r"(\w+)(?:\{(.*)\})? (\S+)")
 
 
 def verdict(answers: Answers, is_possible: bool = True) -> tuple[int, bytes]:
-    """/healthz or /readyz: 200 if any shard says so, as a sick one must not take the others with
+    """/healthz or /readyz: 200 if any node says so, as a sick one must not take the others with
     it. The body has a line for each."""
     lines = (
         node.encode() + b": " + (answer[1] if answer else b"is not responding\n")
@@ -26,7 +26,7 @@ def verdict(answers: Answers, is_possible: bool = True) -> tuple[int, bytes]:
 
 
 def merged_metrics(answers: Answers, restarts: Mapping[str, int], refused: int) -> bytes:
-    """/metrics: each family once, with the samples of all shards, which have the label ``shard``.
+    """/metrics: each family once, with the samples of all nodes, which have the label ``shard``.
     ``refused``: the connections that the machine's own port has turned away."""
     families: dict[str, dict[str, None]] = {}
     family = ""

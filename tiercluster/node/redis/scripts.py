@@ -3,7 +3,7 @@
     EVALSHA --this node's cache, or else the cluster's entry--> EVAL with the source --> the owner
 
 The owner gets the source every time, so it need not know any script. SCRIPT LOAD also stores it as
-an entry in the namespace `redis-scripts`. There it is found by the other nodes and shards, to
+an entry in the namespace `redis-scripts`. There it is found by the other nodes, to
 which a client's next connection may lead, and by a node that has restarted.
 """
 

@@ -22,7 +22,7 @@ from tiercluster.values.keys import Space
 
 MAX_ENTRIES = 5000  # of the catalog; decoding them takes time from the shard's thread
 MAX_FUNCTIONS = 20
-TIMEOUT_S = 2.5  # for all of it: the port of a machine waits 3 s for its shard
+TIMEOUT_S = 2.5  # for all of it: the port of a machine waits 3 s for its node
 
 
 def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> bytes | None:

@@ -66,8 +66,8 @@ class NonBlockingStream:
         return text + (f'{{"event": "log_lines_dropped", "count": {dropped}}}\n' if dropped else "")
 
 
-def log_to_stderr(shard: str = "") -> None:
-    """Log to stderr, because stdout is for `ready`. Each line names the ``shard``, if any."""
+def log_to_stderr(node: str = "") -> None:
+    """Log to stderr, because stdout is for `ready`. Each line names the ``node``, if any."""
     own: TextIO = sys.stderr
     with suppress(OSError):  # if it is no file
         # A write that hangs would hold the lock of sys.stderr, for which the exit waits.
@@ -77,7 +77,7 @@ def log_to_stderr(shard: str = "") -> None:
         structlog.dev.ConsoleRenderer() if is_terminal else structlog.processors.JSONRenderer()
     )
     processors: list[Processor] = [
-        *([lambda _logger, _level, line: {"shard": shard, **line}] if shard else []),
+        *([lambda _logger, _level, line: {"shard": node, **line}] if node else []),
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso"),
         structlog.processors.format_exc_info,

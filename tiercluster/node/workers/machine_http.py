@@ -1,4 +1,4 @@
-"""The one HTTP port of a machine with shards. It asks theirs, which only this machine reaches."""
+"""The one HTTP port of a machine with several nodes. It asks theirs, which are on loopback."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tiercluster.node.page.monitoring import OWN_ONLY
 
 from .http import METRICS, REFUSED, TEXT, Response, handler_of
 
-CHECK_S = 0.5  # for a shard to answer a check: Kubernetes waits for a second
+CHECK_S = 0.5  # for a node to answer a check: Kubernetes waits for a second
 ANSWER_S = 3.0  # for anything else
 
 
 @dataclass(frozen=True, slots=True)
 class MachineView:
-    """``ports``: the HTTP address of each shard; empty while it has none. ``is_ready``: all shards
+    """``ports``: the HTTP address of each node; empty while it has none. ``is_ready``: all nodes
     have been."""
 
     ports: Mapping[str, str] = field(default_factory=dict)
@@ -39,7 +39,7 @@ def machine_handler(
         machine = view()
         if path not in asking:
             return _of_any(machine.ports, quote(f"{path}?{query}", "/?=", errors="replace"))
-        with asking[path]:  # each takes a thread for every shard
+        with asking[path]:  # each takes a thread for every node
             if path == "/metrics":
                 answers = _metrics(machine.ports)
                 return 200, merged_metrics(answers, machine.restarts, counters[REFUSED]), METRICS
@@ -50,7 +50,7 @@ def machine_handler(
 
 
 def _metrics(ports: Mapping[str, str]) -> Answers:
-    """Only one shard is asked for the states of all members."""
+    """Only one node is asked for the states of all members."""
     answers = dict(ask_all(ports, f"/metrics?{OWN_ONLY}", ANSWER_S))
     for node in (node for node, answer in answers.items() if answer):
         if whole := _get(ports[node], "/metrics", ANSWER_S):
@@ -60,7 +60,7 @@ def _metrics(ports: Mapping[str, str]) -> Answers:
 
 
 def _of_any(ports: Mapping[str, str], target: str) -> Response:
-    """The page is that of the first shard that is alive."""
+    """The page is that of the first node that is alive."""
     for address in ports.values():
         alive = _get(address, "/healthz", CHECK_S)
         if alive and alive[0] == 200 and (response := _get(address, target, ANSWER_S)):
@@ -69,7 +69,7 @@ def _of_any(ports: Mapping[str, str], target: str) -> Response:
 
 
 def ask_all(ports: Mapping[str, str], target: str, timeout_s: float) -> Answers:
-    """The answers of all shards, which are asked at the same time."""
+    """The answers of all nodes, which are asked at the same time."""
     answers: dict[str, tuple[int, bytes] | None] = dict.fromkeys(ports)
 
     def ask(node: str) -> None:

@@ -1,11 +1,11 @@
-"""One shard of a machine: ``python -m tiercluster.node.workers.member ID``.
+"""The process of one member of a machine: ``python -m tiercluster.node.workers.member ID``.
 
 An ordinary node, which only `cli/run/machine.py` starts. Its input begins with its settings, and
 with how much disk it is lent; each further byte is an order, and the end of the input stops it. Its
 output has the lines ``http ADDRESS`` and ``alive``, then ``ready``, or ``error TEXT``.
 
 Health checks go through these pipes, as every user of the machine could crowd a port, and so have
-the shard killed.
+the process killed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from .process import Dismissed, MainMessage, Node, StartError, WrongSettings, ru
 
 END_LOAN, IS_ALIVE = b"\n", b"?"  # the orders
 ALIVE = "alive"  # the answer, unless a worker hangs
-VOTER = "voter"  # follows ``ready``, if the shard is one
+VOTER = "voter"  # follows ``ready``, if the member is one
 AGAIN_S = 0.1
 
 
@@ -58,7 +58,7 @@ def _run(settings: NodeSettings, lent_bytes: int) -> Exit:
     terminated = threading.Event()
 
     def attend(node: Node) -> None:
-        # A second SIGTERM means nothing: systemd may signal the shards beside their supervisor.
+        # A second SIGTERM means nothing: systemd may signal the nodes beside their supervisor.
         def stop(number: int, frame: object) -> None:
             if not node.control.is_stopping:
                 terminated.set()

@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.membership.timeout_multiplier import MANY
 from tiercluster.node.security import KeyPair, NodeKeys
-from tiercluster.tiermap import TierMap, first_shard_of, process_of
+from tiercluster.tiermap import TierMap, first_member_of, process_of
 
 from .poller import Poller
 
@@ -114,7 +114,7 @@ class PeerLinks:
         if self._keys is None:
             return others
         known = dict(self._keys.nodes)
-        return {n: at for n, at in others.items() if n in known or first_shard_of(n) in known}
+        return {n: at for n, at in others.items() if n in known or first_member_of(n) in known}
 
     def _connect(self, node: str, address: str) -> None:
         def opened(socket: zmq.Socket[bytes]) -> None:

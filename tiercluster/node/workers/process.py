@@ -41,7 +41,7 @@ from tiercluster.node.security import (
     stamp,
 )
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState, NodeState, TierMap, Voters, decode_map, first_shard_of
+from tiercluster.tiermap import MapState, NodeState, TierMap, Voters, decode_map, first_member_of
 from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
 
 from .control import ControlWorker
@@ -384,7 +384,7 @@ def _check_keeps_quorum(settings: NodeSettings, keys: NodeKeys, tier_map: TierMa
     """A voter's key may be revoked, as when its machine is stolen. WrongSettings if half of them
     are missing: that is an incomplete copy of the directory, and would end the quorum."""
     ids = [member.id for member in tier_map.voters] or [settings.id, *dict(settings.peers)]
-    voters = set(map(first_shard_of, ids))
+    voters = set(map(first_member_of, ids))
     if missing := sorted(voters - dict(keys.nodes).keys()):
         if 2 * len(missing) >= len(voters):
             raise WrongSettings(

@@ -21,7 +21,7 @@ from tiercluster.tiermap import (
     decode_command,
     decode_state,
     encode_state,
-    first_shard_of,
+    first_member_of,
 )
 from tiercluster.tiermap.raft import (
     Application,
@@ -257,9 +257,9 @@ def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> R
     if keys is None:
         return None
     voters = {node for node, _ in peers}
-    # A shard has the key of its node. But a key identifies the sender, so it stands for one voter.
+    # A machine's members share a key. But a key identifies the sender, so it stands for one voter.
     own_keys = voters & {node for node, _ in keys.nodes}
-    voter_of = {first_shard_of(node): node for node in sorted(voters - own_keys)}
+    voter_of = {first_member_of(node): node for node in sorted(voters - own_keys)}
     voter_of |= {node: node for node in own_keys}
     known = tuple((voter_of[node], public) for node, public in keys.nodes if node in voter_of)
     missing = sorted(voters - {node for node, _ in known})
