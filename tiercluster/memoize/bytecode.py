@@ -182,11 +182,13 @@ def _steps(code: CodeType) -> Iterator[_Step]:
         name = _SYNONYMS.get(one.opname, one.opname)
         if name in _FILLERS:
             extra = effect
-        elif parts := _FAST.findall(name):  # Python 3.13 merges two that are on one line
-            variables = one.argval if len(parts) > 1 else (one.argval,)
+        elif opnames := _FAST.findall(name):  # Python 3.13 merges two that are on one line
+            variables = one.argval if len(opnames) > 1 else (one.argval,)
             effect -= dis.stack_effect(one.opcode, one.arg)
-            for part, variable in zip(parts, variables, strict=True):
-                yield _Step(part, variable, effect + (1 if part == "LOAD_FAST" else -1), one.offset)
+            for opname, variable in zip(opnames, variables, strict=True):
+                yield _Step(
+                    opname, variable, effect + (1 if opname == "LOAD_FAST" else -1), one.offset
+                )
                 effect = 0
         elif one.opcode in _JUMPS:
             yield _Step(name, one.argval, None, one.offset)

@@ -4,7 +4,7 @@ No hit depends on it, so any of its entries may be missing. They are in an inter
 the function's namespace in hexadecimal, by which nodes check rights, and a hash of its name:
 
     NAMESPACE:FUNCTION:r{ARGUMENTS}:VERSION:INPUTS   a `Record`; empty once it was invalidated
-    NAMESPACE:FUNCTION:vVERSION                      the `Parts` of one version of the code
+    NAMESPACE:FUNCTION:vVERSION                      the `Symbols` of one version of the code
     NAMESPACE:FUNCTION:hits, ...:saved               counters; the second is in microseconds
 
 Any writer can store any bytes here. So all entries are read by `_read`, and one counts as missing
@@ -65,10 +65,10 @@ from .reports import CachedResult, FunctionStats, visible
 
 T = TypeVar("T")
 
-MAX_PARTS: Final = 1000  # of a version, and inputs of a result; a change of others is not named
+MAX_SYMBOLS: Final = 1000  # of a version, and inputs of a result; a change of others is not named
 MAX_LABEL_CHARS: Final = 200
 MAX_ENTRY_BYTES: Final = 2**20
-MAX_ENTRY_ITEMS: Final = 3 * MAX_PARTS + 20  # in its CBOR: a part has three
+MAX_ENTRY_ITEMS: Final = 3 * MAX_SYMBOLS + 20  # in its CBOR: a symbol has three
 MAX_MARKED: Final = 10_000  # results that `Catalog.clear` marks as invalidated
 MAX_CHECKED: Final = 50  # functions in a limited listing; each takes a few round trips
 KEPT_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outlives it
@@ -108,7 +108,7 @@ class Record:
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class Symbols:
     digests: Digests
 
 
@@ -116,7 +116,7 @@ def shortened(digests: Mapping[str, bytes]) -> Digests:
     """Enough of each fingerprint to tell that it has changed."""
     return tuple(
         (visible(label.replace("\0", "."))[:MAX_LABEL_CHARS], digest[:4])
-        for label, digest in islice(digests.items(), MAX_PARTS)
+        for label, digest in islice(digests.items(), MAX_SYMBOLS)
     )
 
 
@@ -133,15 +133,15 @@ class Catalog:
         self.start = _start(api.space.name, prefix)
         self._added = "", 0.0  # the last version, and until when not to add it again
 
-    def add(self, record: Record, parts: Mapping[str, bytes], flags: int) -> Procedure[None]:
+    def add(self, record: Record, symbols: Mapping[str, bytes], flags: int) -> Procedure[None]:
         """``flags``: those of the result's entry, with which the record survives a crash."""
         is_costly, kind = record.cost_s >= COSTLY_S, bytes((RAW | flags & PERSISTENT,))
         ttl_s = _extended(record.ttl_s, KEPT_S if is_costly else BRIEFLY_KEPT_S)
         key, now = _record_key(self.start, record.key), monotonic()
         writes = [StoreOp(Mode.SET, (key,), (_packed(record),), kind, ttl_s)]
-        if parts and (is_costly or self._added[0] != record.version or now > self._added[1]):
+        if symbols and (is_costly or self._added[0] != record.version or now > self._added[1]):
             self._added = record.version, now + REWRITE_S
-            key, data = self._version_key(record.version), _packed(Parts(shortened(parts)))
+            key, data = self._version_key(record.version), _packed(Symbols(shortened(symbols)))
             writes.append(OnceStoreOp(Mode.ADD, (key,), (data,), kind, _extended(ttl_s, REWRITE_S)))
         with suppress(TierclusterError):
             for write in writes:
@@ -195,9 +195,9 @@ class Catalog:
         keys = yield from _scan(self._own, f"{self.start}r", most)
         return [*filter(None, (yield from _read(keys, _record)).values())]
 
-    def parts(self, version: str) -> Procedure[Digests | None]:
-        (parts,) = (yield from _read([self._version_key(version)], _parts)).values()
-        return parts.digests if parts else None
+    def symbols(self, version: str) -> Procedure[Digests | None]:
+        (symbols,) = (yield from _read([self._version_key(version)], _symbols)).values()
+        return symbols.digests if symbols else None
 
     def results(self, version: str) -> Procedure[list[CachedResult]]:
         """The stored results, newest first. ``version``: the current one."""
@@ -324,7 +324,7 @@ def _extended(ttl_s: float | None, by_s: float) -> float | None:
     return None if ttl_s is None else min(ttl_s + by_s, MAX_TTL_S)
 
 
-def _packed(entry: Record | Parts) -> bytes:
+def _packed(entry: Record | Symbols) -> bytes:
     return codec.dumps(codec.to_plain(entry))
 
 
@@ -349,8 +349,8 @@ def _record_or_mark(encoded_key: bytes, data: bytes | None) -> Record | bytes | 
     return data if data == _MARK else _record(encoded_key, data)
 
 
-def _parts(encoded_key: bytes, data: bytes | None) -> Parts | None:
-    return _unpacked(Parts, data)
+def _symbols(encoded_key: bytes, data: bytes | None) -> Symbols | None:
+    return _unpacked(Symbols, data)
 
 
 def _count(encoded_key: bytes, data: bytes | None) -> int:
@@ -375,8 +375,8 @@ class _ShortGetOp(GetOp):
         super().__init__(keys)
         self.left_out: set[bytes] = set()
 
-    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
-        self.left_out.update(self.keys[at] for at in super().read_reply(part, reply))
+    def read_reply(self, symbol: KeyIndices, reply: Reply) -> KeyIndices:
+        self.left_out.update(self.keys[at] for at in super().read_reply(symbol, reply))
         return ()
 
 

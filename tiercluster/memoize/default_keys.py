@@ -498,7 +498,7 @@ class DefaultKeys:
                 continue
             start, name = module_name(vars(module)), path.rpartition(".")[2]
             labels = f"class {start}.{name}", f"function {start}.{path}"
-            is_reached = any(label in reach.parts for reach in call.reaches for label in labels)
+            is_reached = any(label in reach.symbols for reach in call.reaches for label in labels)
             if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):
                 self.warn(
                     f"finds {start}.{path} through a pickle, and will not notice changes of its "

@@ -90,7 +90,7 @@ class Explainer:
         )
         self._recent.append(record)
         self._unstored.put(call.key, "")
-        return self.catalog.add(record, self._parts(call), stored.flags)
+        return self.catalog.add(record, self._symbols(call), stored.flags)
 
     def explain(self, call: Call) -> Procedure[Explanation]:
         if not (yield from self._api.exists(call.key)):
@@ -130,19 +130,19 @@ class Explainer:
     def _differences(self, call: Call, records: Sequence[Record]) -> Procedure[list[str]]:
         """The labels in which the call differs from the most similar record, or else the newest."""
         records = sorted(records, key=lambda one: -one.stored_at)
-        inputs, parts = shortened(call.inputs), shortened(self._parts(call))
+        inputs, symbols = shortened(call.inputs), shortened(self._symbols(call))
         in_code: dict[str, list[str]] = {call.version: []}
         for version in (one.version for one in records):
             if version not in in_code and len(in_code) <= MAX_COMPARED_VERSIONS:
-                then = yield from self.catalog.parts(version)
-                in_code[version] = _changed(then or parts, parts) or ["its code or globals"]
+                then = yield from self.catalog.symbols(version)
+                in_code[version] = _changed(then or symbols, symbols) or ["its code or globals"]
         known = [one for one in records if one.version in in_code]
         found = [_changed(one.inputs, inputs) + in_code[one.version] for one in known]
         return min(found, key=len, default=[])
 
-    def _parts(self, call: Call) -> dict[str, bytes]:
+    def _symbols(self, call: Call) -> dict[str, bytes]:
         default = self._keys.default
-        return {} if default is None else {**default.options, **call.reaches[0].parts}
+        return {} if default is None else {**default.options, **call.reaches[0].symbols}
 
 
 def _changed(then: Digests, now: Digests) -> list[str]:

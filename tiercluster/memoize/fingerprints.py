@@ -7,7 +7,7 @@ refused with TypeError.
 
 A fingerprint covers types, the order of a dict, time zones and every attribute. It ignores object
 identity (``is``, ``id``) and the order of a set, which Python does not keep stable. Arrays and
-tables are described by the parts that they are serialized as, not by their layout in memory.
+tables are described by the components that they are serialized as, not by their layout in memory.
 
 Code and files appear only by name here. A `Description` collects them, so that `reach` and `files`
 can add their contents. See docs/decisions/0030-cached-functions.md.
@@ -208,7 +208,7 @@ class Description:
         if hasattr(kind, "__cache_key__"):
             return self._identified(value, value.__cache_key__(), self._hash_by, levels)
         if shape := registered_shape(kind):
-            return self._identified(value, shape.parts(value), {}, levels)
+            return self._identified(value, shape.components(value), {}, levels)
         return self._code(value, levels) or self._object(value, levels)
 
     def _each(self, items: Collection[Any], levels: int) -> list[Any]:
@@ -247,7 +247,7 @@ class Description:
         if name.startswith("torch.") and hasattr(value, "requires_grad"):
             self._note_tensors()
         shape = library_shape(type(value))
-        return [name, *self._exact({})._each((shape.key or shape.parts)(value), levels)]
+        return [name, *self._exact({})._each((shape.key or shape.components)(value), levels)]
 
     def _code(self, value: Any, levels: int) -> list[Any] | None:
         """Describe a function, class or module; None for anything else."""
@@ -308,8 +308,11 @@ class Description:
 
     def _object(self, value: Any, levels: int) -> Any:
         kind = type(value)
-        if module_of(kind) in (*_TYPING, "types") and (parts := type_parts(value)) is not value:
-            return ["hint", self.of(parts, levels)]
+        if (
+            module_of(kind) in (*_TYPING, "types")
+            and (structure := type_structure(value)) is not value
+        ):
+            return ["hint", self.of(structure, levels)]
         # Flask's ``current_user`` looks alike for all users.
         if _is_disguised(value) or value.__class__ is not kind:
             raise TypeError(f"a {kind.__qualname__} is only a proxy for another object")
@@ -337,8 +340,8 @@ class Description:
         # pathlib's own slots are caches.
         added = {name: one for name, one in attributes(path).items() if not hasattr(Path, name)}
         parsed = (PureWindowsPath if isinstance(path, PureWindowsPath) else PurePath)(str(path))
-        if (parts := (path.drive, path.parts)) != (parsed.drive, parsed.parts):
-            added["parts"] = parts  # Python 3.11 prints some different paths alike
+        if (segments := (path.drive, path.parts)) != (parsed.drive, parsed.parts):
+            added["parts"] = segments  # Python 3.11 prints some different paths alike
         return ["path", self._class(type(path)), name, self.of(added, levels)]
 
     def _counts_by_state(self, kind: type) -> bool:
@@ -364,8 +367,8 @@ def _imported_name(value: Any) -> str | None:
     homes = ("numpy", "scipy.special") if kind.__name__ == "ufunc" else (module_of(value),)
     for home in homes if isinstance(name, str) else ():
         found: Any = (module := sys.modules.get(home))
-        for part in str(name).split("."):
-            found = (globals_in(found) or own_attribute(found, "__dict__", {})).get(part)
+        for attribute in str(name).split("."):
+            found = (globals_in(found) or own_attribute(found, "__dict__", {})).get(attribute)
         found = found.__func__ if type(found) in (classmethod, staticmethod) else found
         if found is value and module is not None and not is_users(module):
             return f"{home}.{name}"
@@ -466,7 +469,7 @@ def _state(value: Any, counts_by_state: bool) -> tuple[Any, ...]:
     state = (_native_state(native_base(kind), value), _without_notes(attributes(value)))
     if state[0] is None and not state[1] and is_proxy(kind):
         raise TypeError(f"a {kind.__qualname__} keeps its state elsewhere")
-    return state if alias is None else (*state, type_parts(alias))
+    return state if alias is None else (*state, type_structure(alias))
 
 
 def _without_notes(held: dict[str, Any]) -> dict[str, Any]:
@@ -530,7 +533,7 @@ def _distribution_state(frozen: Any) -> tuple[Any, ...] | None:
     return (attributes(frozen) | {"dist": frozen.dist.name}, own)
 
 
-def type_parts(hint: Any, within: tuple[int, ...] = ()) -> Any:
+def type_structure(hint: Any, within: tuple[int, ...] = ()) -> Any:
     """Decompose a type hint such as ``Box[int | None]`` into values that have fingerprints, so that
     instances of ``Box[int]`` and ``Box[str]`` get different keys. ``within``: the ids of the
     enclosing definitions, to which a recursive alias refers.
@@ -541,18 +544,18 @@ def type_parts(hint: Any, within: tuple[int, ...] = ()) -> Any:
     form = type(hint).__name__  # all that tells ``Tuple`` from ``Tuple[()]``
     if (origin := get_origin(hint)) is not None and origin is not hint:
         kind = "unpacked" if getattr(hint, "__unpacked__", False) else "generic"  # ``*tuple[int]``
-        return (kind, form, type_parts([origin, *get_args(hint)], within))
+        return (kind, form, type_structure([origin, *get_args(hint)], within))
     if type(hint) in (list, tuple):  # the parameters of a `Callable`
-        return (form, *(type_parts(one, within) for one in hint))
+        return (form, *(type_structure(one, within) for one in hint))
     if not isinstance(hint, type) and _is_typing_constant(hint):
         return ("constant", repr(hint))
     if module_of(type(hint)) in (*_TYPING, "annotationlib") and form in _DEFINITIONS:
         held = [(name, getattr(hint, name)) for name in _DEFINITIONS[form] if hasattr(hint, name)]
-        return (form, module_of(hint), repr(hint), type_parts(held, (*within, id(hint))))
+        return (form, module_of(hint), repr(hint), type_structure(held, (*within, id(hint))))
     if module_of(type(hint)) == "pydantic.fields":  # a `Field(...)` in `Annotated`; it has no `==`
         unset = sys.modules["pydantic_core"].PydanticUndefined
         given = {name: one for name, one in attributes(hint).items() if one is not unset}
-        return ("field", given | {"metadata": type_parts(given.get("metadata"))})
+        return ("field", given | {"metadata": type_structure(given.get("metadata"))})
     if (module_of(type(hint)), type(hint).__name__) == _PYDANTIC_CONSTRAINTS:
         return ("constraints", attributes(hint))
     return hint

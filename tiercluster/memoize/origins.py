@@ -82,8 +82,10 @@ def _is_library(package: str, path: str) -> bool:
     if is_installed(path) or path.endswith(".so"):
         return True
     # ``pip install --target`` puts libraries anywhere, even beside the user's modules.
-    parts = path.removesuffix(".py").split(os.sep)
-    roots = (os.sep.join(parts[:at]) for at, part in enumerate(parts) if part == package)
+    segments = path.removesuffix(".py").split(os.sep)
+    roots = (
+        os.sep.join(segments[:at]) for at, segment in enumerate(segments) if segment == package
+    )
     return any(package in _installed_in(root) for root in roots)
 
 

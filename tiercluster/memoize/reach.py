@@ -3,7 +3,7 @@
     function --> its globals, closure variables, defaults and imports --> their values
         ^------- the functions, classes and modules in those values <-------'
 
-Each becomes a *part*: a label such as ``global shop.RATES``, and a fingerprint. The walk ends at
+Each becomes a *symbol*: a label such as ``global shop.RATES``, and a fingerprint. The walk ends at
 installed libraries. It is repeated only when one of its guards fails.
 See docs/decisions/0063-what-a-function-reads.md.
 """
@@ -46,7 +46,7 @@ from .fingerprints import (
     StandsFor,
     is_proxy,
     own_attribute,
-    type_parts,
+    type_structure,
 )
 from .imports import absolute_name, first_unimported, source_files
 from .origins import (
@@ -195,14 +195,14 @@ class Reach:
     function changed them; see `adopt_changes`.
 
     Attributes:
-        parts: The fingerprint of each definition and variable, by label.
-        digest: The hash of all parts.
+        symbols: The fingerprint of each definition and variable, by label.
+        digest: The hash of all symbols.
         classes: The label of each class, by its id.
         paths: The paths in the variables.
         directories: Those of the modules whose ``__file__`` the code reads.
         unimported: The user's modules that the code may import, and that nothing has imported yet.
         outsides: The ``depends_on`` of the cached functions that were reached.
-        warnings: What the code reads that is not in ``parts``.
+        warnings: What the code reads that is not in ``symbols``.
         unseen_defaults: The same for the root's defaults, by parameter. They matter only if used.
         mentioned: The attributes that the code reads, and its strings.
     """
@@ -216,7 +216,7 @@ class Reach:
         reverted: frozenset[tuple[int, str]],
         labels: MergingLabels | None = None,
     ) -> None:
-        self.parts: dict[str, bytes] = {}
+        self.symbols: dict[str, bytes] = {}
         self.classes: dict[int, str] = {}
         self.has_tensors = False  # as in `Description`
         self.paths: set[str] = set()
@@ -248,10 +248,10 @@ class Reach:
         self._options(None, "the decorator", context)
         self._walk()
         has_copies = len(self._scripts) > 1 and labels is None
-        self.digest = digest_of(sorted((self._merged() if has_copies else self.parts).items()))
+        self.digest = digest_of(sorted((self._merged() if has_copies else self.symbols).items()))
 
     def _merged(self) -> dict[str, bytes]:
-        """The parts, with equal copies counted once.
+        """The symbols, with equal copies counted once.
 
         Whenever cloudpickle loads an instance of a script's class, in a worker or back in the
         driver, it replaces the methods by copies with their own globals and helpers. So assume that
@@ -260,11 +260,11 @@ class Reach:
         for _ in range(MAX_MERGING_WALKS):
             labels = MergingLabels(distinct)
             walk = Reach(*self._origin, self._reverted, labels)
-            parts = [(labels.hashed(label), part) for label, part in walk.parts.items()]
-            if not (differing := _differing(parts)):
-                return dict(parts)
+            symbols = [(labels.hashed(label), symbol) for label, symbol in walk.symbols.items()]
+            if not (differing := _differing(symbols)):
+                return dict(symbols)
             distinct |= differing
-        return self.parts
+        return self.symbols
 
     def is_current(self) -> bool:
         return self._guards.hold()
@@ -288,8 +288,8 @@ class Reach:
         )
 
     def adopt_changes(self) -> list[str]:
-        """Call this when the function has run. Returns the labels of the parts that something else
-        must have changed meanwhile; the result then belongs to neither state.
+        """Call this when the function has run. Returns the labels of the symbols that something
+        else must have changed meanwhile; the result then belongs to neither state.
 
         A variable that the code itself changes (a memo, a model that is loaded on first use) goes
         on counting as it was before, until something else changes it. Otherwise each call would
@@ -299,11 +299,13 @@ class Reach:
         now = Reach(*self._origin, frozenset())
         if now.digest == self.digest:  # at most, equal copies have come or gone
             return []
-        changed = [label for label, one in self.parts.items() if now.parts.get(label, one) != one]
+        changed = [
+            label for label, one in self.symbols.items() if now.symbols.get(label, one) != one
+        ]
         own = {label: writers for label in changed if (writers := self._writers(label, now))}
         for label, writers in own.items():
             before = self._variables[label]
-            _own_changes.put(before.place, _OwnChange(now.parts[label], before, writers))
+            _own_changes.put(before.place, _OwnChange(now.symbols[label], before, writers))
         return [label for label in changed if label not in own]
 
     def _writers(self, label: str, now: Reach) -> frozenset[str]:
@@ -327,7 +329,7 @@ class Reach:
                 self._visited.add(visit)
                 self._visiting = label
                 described = self._definition(self._labels.hashed(label), definition, context)
-                self.parts[label] = digest_of([self.parts.get(label), described])
+                self.symbols[label] = digest_of([self.symbols.get(label), described])
             if not self._queue:
                 self._settle_doubts()
 
@@ -380,14 +382,14 @@ class Reach:
         *,
         is_log: bool = False,
     ) -> str:
-        """Add a variable as a part, and queue the definitions in its value. Returns its label.
+        """Add a variable as a symbol, and queue the definitions in its value. Returns its label.
         ``is_log``: if it is a path, this use only appends to the file."""
         number = self._rules_number(context)
         label = self._labels.of(owner, f"{label} (hash_by #{number})" if number else label)
         if label not in self._variables:
             variable = self._read((id(owner), name), label, getter, context)
             self._variables[label] = variable = self._before_own_change(label, variable)
-            self.parts[label] = variable.digest
+            self.symbols[label] = variable.digest
             self.has_tensors |= variable.has_tensors
         variable = self._variables[label]
         self.paths.update(() if is_log else variable.paths)
@@ -686,11 +688,11 @@ class Reach:
             self._if_read(name, partial(self._variable, *how))
 
 
-def _differing(parts: Sequence[tuple[str, bytes]]) -> set[str]:
+def _differing(symbols: Sequence[tuple[str, bytes]]) -> set[str]:
     """The names that several unequal things have. A function's defaults and attributes are parts of
     their own, named after it, so equal functions must all have them, and equal ones."""
-    last, counts = dict(parts), Counter(name for name, _ in parts)
-    unequal = {name for name, part in parts if last[name] != part}
+    last, counts = dict(symbols), Counter(name for name, _ in symbols)
+    unequal = {name for name, symbol in symbols if last[name] != symbol}
     return unequal | {
         owner
         for owner, count in counts.items()
@@ -884,7 +886,9 @@ def _fields(kind: type) -> list[Any]:
     """What a class declares to `enum`, `namedtuple`, `dataclasses`, pydantic or attrs."""
     held, found = vars(kind), list[Any]()
     with suppress(NameError):  # since Python 3.14 they are evaluated only now
-        found += [(name, type_parts(one)) for name, one in inspect.get_annotations(kind).items()]
+        found += [
+            (name, type_structure(one)) for name, one in inspect.get_annotations(kind).items()
+        ]
     if issubclass(kind, Enum):
         for name, member in kind.__members__.items():
             own = {name: one for name, one in vars(member).items() if not name.endswith("_")}
@@ -897,7 +901,9 @@ def _fields(kind: type) -> list[Any]:
             options = attributes(field).items()
             unset = type(dataclasses.MISSING)  # a worker has a copy of it
             found.append({n: one for n, one in options if n[0] != "_" and type(one) is not unset})
-    found += [(name, type_parts(one)) for name, one in held.get("__pydantic_fields__", {}).items()]
+    found += [
+        (name, type_structure(one)) for name, one in held.get("__pydantic_fields__", {}).items()
+    ]
     found += [attributes(one) for one in held.get("__private_attributes__", {}).values()]
     if "__pydantic_decorators__" in held:
         groups = attributes(held["__pydantic_decorators__"]).values()

@@ -31,12 +31,12 @@ MODEL: Final = "pydantic.main:BaseModel"
 URL: Final = "pydantic.networks:AnyUrl"
 
 
-def exactly(kind: type, part: Any) -> Any:
-    """Return the part; ValueError if it is of another type. The writer may have put a range of
+def exactly(kind: type, component: Any) -> Any:
+    """Return the component; ValueError if it is of another type. The writer may have put a range of
     2**60 numbers where a list is expected."""
-    if type(part) is not kind:
-        raise ValueError(f"expected {kind.__name__}, found {type(part).__name__}")
-    return part
+    if type(component) is not kind:
+        raise ValueError(f"expected {kind.__name__}, found {type(component).__name__}")
+    return component
 
 
 # --- Texts ----------------------------------------------------------------------------------------

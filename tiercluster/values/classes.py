@@ -80,21 +80,21 @@ def class_named(name: str) -> type | None:
     """Look the class up in the dicts of a module and of classes only. Any attribute of a lazy
     module or of a proxy, even ``__dict__`` or ``__class__``, could run code or import a module."""
     module, _, path = name.partition(":")
-    parts = path.split(".")
+    names = path.split(".")
     if module == SCRIPT and (scope := current_scope.get()) is not None:
-        own = _class_within(scope.script.get(parts[0]), parts[1:])
+        own = _class_within(scope.script.get(names[0]), names[1:])
         for kind in (own, scope.of_call.get(name), scope.of_function.get(name)):
             if kind is not None:
                 return kind
-    return _class_within(sys.modules.get(module), parts)
+    return _class_within(sys.modules.get(module), names)
 
 
-def _class_within(found: Any, parts: list[str]) -> type | None:
-    for part in parts:
+def _class_within(found: Any, names: list[str]) -> type | None:
+    for name in names:
         if issubclass(type(found), type):
-            found = _CLASS_DICT.__get__(found).get(part)
+            found = _CLASS_DICT.__get__(found).get(name)
         elif issubclass(type(found), ModuleType):
-            found = _MODULE_DICT.__get__(found).get(part)
+            found = _MODULE_DICT.__get__(found).get(name)
         else:
             return None
     return found if issubclass(type(found), type) else None

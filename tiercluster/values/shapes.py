@@ -1,10 +1,10 @@
 """Python's types in CBOR and JSON: a value is read back equal and of its type, or is not written.
 
 So types are matched exactly, never by a base class. Those that CBOR lacks are stored under tag 27,
-as a name and its parts; a class of the application is named ``module:class``. Anyone who may write
-a key controls the names that others read. So the reader finds only classes that are already loaded,
-makes their objects without calling them, and checks the type of each part before using it. The
-rules for texts, attributes and keys are in `allowed`.
+as a name and its components; a class of the application is named ``module:class``. Anyone who may
+write a key controls the names that others read. So the reader finds only classes that are already
+loaded, makes their objects without calling them, and checks the type of each component before using
+it. The rules for texts, attributes and keys are in `allowed`.
 
 The shapes of arrays and tables are in `arrays`, and named ``library.class``. Their data is not in
 the CBOR, but in `sections` that follow it. The application adds shapes with `register_type`.
@@ -89,10 +89,11 @@ _TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself
 
 
 class Shape(NamedTuple):
-    """``parts`` takes an object apart, and ``make`` makes it of its class and those parts.
-    ``key`` replaces ``parts`` for an argument, which need not be fit to be stored."""
+    """``components`` takes an object apart, and ``make`` makes it of its class and those
+    components. ``key`` replaces ``components`` for an argument, which need not be fit to be
+    stored."""
 
-    parts: Callable[[Any], Collection[Any]]
+    components: Callable[[Any], Collection[Any]]
     make: Callable[..., Any]
     key: Callable[[Any], Collection[Any]] | None = None
 
@@ -123,9 +124,9 @@ def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:
     if kind not in _SHAPES and issubclass(kind, Section):
         sections.append(value)
         return cbor2.CBORTag(NAMED, [_SECTION])
-    parts = _each(_shape(kind).parts(value), levels - 1, sections)
+    components = _each(_shape(kind).components(value), levels - 1, sections)
     name = kind.__name__ if kind in _SHAPES else _stored_name(kind)
-    return cbor2.CBORTag(NAMED, [checked_text(name), *parts])
+    return cbor2.CBORTag(NAMED, [checked_text(name), *components])
 
 
 def _stored_name(kind: type) -> str:
@@ -191,39 +192,39 @@ def _flat(mapping: Mapping[Any, Any]) -> list[Any]:
     return list(chain.from_iterable(mapping.items()))
 
 
-def _member_parts(members: Collection[Any]) -> list[Any]:
-    parts = list(members)
-    set(checked_keys(parts))  # as the reader will
-    return parts
+def _member_components(members: Collection[Any]) -> list[Any]:
+    components = list(members)
+    set(checked_keys(components))  # as the reader will
+    return components
 
 
-def _of_members(kind: type, *parts: Any) -> Any:
-    return kind(checked_keys(parts))
+def _of_members(kind: type, *components: Any) -> Any:
+    return kind(checked_keys(components))
 
 
-def _item_parts(mapping: Mapping[Any, Any]) -> list[Any]:
-    parts = _flat(_bare(mapping))
-    _paired(parts)  # as the reader will
-    return parts
+def _item_components(mapping: Mapping[Any, Any]) -> list[Any]:
+    components = _flat(_bare(mapping))
+    _paired(components)  # as the reader will
+    return components
 
 
-def _ordered_parts(mapping: OrderedDict[Any, Any]) -> list[Any]:
+def _ordered_components(mapping: OrderedDict[Any, Any]) -> list[Any]:
     """A state dict of PyTorch has the versions of its layers in an attribute, which comes last."""
     if vars(mapping).keys() != {"_metadata"}:
-        return _item_parts(mapping)
-    return [*_item_parts(dict(mapping)), exactly(OrderedDict, vars(mapping)["_metadata"])]
+        return _item_components(mapping)
+    return [*_item_components(dict(mapping)), exactly(OrderedDict, vars(mapping)["_metadata"])]
 
 
-def _of_ordered(kind: type, *parts: Any) -> Any:
-    if not len(parts) % 2:
-        return kind(_paired(parts))
-    made = kind(_paired(parts[:-1]))
-    made._metadata = exactly(OrderedDict, parts[-1])
+def _of_ordered(kind: type, *components: Any) -> Any:
+    if not len(components) % 2:
+        return kind(_paired(components))
+    made = kind(_paired(components[:-1]))
+    made._metadata = exactly(OrderedDict, components[-1])
     return made
 
 
-def _paired(parts: Sequence[Any]) -> dict[Any, Any]:
-    return dict(zip(checked_keys(parts[::2]), parts[1::2], strict=True))
+def _paired(components: Sequence[Any]) -> dict[Any, Any]:
+    return dict(zip(checked_keys(components[::2]), components[1::2], strict=True))
 
 
 def _attributes_error(item: Any) -> TypeError:
@@ -274,8 +275,10 @@ def _as_text(max_chars: int, text_of: Callable[[Any], str] = exact_text) -> Shap
     )
 
 
-def _as_arguments(parts: Callable[[Any], Sequence[Any]], *signatures: tuple[type, ...]) -> Shape:
-    """For a class that is called with its parts, whose types must be one of the ``signatures``."""
+def _as_arguments(
+    components: Callable[[Any], Sequence[Any]], *signatures: tuple[type, ...]
+) -> Shape:
+    """For a class that is called with its components. Their types must be in ``signatures``."""
 
     def checked(arguments: Sequence[Any]) -> Sequence[Any]:
         if (found := tuple(map(type, arguments))) not in signatures:
@@ -283,21 +286,21 @@ def _as_arguments(parts: Callable[[Any], Sequence[Any]], *signatures: tuple[type
             raise ValueError(f"expected parts of the types {expected}, found {given!s:.100}")
         return arguments
 
-    return Shape(lambda item: checked(parts(item)), lambda kind, *found: kind(*checked(found)))
+    return Shape(lambda item: checked(components(item)), lambda kind, *found: kind(*checked(found)))
 
 
-def _defaultdict_parts(item: defaultdict[Any, Any]) -> list[Any]:
+def _defaultdict_components(item: defaultdict[Any, Any]) -> list[Any]:
     for name, factory in _FACTORIES.items():
         if item.default_factory is factory:
-            return [name, *_item_parts(item)]
+            return [name, *_item_components(item)]
     raise TypeError("the factory of this defaultdict cannot be stored; store dict() of it")
 
 
-def _of_defaultdict(kind: type, factory: Any, *parts: Any) -> Any:
-    return kind(None if factory is None else _FACTORIES[checked_text(factory)], _paired(parts))
+def _of_defaultdict(kind: type, factory: Any, *components: Any) -> Any:
+    return kind(None if factory is None else _FACTORIES[checked_text(factory)], _paired(components))
 
 
-def _clock_parts(item: datetime | time) -> list[Any]:
+def _clock_components(item: datetime | time) -> list[Any]:
     text = item.replace(tzinfo=None).isoformat()
     return [text] if item.tzinfo is None and not item.fold else [text, item.tzinfo, item.fold]
 
@@ -315,7 +318,7 @@ def has_true_key(zone: ZoneInfo) -> bool:
         return False
 
 
-def _zone_parts(zone: ZoneInfo) -> list[str]:
+def _zone_components(zone: ZoneInfo) -> list[str]:
     if not has_true_key(zone):
         raise TypeError("a time zone loaded from a file has no name; use ZoneInfo(name)")
     return [_zone_name(zone.key)]
@@ -333,21 +336,21 @@ _FACTORIES: dict[str | None, type | None] = {
     **{kind.__name__: kind for kind in (list, set, dict, tuple, int, float, bool, str, bytes)},
 }
 _SHAPES: dict[type, Shape] = {
-    tuple: Shape(lambda item: item, lambda kind, *parts: parts),
-    **dict.fromkeys((set, frozenset), Shape(_member_parts, _of_members)),
-    dict: Shape(_item_parts, lambda kind, *parts: _paired(parts)),
-    OrderedDict: Shape(_ordered_parts, _of_ordered),
-    Counter: Shape(_item_parts, lambda kind, *parts: kind(_paired(parts))),
-    defaultdict: Shape(_defaultdict_parts, _of_defaultdict),
+    tuple: Shape(lambda item: item, lambda kind, *components: components),
+    **dict.fromkeys((set, frozenset), Shape(_member_components, _of_members)),
+    dict: Shape(_item_components, lambda kind, *components: _paired(components)),
+    OrderedDict: Shape(_ordered_components, _of_ordered),
+    Counter: Shape(_item_components, lambda kind, *components: kind(_paired(components))),
+    defaultdict: Shape(_defaultdict_components, _of_defaultdict),
     bytearray: _as_arguments(lambda item: [bytes(item)], (bytes,)),
-    **dict.fromkeys((datetime, time), Shape(_clock_parts, _of_clock)),
+    **dict.fromkeys((datetime, time), Shape(_clock_components, _of_clock)),
     timedelta: _as_arguments(lambda it: [it.days, it.seconds, it.microseconds], (int, int, int)),
     range: _as_arguments(lambda item: [item.start, item.stop, item.step], (int, int, int)),
     timezone: _as_arguments(lambda zone: zone.__getinitargs__(), (timedelta,), (timedelta, str)),
     cbor2.CBORTag: Shape(  # by name, so that no reader interprets it
         lambda tag: [tag.tag, tag.value], lambda kind, tag, value: kind(exactly(int, tag), value)
     ),
-    ZoneInfo: Shape(_zone_parts, lambda kind, name: kind(_zone_name(name))),
+    ZoneInfo: Shape(_zone_components, lambda kind, name: kind(_zone_name(name))),
     Decimal: _as_text(MAX_TEXT_CHARS, str),  # exact_text would refuse NaN, which equals nothing
     **dict.fromkeys((PosixPath, PurePosixPath), _as_text(MAX_TEXT_CHARS)),
     **dict.fromkeys((IPv4Address, IPv4Interface, IPv4Network), _as_text(MAX_NAME_CHARS)),
@@ -404,7 +407,7 @@ def register_type(
 
     name = f"{module_of(cls)}:{cls.__qualname__}"
     earlier, _BY_NAME[name] = _BY_NAME.get(name, cls), cls
-    _REGISTERED[cls] = name, Shape(lambda item: [version, *shape.parts(item)], make)
+    _REGISTERED[cls] = name, Shape(lambda item: [version, *shape.components(item)], make)
     if module_of(cls) == SCRIPT:
         type.__setattr__(cls, _SHAPE, _REGISTERED[cls][1])
     if earlier is not cls:  # a notebook has defined it again
@@ -503,7 +506,7 @@ def _shape(kind: type) -> Shape:
     if issubclass(kind, Flag):
         return Shape(lambda item: [_flag_bits(kind, item.value)], _of_flags)
     if issubclass(kind, Enum):
-        return Shape(_enum_parts, _of_enum)
+        return Shape(_enum_components, _of_enum)
     if "__del__" in defined:  # it would run with the attributes that the writer has chosen
         raise TypeError(f"{kind.__qualname__} has a __del__ method; store its data instead")
     if issubclass(kind, tuple) and "_fields" in defined:
@@ -566,45 +569,54 @@ def _of_flags(kind: Any, bits: Any) -> Any:
     return made
 
 
-def _enum_parts(member: Enum) -> list[str]:
+def _enum_components(member: Enum) -> list[str]:
     if type(member).__members__.get(member.name) is not member:
         raise TypeError(f"{member!r} is not a member of its enum; store its value")
     return [member.name]
 
 
-def _of_enum(kind: type[Enum], *parts: Any) -> Enum:
-    if len(parts) != 1 or type(parts[0]) is not str or parts[0] not in kind.__members__:
+def _of_enum(kind: type[Enum], *components: Any) -> Enum:
+    if (
+        len(components) != 1
+        or type(components[0]) is not str
+        or components[0] not in kind.__members__
+    ):
         raise _changed(kind)
-    return kind.__members__[parts[0]]
+    return kind.__members__[components[0]]
 
 
-def _of_named_tuple(kind: Any, names: Any, *parts: Any) -> Any:
-    if exactly(str, names) != " ".join(kind._fields) or len(parts) != len(kind._fields):
+def _of_named_tuple(kind: Any, names: Any, *components: Any) -> Any:
+    if exactly(str, names) != " ".join(kind._fields) or len(components) != len(kind._fields):
         raise _changed(kind)
-    return tuple.__new__(kind, parts)
+    return tuple.__new__(kind, components)
 
 
 def _with_fields(kind: type, names: list[str]) -> Shape:
-    """The parts are all attributes of an object, each after its name. Unless these are just the
-    fields, a list of the fields follows, by which a reader sees whether the class has changed."""
+    """The components are all attributes of an object, each after its name. Unless these are just
+    the fields, a list of the fields follows, by which a reader sees whether the class has
+    changed."""
     if native_base(kind) is not object:
         raise TypeError(f"{kind.__qualname__} has state besides its fields")
     declared, listed = set(names), " ".join(names)
     words = set(listed.split())  # a field of a pydantic model may have a space in its name
     check = attribute_check(kind, names)
 
-    def parts(item: Any) -> list[Any]:
+    def components(item: Any) -> list[Any]:
         check(values := attributes(item))
         return _flat(values) if values.keys() == declared else [*_flat(values), listed]
 
-    def make(kind: type, *parts: Any) -> Any:
-        if not are_texts(given := parts[::2]):
+    def make(kind: type, *components: Any) -> Any:
+        if not are_texts(given := components[::2]):
             raise ValueError("the name of an attribute is not a string")
-        values = dict(zip(given, parts[1::2], strict=False))
-        is_same = set(parts[-1].split()) == words if len(parts) % 2 else values.keys() == declared
+        values = dict(zip(given, components[1::2], strict=False))
+        is_same = (
+            set(components[-1].split()) == words
+            if len(components) % 2
+            else values.keys() == declared
+        )
         if not is_same:
             raise _changed(kind)
         check(values)
         return with_attributes(kind, values)
 
-    return Shape(parts, make)
+    return Shape(components, make)

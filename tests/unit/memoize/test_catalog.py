@@ -195,7 +195,7 @@ def test_no_hit_depends_on_the_catalog(cache: Client) -> None:
 def test_beyond_its_limits_an_explanation_is_less_exact(
     project: Project, monkeypatch: Patch
 ) -> None:
-    monkeypatch.setattr(catalog, "MAX_PARTS", 1)
+    monkeypatch.setattr(catalog, "MAX_SYMBOLS", 1)
     monkeypatch.setattr(catalog, "MAX_MARKED", 1)
     app = project.load(APP)
     app.f(1), app.f(2)

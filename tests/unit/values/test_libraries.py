@@ -34,11 +34,11 @@ def assert_refused(value, advice):
 
 
 def assert_unread(value, changes, why):
-    """``changes``: the parts that a hostile writer replaces, by position."""
+    """``changes``: the components that a hostile writer replaces, by position."""
     shape = library_shape(type(value))
-    parts = dict(enumerate(shape.parts(value))) | changes
+    components = dict(enumerate(shape.components(value))) | changes
     with pytest.raises(ValueError, match=why):
-        shape.make(type(value), *parts.values())
+        shape.make(type(value), *components.values())
 
 
 def test_a_value_comes_back_as_it_was(library):

@@ -180,7 +180,7 @@ class _Source:
 
 
 class _Header:
-    """A FlatBuffer (https://flatbuffers.dev/internals). Its parts may point to the same bytes, so
+    """A FlatBuffer (https://flatbuffers.dev/internals). Its tables may point to the same bytes, so
     reading stops once its vectors and strings add up to more than its size."""
 
     def __init__(self, data: bytes) -> None:

@@ -28,8 +28,8 @@ def _key(array: Any) -> list[Any]:
 
 def _encode(array: Any) -> list[Any]:
     check_no_added_attributes(array, _OWN.__contains__, "store it separately")
-    _decode(*(parts := _state(array)))  # as the reader will
-    return parts
+    _decode(*(components := _state(array)))  # as the reader will
+    return components
 
 
 def _decode(data: Any, mask: Any, fill: Any, is_hard: bool) -> Any:

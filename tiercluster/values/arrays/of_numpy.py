@@ -73,7 +73,7 @@ def elements(array: Any) -> memoryview:
 
 
 def read_npy(section: Any, aligned: Any = ()) -> Any:
-    """The array on the section's own memory. ``aligned``: see `_alignment_parts`."""
+    """The array on the section's own memory. ``aligned``: see `_alignment_components`."""
     length = _HEADER_LENGTH.get(bytes(exactly(memoryview, section)[: len(_ASCII)]))
     if length is None:
         raise ValueError("an array is not in the .npy format")
@@ -166,7 +166,7 @@ def _rebuilt(dtype: Any, aligned: Iterator[Any]) -> Any:
     return numpy.dtype(layout, align=is_aligned)
 
 
-def _alignment_parts(dtype: Any) -> list[Any]:
+def _alignment_components(dtype: Any) -> list[Any]:
     """Which of its structures have ``align=True``, if any has: .npy keeps only their offsets."""
     aligned = tuple(_alignments(dtype))
     return [aligned] if any(aligned) else []
@@ -206,25 +206,25 @@ def _most_bytes(descr: Any, shape: tuple[int, ...] = ()) -> int:
 # --- shapes ---------------------------------------------------------------------------------------
 
 
-def _array_parts(array: Any) -> list[Any]:
+def _array_components(array: Any) -> list[Any]:
     if array.dtype.kind != "O" or array.dtype.metadata:
-        return [Npy(array), *_alignment_parts(array.dtype)]
+        return [Npy(array), *_alignment_components(array.dtype)]
     return [array.shape, array.flags.fnc, array.ravel(_order(array.flags.fnc)).tolist()]
 
 
-def _of_array(kind: type, *parts: Any) -> Any:
-    if len(parts) < 3:
-        return read_npy(*parts)
-    shape, is_fortran, items = parts
+def _of_array(kind: type, *components: Any) -> Any:
+    if len(components) < 3:
+        return read_npy(*components)
+    shape, is_fortran, items = components
     array = numpy.fromiter(exactly(list, items), object, len(items))
     sizes = [exactly(int, size) for size in exactly(tuple, shape)]
     return array.reshape(sizes, order=_order(exactly(bool, is_fortran)))
 
 
-def _scalar_parts(scalar: Any) -> list[Any]:
+def _scalar_components(scalar: Any) -> list[Any]:
     if scalar.dtype.names:
         _checked(numpy.asarray(scalar))  # as its readers will
-    return [_described(scalar.dtype), scalar.tobytes(), *_alignment_parts(scalar.dtype)]
+    return [_described(scalar.dtype), scalar.tobytes(), *_alignment_components(scalar.dtype)]
 
 
 def _of_scalar(kind: type, descr: Any, data: Any, aligned: Any = ()) -> Any:
@@ -238,8 +238,8 @@ def _of_scalar(kind: type, descr: Any, data: Any, aligned: Any = ()) -> Any:
 
 _SCALARS = frozenset(numpy.dtype(code).type for code in "?bhilqBHILQefdFDmMSUV")
 SHAPES: Final[dict[type, Shape]] = {
-    numpy.ndarray: Shape(_array_parts, _of_array),
-    **dict.fromkeys(_SCALARS, Shape(_scalar_parts, _of_scalar)),
+    numpy.ndarray: Shape(_array_components, _of_array),
+    **dict.fromkeys(_SCALARS, Shape(_scalar_components, _of_scalar)),
     # Not by way of an array, which drops the zeros at their end.
     numpy.str_: Shape(lambda text: ["".join(text)], lambda kind, text: kind(exactly(str, text))),
     numpy.bytes_: Shape(

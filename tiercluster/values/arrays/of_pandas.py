@@ -78,8 +78,13 @@ class _Columns(Section):
         return digest(self.buffers())
 
 
-def _frame_parts(frame: Any) -> list[Any]:
-    return [_notes(frame), _axis_part(frame.index), _axis_part(frame.columns), *_runs(frame)]
+def _frame_components(frame: Any) -> list[Any]:
+    return [
+        _notes(frame),
+        _axis_component(frame.index),
+        _axis_component(frame.columns),
+        *_runs(frame),
+    ]
 
 
 def _runs(frame: Any) -> Iterator[Any]:
@@ -143,8 +148,8 @@ def _joined(pieces: list[Any], width: int) -> Any:
     return pandas.concat(pieces, axis=1, ignore_index=True)
 
 
-def _series_parts(series: Any) -> list[Any]:
-    return [_notes(series), _axis_part(series.index), _name(series.name), _values(series)]
+def _series_components(series: Any) -> list[Any]:
+    return [_notes(series), _axis_component(series.index), _name(series.name), _values(series)]
 
 
 def _of_series(kind: Any, notes: Any, rows: Any, name: Any, values: Any) -> Any:
@@ -215,15 +220,15 @@ class _Zeros(Section):
         return None
 
 
-def _axis_part(index: Any) -> Any:
+def _axis_component(index: Any) -> Any:
     """A range needs no `_Zeros` here: it is as long as the columns that it labels."""
     return (_range(index), *_names(index)) if type(index) is pandas.RangeIndex else index
 
 
-def _axis(part: Any) -> Any:
-    if type(part) is not tuple:
-        return _index(part)
-    labels, name = part
+def _axis(component: Any) -> Any:
+    if type(component) is not tuple:
+        return _index(component)
+    labels, name = component
     return pandas.RangeIndex(exactly(range, labels), name=_name(name))
 
 
@@ -231,23 +236,23 @@ def _range(index: Any) -> range:
     return range(index.start, index.stop, index.step)
 
 
-def _of_range(kind: type, part: Any, zeros: Any) -> Any:
-    index = _axis(exactly(tuple, part))
+def _of_range(kind: type, component: Any, zeros: Any) -> Any:
+    index = _axis(exactly(tuple, component))
     if len(index) != len(exactly(memoryview, zeros)):
         raise ValueError("a range has too many labels for its size")
     return index
 
 
-def _index(part: Any) -> Any:
-    if not isinstance(part, pandas.Index):
-        raise ValueError(f"expected an index, found {type(part).__name__}")
-    return part
+def _index(component: Any) -> Any:
+    if not isinstance(component, pandas.Index):
+        raise ValueError(f"expected an index, found {type(component).__name__}")
+    return component
 
 
-def _flat(part: Any) -> Any:
-    if isinstance(_index(part), pandas.MultiIndex):
+def _flat(component: Any) -> Any:
+    if isinstance(_index(component), pandas.MultiIndex):
         raise ValueError("a MultiIndex serves as categories or as a level; use to_flat_index()")
-    return part
+    return component
 
 
 def _labels(values: Any) -> Any:
@@ -335,7 +340,7 @@ def _sort_keys(index: Any) -> list[Any] | None:
     return [index.to_numpy()] if _is_plain(index.dtype) else None
 
 
-def _multi_parts(index: Any) -> list[Any]:
+def _multi_components(index: Any) -> list[Any]:
     levels = _levels([*index.levels])
     return [levels, _codes([*index.codes], levels), _names(index), index.sortorder]
 
@@ -375,7 +380,7 @@ def _of_multi(kind: Any, levels: Any, codes: Any, names: Any, sortorder: Any) ->
 # --- times ----------------------------------------------------------------------------------------
 
 
-def _times_parts(index: Any) -> list[Any]:
+def _times_components(index: Any) -> list[Any]:
     zone = getattr(index, "tz", None)
     moments = (index if zone is None else index.tz_convert(None)).to_numpy()
     try:  # a name says nothing of holidays, and another zone may no longer fit the frequency
@@ -384,7 +389,7 @@ def _times_parts(index: Any) -> list[Any]:
         freq = None
     if freq != index.freq or calendar_of(freq) != calendar_of(index.freq):
         raise TypeError(f"the frequency {index.freq} would be lost; set the index's freq to None")
-    return [moments, _zone_part(zone), index.freqstr, *_names(index)]
+    return [moments, _zone_component(zone), index.freqstr, *_names(index)]
 
 
 def _of_times(kind: type, moments: Any, zone: Any, freq: Any, name: Any) -> Any:
@@ -429,46 +434,46 @@ def _are_steps_apart(first: Any, last: Any, steps: int, offset: Any) -> bool:
     return bool(first + steps * offset == last or first + (steps + 1) * offset == last + offset)
 
 
-def _freq(part: Any) -> Any:
-    if len(exactly(str, part)) > MAX_FREQ_CHARS:
+def _freq(component: Any) -> Any:
+    if len(exactly(str, component)) > MAX_FREQ_CHARS:
         raise ValueError(f"a frequency has more than {MAX_FREQ_CHARS} characters")
-    if _LONG_SUFFIX.search(part):  # pandas keeps each suffix that it has parsed
-        raise ValueError(f"{part} is not the name of a frequency")
-    return part
+    if _LONG_SUFFIX.search(component):  # pandas keeps each suffix that it has parsed
+        raise ValueError(f"{component} is not the name of a frequency")
+    return component
 
 
 def _in_zone(utc: Any, zone: tzinfo | None) -> Any:
     return utc if zone is None else utc.tz_localize("UTC").tz_convert(zone)
 
 
-def _zone_part(zone: Any) -> Any:
+def _zone_component(zone: Any) -> Any:
     """pandas 2 takes its zones from pytz. They go by name, or a fixed offset by its minutes."""
     if not any(derives_from(type(zone), name) for name in _PYTZ):
         return zone
-    part = zone.zone or zone.utcoffset(None) // timedelta(minutes=1)
-    found = _zone(part)
+    component = zone.zone or zone.utcoffset(None) // timedelta(minutes=1)
+    found = _zone(component)
     if type(found) is not type(zone) or (not zone.zone and repr(found) != repr(zone)):
         raise TypeError(f"pytz cannot look up the zone {zone!r}; convert it with tz_convert()")
-    return part
+    return component
 
 
-def _zone(part: Any) -> Any:
-    if type(part) is str:
-        return import_module("pytz").timezone(checked_text(part))
-    if type(part) is int:
-        return import_module("pytz").FixedOffset(part)
-    if part is not None and not isinstance(part, tzinfo):
-        raise ValueError(f"expected a time zone, found {type(part).__name__}")
-    return part
+def _zone(component: Any) -> Any:
+    if type(component) is str:
+        return import_module("pytz").timezone(checked_text(component))
+    if type(component) is int:
+        return import_module("pytz").FixedOffset(component)
+    if component is not None and not isinstance(component, tzinfo):
+        raise ValueError(f"expected a time zone, found {type(component).__name__}")
+    return component
 
 
-def _timestamp_parts(moment: Any) -> list[Any]:
-    parts = [moment.asm8, _zone_part(moment.tz), moment.fold]
+def _timestamp_components(moment: Any) -> list[Any]:
+    components = [moment.asm8, _zone_component(moment.tz), moment.fold]
     if moment.tz is not None and type(moment.tz) is not timezone:
-        found = _of_timestamp(type(moment), *parts)
+        found = _of_timestamp(type(moment), *components)
         if found.isoformat() != moment.isoformat():
             raise TypeError(f"{moment} does not exist in {moment.tz}; make it with tz_localize()")
-    return parts
+    return components
 
 
 def _of_timestamp(kind: Any, utc: Any, zone: Any, fold: Any) -> Any:
@@ -485,9 +490,9 @@ def _of_periods(kind: Any, ordinals: Any, dtype: Any) -> Any:
 # --- other arrays ---------------------------------------------------------------------------------
 
 
-def _categories(part: Any) -> Any:
-    _check_unique([_flat(part)])
-    return part
+def _categories(component: Any) -> Any:
+    _check_unique([_flat(component)])
+    return component
 
 
 def _of_categorical(kind: Any, codes: Any, categories: Any, is_ordered: Any) -> Any:
@@ -495,7 +500,7 @@ def _of_categorical(kind: Any, codes: Any, categories: Any, is_ordered: Any) -> 
     return kind.from_codes(_vector(codes, "i"), dtype=dtype)
 
 
-def _masked_parts(array: Any) -> list[Any]:
+def _masked_components(array: Any) -> list[Any]:
     dtype = array.dtype.numpy_dtype
     return [array.to_numpy(dtype, na_value=dtype.type(0)), array.isna()]
 
@@ -522,14 +527,14 @@ def _of_arrow_texts(kind: type, column: Any, has_na: Any) -> Any:
     return _text_dtype("pyarrow", exactly(bool, has_na)).__from_arrow__(column)
 
 
-def _arrow_part(array: Any) -> Any:
+def _arrow_component(array: Any) -> Any:
     return array.__arrow_array__().slice(0)  # without the name that it had in an Arrow table
 
 
-def _arrow(part: Any) -> Any:
-    if type(part) is not class_named("pyarrow:ChunkedArray"):
-        raise ValueError(f"expected an Arrow column, found {type(part).__name__}")
-    return part
+def _arrow(component: Any) -> Any:
+    if type(component) is not class_named("pyarrow:ChunkedArray"):
+        raise ValueError(f"expected an Arrow column, found {type(component).__name__}")
+    return component
 
 
 def _of_intervals(kind: Any, left: Any, right: Any, closed: Any) -> Any:
@@ -542,24 +547,26 @@ def _refusing_notes(shape: Shape) -> Shape:
     """The shape of an array or a scalar, which refuses one with a public attribute. pandas sets
     only private ones, which vary with its version and with the object's history."""
 
-    def parts(item: Any) -> Collection[Any]:
+    def components(item: Any) -> Collection[Any]:
         if getattr(item, "__dict__", None):
             check_no_added_attributes(item, lambda name: name[:1] == "_", "store it separately")
-        return shape.parts(item)
+        return shape.components(item)
 
-    return Shape(parts, shape.make)
+    return Shape(components, shape.make)
 
 
 _TABLES_AND_INDEXES: dict[type, Shape] = {
-    pandas.DataFrame: Shape(_frame_parts, _of_frame),
-    pandas.Series: Shape(_series_parts, _of_series),
+    pandas.DataFrame: Shape(_frame_components, _of_frame),
+    pandas.Series: Shape(_series_components, _of_series),
     **dict.fromkeys(
         (pandas.Index, pandas.CategoricalIndex, pandas.PeriodIndex, pandas.IntervalIndex),
         Shape(lambda index: [_labels(_values(index)), *_names(index)], _of_index),
     ),
-    **dict.fromkeys((pandas.DatetimeIndex, pandas.TimedeltaIndex), Shape(_times_parts, _of_times)),
-    pandas.RangeIndex: Shape(lambda index: [_axis_part(index), _Zeros(len(index))], _of_range),
-    pandas.MultiIndex: Shape(_multi_parts, _of_multi),
+    **dict.fromkeys(
+        (pandas.DatetimeIndex, pandas.TimedeltaIndex), Shape(_times_components, _of_times)
+    ),
+    pandas.RangeIndex: Shape(lambda index: [_axis_component(index), _Zeros(len(index))], _of_range),
+    pandas.MultiIndex: Shape(_multi_components, _of_multi),
 }
 _ARRAYS_AND_SCALARS: dict[type, Shape] = {
     pandas.Categorical: Shape(
@@ -569,7 +576,7 @@ _ARRAYS_AND_SCALARS: dict[type, Shape] = {
     **dict.fromkeys(
         (arrays.IntegerArray, arrays.FloatingArray, arrays.BooleanArray),
         Shape(
-            _masked_parts,
+            _masked_components,
             lambda kind, values, mask: kind(_vector(values, "biuf"), _vector(mask, "b")),
         ),
     ),
@@ -588,12 +595,12 @@ _ARRAYS_AND_SCALARS: dict[type, Shape] = {
         lambda array: [array.to_numpy(object, na_value=None), _has_na(array)], _of_texts
     ),
     arrays.ArrowStringArray: Shape(
-        lambda array: [_arrow_part(array), _has_na(array)], _of_arrow_texts
+        lambda array: [_arrow_component(array), _has_na(array)], _of_arrow_texts
     ),
     arrays.ArrowExtensionArray: Shape(
-        lambda array: [_arrow_part(array)], lambda kind, column: kind(_arrow(column))
+        lambda array: [_arrow_component(array)], lambda kind, column: kind(_arrow(column))
     ),
-    pandas.Timestamp: Shape(_timestamp_parts, _of_timestamp),
+    pandas.Timestamp: Shape(_timestamp_components, _of_timestamp),
     pandas.Timedelta: Shape(
         lambda one: [one.asm8], lambda kind, span: kind(exactly(numpy.timedelta64, span))
     ),

@@ -101,9 +101,9 @@ def _palette_modes() -> tuple[str, ...]:
     return ("RGB", "RGBA", "CMYK") if probe.im.getpalettemode() == "CMYK" else ("RGB", "RGBA")
 
 
-_PARTS = (str, int, int, numpy.ndarray, tuple | None, tuple | None, dict, str | None)
+_COMPONENTS = (str, int, int, numpy.ndarray, tuple | None, tuple | None, dict, str | None)
 SHAPES: Final[dict[type, Shape]] = {
-    Image.Image: checked_shape(_PARTS, _encode, _decode),
+    Image.Image: checked_shape(_COMPONENTS, _encode, _decode),
     iTXt: checked_shape(  # a text in the ``info`` of a PNG, such as the XMP of a screenshot
         (str, str | None, str | None), lambda one: (str(one), one.lang, one.tkey), iTXt
     ),

@@ -33,7 +33,7 @@ _NESTED = (types.is_struct, types.is_large_list, types.is_fixed_size_list)
 _UNSORTED, _ASCENDING, _DESCENDING = range(3)
 
 
-def _frame_parts(frame: Any) -> list[Any]:
+def _frame_components(frame: Any) -> list[Any]:
     _check_attributes(frame)
     if _VERSION < SOUND_VERSION and "Array(" in repr(frame.dtypes):
         raise TypeError(
@@ -54,9 +54,9 @@ def _frame_parts(frame: Any) -> list[Any]:
     return [Stream(table), orders] if any(orders) else [Stream(table)]
 
 
-def _series_parts(series: Any) -> list[Any]:
+def _series_components(series: Any) -> list[Any]:
     _check_attributes(series)
-    return _frame_parts(series.to_frame())
+    return _frame_components(series.to_frame())
 
 
 def _check_attributes(item: Any) -> None:
@@ -174,6 +174,6 @@ def _of_series(kind: type, section: Any, orders: Any = b"") -> Any:
 
 
 SHAPES: Final[dict[type, Shape]] = {
-    polars.DataFrame: Shape(_frame_parts, _of_frame),
-    polars.Series: Shape(_series_parts, _of_series),
+    polars.DataFrame: Shape(_frame_components, _of_frame),
+    polars.Series: Shape(_series_components, _of_series),
 }

@@ -118,10 +118,10 @@ def _safe_array(array: Any) -> Any:
     if _is_text(kind):
         return _blanked(array, "") if array.null_count and not _is_all_utf8(array) else array
     if types.is_dictionary(kind):
-        parts = array.indices, array.dictionary
-        safe = [_safe_indices(*parts), _safe_array(parts[1])]
+        components = array.indices, array.dictionary
+        safe = [_safe_indices(*components), _safe_array(components[1])]
         rebuild = partial(pyarrow.DictionaryArray.from_arrays, ordered=kind.ordered, safe=False)
-        return array if _are_same(safe, parts) else rebuild(*safe)
+        return array if _are_same(safe, components) else rebuild(*safe)
     if not kind.num_fields:
         return array
     is_struct = types.is_struct(kind)
@@ -317,7 +317,7 @@ def _window(chunk: Any, item_bytes: int, count: int) -> memoryview:
 # --- shapes ---------------------------------------------------------------------------------------
 
 
-def _column_parts(column: Any) -> list[Any]:
+def _column_components(column: Any) -> list[Any]:
     """The column of a table remembers its name, and gives it to the result of `to_pandas`."""
     return [Stream(_as_table(column)), *([] if column._name is None else [column._name])]
 
@@ -348,6 +348,6 @@ SHAPES: Final[dict[type, Shape]] = {
         lambda batch: [Stream(pyarrow.Table.from_batches([batch]))],
         lambda kind, section: _as_batch(read_stream(section)),
     ),
-    pyarrow.ChunkedArray: Shape(_column_parts, _of_column),
-    **dict.fromkeys(_ARRAYS, Shape(_column_parts, _of_array)),
+    pyarrow.ChunkedArray: Shape(_column_components, _of_column),
+    **dict.fromkeys(_ARRAYS, Shape(_column_components, _of_array)),
 }

@@ -47,8 +47,8 @@ def _key(array: Any) -> list[Any]:
 
 def _encode(array: Any) -> list[Any]:
     check_no_added_attributes(array, partial(_is_own, array), "store it separately")
-    _decode(type(array), *(parts := _state(array)))  # as the reader will
-    return parts
+    _decode(type(array), *(components := _state(array)))  # as the reader will
+    return components
 
 
 def _decode(
@@ -134,7 +134,7 @@ def _require(condition: object, what: str) -> None:
 
 
 _KINDS = [getattr(sparse, f"{one}_{form}") for one in _INDEXES for form in ("array", "matrix")]
-_PARTS = (tuple, numpy.ndarray, list, bool, int)
+_COMPONENTS = (tuple, numpy.ndarray, list, bool, int)
 SHAPES: Final[dict[type, Shape]] = {
-    kind: checked_shape(_PARTS, _encode, partial(_decode, kind), _key) for kind in _KINDS
+    kind: checked_shape(_COMPONENTS, _encode, partial(_decode, kind), _key) for kind in _KINDS
 }

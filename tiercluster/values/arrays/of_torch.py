@@ -73,8 +73,8 @@ def _encode(tensor: Any) -> list[Any]:
     if tensor.device.type != "cpu":
         raise TypeError(f"the tensor is on {tensor.device}, which a reader may lack; use cpu()")
     check_no_added_attributes(tensor, lambda name: False, "store its detach()")
-    _check_layout(*(parts := _state(tensor))[:4])  # as the reader will
-    return parts
+    _check_layout(*(components := _state(tensor))[:4])  # as the reader will
+    return components
 
 
 def _check_layout(dtype: Any, shape: Any, order: list[Any], data: Any) -> None:
@@ -108,10 +108,10 @@ def _integers(items: Any) -> list[int]:
     return [exactly(int, one) for one in items]
 
 
-_PARTS = (torch.dtype, torch.Size, list, numpy.ndarray, bool, bool, bool, torch.Tensor | None)
+_COMPONENTS = (torch.dtype, torch.Size, list, numpy.ndarray, bool, bool, bool, torch.Tensor | None)
 SHAPES: Final[dict[type, Shape]] = {
     **{
-        kind: checked_shape(_PARTS, _encode, partial(_decode, kind), _key)
+        kind: checked_shape(_COMPONENTS, _encode, partial(_decode, kind), _key)
         for kind in (torch.Tensor, torch.nn.Parameter)
     },
     torch.Size: checked_shape(

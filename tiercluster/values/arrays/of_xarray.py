@@ -25,18 +25,18 @@ def _names(names: Any) -> Any:
     return names
 
 
-def _dtype_part(dtype: Any) -> Any:
+def _dtype_component(dtype: Any) -> Any:
     """An empty array of the dtype; None for one that follows from the dtype of a pandas index."""
     return numpy.empty(0, dtype) if isinstance(dtype, numpy.dtype) and dtype.kind != "T" else None
 
 
-def _dtype(part: Any, index: Any) -> Any:
-    return index.dtype if part is None else exactly(numpy.ndarray, part).dtype
+def _dtype(component: Any, index: Any) -> Any:
+    return index.dtype if component is None else exactly(numpy.ndarray, component).dtype
 
 
 def _notes(item: Any) -> tuple[Any, ...]:
     """Its attributes and encoding. The encoding of a variable from a file holds a dtype."""
-    dtype = _dtype_part(item.encoding.get("dtype"))
+    dtype = _dtype_component(item.encoding.get("dtype"))
     encoding = item.encoding if dtype is None else item.encoding | {"dtype": None}
     _check_dtypes(item.attrs, encoding)  # as the reader will
     return item.attrs, encoding, dtype
@@ -68,7 +68,7 @@ def _encode_variable(variable: Any) -> list[Any]:
     if isinstance(held, PandasIndexingAdapter):
         level = getattr(held, "level", None)
         labels = held.array if level is None else held.array.get_level_values(level)
-        return [dims, labels, _dtype_part(held.dtype), _notes(variable)]
+        return [dims, labels, _dtype_component(held.dtype), _notes(variable)]
     if not variable._in_memory and isinstance(variable.dtype, numpy.dtype):
         raise TypeError("its data is lazy, or not a numpy array; use compute() or as_numpy()")
     data = numpy.asarray(held) if isinstance(held, numpy.generic) else variable.data
@@ -89,14 +89,14 @@ def _decode_variable(kind: Any, dims: Any, data: Any, dtype: Any, notes: Any) ->
 # --- indexes --------------------------------------------------------------------------------------
 
 
-def _index_part(index: Any) -> tuple[Any, ...]:
+def _index_component(index: Any) -> tuple[Any, ...]:
     if type(index) is PandasIndex:
         dtypes = [index.coord_dtype]
     elif type(index) is PandasMultiIndex:
         dtypes = [index.level_coords_dtype[name] for name in index.index.names]
     else:
         raise TypeError(f"its {type(index).__name__} is not supported; use drop_indexes()")
-    return index.dim, index.index, [*map(_dtype_part, dtypes)]
+    return index.dim, index.index, [*map(_dtype_component, dtypes)]
 
 
 def _index(dim: Any, labels: Any, dtypes: Any) -> Any:
@@ -104,7 +104,7 @@ def _index(dim: Any, labels: Any, dtypes: Any) -> Any:
         raise ValueError(f"expected an index, found {type(labels).__name__}")
     _names([dim, *labels.names])
     levels = zip(getattr(labels, "levels", [labels]), exactly(list, dtypes), strict=True)
-    by_name = {level.name: _dtype(part, level) for level, part in levels}
+    by_name = {level.name: _dtype(component, level) for level, component in levels}
     if type(labels) is pandas.MultiIndex:
         return PandasMultiIndex(labels, dim, by_name)
     return PandasIndex(labels, dim, by_name[labels.name], fastpath=True)
@@ -113,18 +113,22 @@ def _index(dim: Any, labels: Any, dtypes: Any) -> Any:
 def _contents(variables: Any, indexes: Any) -> list[Any]:
     """The variables, of which the indexed ones are only their notes, and the distinct indexes."""
     held = {name: _notes(one) if name in indexes else one for name, one in variables.items()}
-    parts = [_index_part(one) for one in {id(one): one for one in indexes.values()}.values()]
-    rebuilt, _ = _of_contents(held, parts)  # as the reader will
+    components = [
+        _index_component(one) for one in {id(one): one for one in indexes.values()}.values()
+    ]
+    rebuilt, _ = _of_contents(held, components)  # as the reader will
     for name in indexes:
         if rebuilt[name].dtype != variables[name].dtype:
             raise TypeError(f"the dtype of its coordinate {name!r} would change; use astype()")
-    return [held, parts]
+    return [held, components]
 
 
-def _of_contents(held: dict[str, Any], parts: list[Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+def _of_contents(
+    held: dict[str, Any], components: list[Any]
+) -> tuple[dict[str, Any], dict[str, Any]]:
     variables, indexes = dict(_names(held)), {}
-    for part in parts:
-        index = _index(*exactly(tuple, part))
+    for component in components:
+        index = _index(*exactly(tuple, component))
         for name, variable in index.create_variables().items():
             variables[name], indexes[name] = _with_notes(variable, variables.get(name)), index
     if not {Variable, IndexVariable}.issuperset(map(type, variables.values())):
@@ -139,8 +143,8 @@ def _encode_array(array: Any) -> list[Any]:
     return [array.variable, *checked_keys([array.name]), *_contents(array._coords, array._indexes)]
 
 
-def _decode_array(variable: Any, name: Any, held: Any, parts: Any) -> Any:
-    coords, indexes = _of_contents(held, parts)
+def _decode_array(variable: Any, name: Any, held: Any, components: Any) -> Any:
+    coords, indexes = _of_contents(held, components)
     checked_keys([name])
     if not _sizes(coords) <= variable.sizes.items():
         raise ValueError("the coordinates do not fit their array")
@@ -155,8 +159,8 @@ def _encode_dataset(dataset: Any) -> list[Any]:
     return [*contents, list(dataset.coords), list(dataset.sizes), _notes(dataset)]
 
 
-def _decode_dataset(held: Any, parts: Any, coords: Any, dims: Any, notes: Any) -> Any:
-    variables, indexes = _of_contents(held, parts)
+def _decode_dataset(held: Any, components: Any, coords: Any, dims: Any, notes: Any) -> Any:
+    variables, indexes = _of_contents(held, components)
     sizes = dict(found := _sizes(variables))
     if len(sizes) != len(found) or set(_names(dims)) != sizes.keys():
         raise ValueError("the variables do not fit the dimensions of their dataset")
@@ -171,10 +175,10 @@ def _sizes(variables: Any) -> set[tuple[str, int]]:
     return {pair for one in variables.values() for pair in zip(one.dims, one.shape, strict=True)}
 
 
-_PARTS = (tuple, object, numpy.ndarray | None, tuple)
+_COMPONENTS = (tuple, object, numpy.ndarray | None, tuple)
 SHAPES: Final[dict[type, Shape]] = {
     **{
-        kind: checked_shape(_PARTS, _encode_variable, partial(_decode_variable, kind))
+        kind: checked_shape(_COMPONENTS, _encode_variable, partial(_decode_variable, kind))
         for kind in (Variable, IndexVariable)
     },
     DataArray: checked_shape(
