@@ -48,8 +48,8 @@ from tiercluster.cluster.net.curve_keys import (
 from tiercluster.cluster.protocol.messages import Role
 from tiercluster.node.access.check import ANYBODY, Credential
 from tiercluster.node.access.rights import UNRESTRICTED, Rights, format_rights, parse_rights
-from tiercluster.node.usage.summary import printable
 from tiercluster.values.keys import SCRIPTS, namespace_of
+from tiercluster.values.labels import printable
 
 NODES, CLIENTS = "nodes", "clients"
 PUBLIC, SECRET = ".key", ".key_secret"

@@ -15,7 +15,7 @@ from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize import catalog
 from tiercluster.memoize.reports import FUNCTION_HEADINGS, RESULT_HEADINGS, cells, visible
-from tiercluster.node.usage.summary import DEFAULT
+from tiercluster.values.labels import DEFAULT
 
 
 @click.command()

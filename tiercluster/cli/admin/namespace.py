@@ -10,9 +10,9 @@ from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
 from tiercluster.common.units import parse_size, short_size
-from tiercluster.node.usage.summary import label_of
 from tiercluster.tiermap import LimitNamespace
 from tiercluster.values.keys import encode_namespace
+from tiercluster.values.labels import label_of
 
 from . import proposals
 

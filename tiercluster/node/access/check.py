@@ -37,9 +37,9 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.errors import SerializationError
 from tiercluster.large.parts import read_part, value_id
-from tiercluster.node.usage.summary import label_of
 from tiercluster.tiermap.command_encoding import decode_command
 from tiercluster.values.keys import encode_text, is_internal, scope_of
+from tiercluster.values.labels import label_of
 
 from .audit import AuditLog, Denials
 from .rights import UNRESTRICTED, Right, Rights

@@ -17,8 +17,8 @@ from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.control.slow_tiers import WORK
 from tiercluster.node.health.findings import IDLE, FindingKind
 from tiercluster.node.health.view import WAITS, BackfillStatus
-from tiercluster.node.usage.summary import label_of
 from tiercluster.tiermap import TIERS, NodeState, TierRef, TierState
+from tiercluster.values.labels import label_of
 
 OWN_ONLY = "own"  # the query of /metrics that leaves out the states of all members and tiers
 

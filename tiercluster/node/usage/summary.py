@@ -9,8 +9,8 @@ from typing import Any
 from tiercluster.cluster.protocol.usage import NodeUsage, Usage
 from tiercluster.tiermap import Member, NodeState, TierMap, listed
 from tiercluster.values.keys import decode_text
+from tiercluster.values.labels import label_of
 
-DEFAULT, OTHER = "(default)", "(other)"
 MAX_LISTED = 5  # nodes in one sentence
 _QUOTA = "limit_bytes", "charged_bytes", "evicted", "refused"
 
@@ -128,23 +128,3 @@ def _figures(usage: Usage) -> dict[str, Any]:
         "denied": usage.denied,
         "hottest_reads_per_s": round(usage.hottest_per_s, 2),
     } | ({"quota": {name: getattr(usage, name) for name in _QUOTA}} if usage.limit_bytes else {})
-
-
-def label_of(namespace: bytes | None) -> str:
-    """A namespace for people and monitors. No two have the same label."""
-    if not namespace:
-        return OTHER if namespace is None else DEFAULT
-    label = printable(namespace)
-    return f"\\x28{label[1:]}" if label.startswith("(") else label
-
-
-def printable(name: bytes) -> str:
-    r"""Any bytes as one line of visible text: backslashes, control characters, bytes that are not
-    UTF-8 and spaces at either end are written as ``\xNN``."""
-    text = decode_text(name)
-    hidden = "\\" if text == text.strip(" ") else "\\ "
-    return "".join([c if c.isprintable() and c not in hidden else _escaped(c) for c in text])
-
-
-def _escaped(character: str) -> str:
-    return "".join([f"\\x{byte:02x}" for byte in character.encode("utf-8", "surrogateescape")])

@@ -13,8 +13,9 @@ from tests.unit.node.page.monitored import Monitored
 from tiercluster.cluster.protocol.usage import NodeUsage, Usage
 from tiercluster.node.messages import ShardStats, TierStats
 from tiercluster.node.page.document import usage_document
-from tiercluster.node.usage.summary import label_of, summarize
+from tiercluster.node.usage.summary import summarize
 from tiercluster.tiermap import Member, NodeState, TierMap
+from tiercluster.values.labels import label_of
 
 HOSTILE = (
     b'"} 1\nevil{a="',

@@ -1,0 +1,27 @@
+"""Namespaces and other names, which may be any bytes, as text for people."""
+
+from __future__ import annotations
+
+from .keys import decode_text
+
+DEFAULT, OTHER = "(default)", "(other)"
+
+
+def label_of(namespace: bytes | None) -> str:
+    """A namespace for people and monitors. No two have the same label."""
+    if not namespace:
+        return OTHER if namespace is None else DEFAULT
+    label = printable(namespace)
+    return f"\\x28{label[1:]}" if label.startswith("(") else label
+
+
+def printable(name: bytes) -> str:
+    r"""Any bytes as one line of visible text: backslashes, control characters, bytes that are not
+    UTF-8 and spaces at either end are written as ``\xNN``."""
+    text = decode_text(name)
+    hidden = "\\" if text == text.strip(" ") else "\\ "
+    return "".join([c if c.isprintable() and c not in hidden else _escaped(c) for c in text])
+
+
+def _escaped(character: str) -> str:
+    return "".join([f"\\x{byte:02x}" for byte in character.encode("utf-8", "surrogateescape")])
