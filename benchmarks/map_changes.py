@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tiercluster.cluster.protocol.routing import prepare
-from tiercluster.node.messages import UseMap, Withhold
+from tiercluster.node.common.messages import UseMap, Withhold
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.tiermap import (

@@ -17,11 +17,11 @@ from functools import lru_cache
 from pathlib import Path
 
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.entries.store import Directory
 from tiercluster.node.settings import TierSettings
-from tiercluster.node.tiers.entry import NEVER
-from tiercluster.node.tiers.eviction import S3Fifo
-from tiercluster.node.tiers.hot import HotTier
+from tiercluster.node.store.entries.store import Directory
+from tiercluster.node.store.tiers.entry import NEVER
+from tiercluster.node.store.tiers.eviction import S3Fifo
+from tiercluster.node.store.tiers.hot import HotTier
 
 ENTRIES = 200_000  # for --memory
 

@@ -62,7 +62,7 @@ class Log:
 
     def __init__(self, directory: Path, capacity: int) -> None:
         from tiercluster.node.cold.store import ColdStore, Opened
-        from tiercluster.node.tiers.injected_faults import Faults
+        from tiercluster.node.store.tiers.injected_faults import Faults
 
         self._store = ColdStore(str(directory), Faults(lambda _: None))
         self._capacity = capacity

@@ -16,14 +16,14 @@ from collections import Counter
 
 from tiercluster.cluster.protocol.messages import Get, Kind, Request, UsageQuery
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
-from tiercluster.node.changes import Batch
-from tiercluster.node.effects import Origin
+from tiercluster.node.common.blocks import MAX_ENTRIES, Record
+from tiercluster.node.common.effects import Origin
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.engine import ShardEngine
-from tiercluster.node.tiers.blocks import MAX_ENTRIES, Record
-from tiercluster.node.tiers.entry import NEVER
-from tiercluster.node.tiers.warm import Block
-from tiercluster.node.usage.reads import ReadCounts
+from tiercluster.node.store.changes import Batch
+from tiercluster.node.store.entries.reads import ReadCounts
+from tiercluster.node.store.tiers.entry import NEVER
+from tiercluster.node.store.tiers.warm import Block
 from tiercluster.node.workers.process import GC_THRESHOLDS
 from tiercluster.tiermap import MapState, Member, TierMap
 from tiercluster.values.keys import namespaced_key

@@ -15,9 +15,9 @@ SCRIPT = """
 import sys
 from pathlib import Path
 from tiercluster.cli.lab.demo import disk as demo_disk
-from tiercluster.node.failures import Failure
+from tiercluster.node.common.failures import Failure
 from tiercluster.node.cold.store import ColdStore
-from tiercluster.node.tiers.injected_faults import Faults
+from tiercluster.node.store.tiers.injected_faults import Faults
 
 where, make = Path(sys.argv[1]), sys.argv[2]
 (where / "cold").mkdir()

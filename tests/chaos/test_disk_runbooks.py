@@ -16,7 +16,7 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.lab.preload import Call, SickDisk
 from tests.harness.mounts import Ext4Disk, fill, mount_tmpfs
 from tests.harness.process import WAIT_TIMEOUT_S
-from tiercluster.node.failover.probes import TRIM_AFTER_S
+from tiercluster.node.store.probes import TRIM_AFTER_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.root]
 

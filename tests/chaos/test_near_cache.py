@@ -26,7 +26,7 @@ from tests.harness.process import NodeProcess, environment
 from tests.harness.promise import FOREIGN, number_in, value_of
 from tiercluster import Client
 from tiercluster.calls.results import Stats
-from tiercluster.node.near_cache import NEAR_LEASE_S
+from tiercluster.node.shard.near_cache import NEAR_LEASE_S
 
 KEYS = [f"near{i}" for i in range(30)]
 PAUSE_S = 0.002

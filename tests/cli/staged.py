@@ -26,7 +26,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.errors import Refused, TierclusterError, Unavailable, UnknownRef
-from tiercluster.node.health.view import View
+from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import (
     Command,
     Drained,

@@ -40,10 +40,10 @@ from tiercluster.common.codec import Unsigned
 from tiercluster.large.parts import PIECE_BYTES, Manifest
 from tiercluster.node.cold.marker import MARKER_NAME
 from tiercluster.node.cold.store import ColdStore
-from tiercluster.node.control.node_view import NodeView
-from tiercluster.node.messages import ConsensusReport, ShardStats, TierStats
-from tiercluster.node.tiers.blocks import Packer, Record
-from tiercluster.node.tiers.injected_faults import Faults
+from tiercluster.node.common.blocks import Packer, Record
+from tiercluster.node.common.messages import ConsensusReport, ShardStats, TierStats
+from tiercluster.node.monitoring.node_view import NodeView
+from tiercluster.node.store.tiers.injected_faults import Faults
 from tiercluster.tiermap import (
     TIERS,
     AwaitDisks,

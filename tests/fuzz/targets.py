@@ -35,8 +35,8 @@ from tiercluster.large.parts import read_manifest, read_part
 from tiercluster.large.tickets import read_ticket
 from tiercluster.node.cold import marker
 from tiercluster.node.cold.disk import Damaged
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.tiers.blocks import MAX_ENTRIES, Packer, record_at
+from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, record_at
+from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.workers.http import HEADERS, MemberReports, StatusPage, make_handler
 from tiercluster.tiermap import (
     TierMap,

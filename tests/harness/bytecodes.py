@@ -35,7 +35,7 @@ from unittest.mock import patch
 
 from tiercluster import Client
 from tiercluster.common.clock import monotonic
-from tiercluster.node.messages import ConsensusReport, UseMap, Withhold
+from tiercluster.node.common.messages import ConsensusReport, UseMap, Withhold
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.shard import ShardWorker
 

@@ -11,7 +11,7 @@ from tiercluster.cluster.net.direct import Direct, Offer, connect_direct
 from tiercluster.cluster.protocol.codec import encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import Hello, Kind, Reply, Request, Role, Status, Welcome
 from tiercluster.node.access.check import Credential
-from tiercluster.node.security import KeyPair, NodeKeys
+from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.workers.direct_port import DirectPort
 from tiercluster.node.workers.poller import Poller
 

@@ -33,9 +33,8 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.clock import monotonic
-from tiercluster.node.cold_messages import ColdCommand
-from tiercluster.node.control.admin_requests import AdminRequests
-from tiercluster.node.messages import (
+from tiercluster.node.common.cold_messages import ColdCommand
+from tiercluster.node.common.messages import (
     AdminAnswer,
     AdminRequested,
     ConsensusReport,
@@ -47,6 +46,7 @@ from tiercluster.node.messages import (
     UseMap,
     Withhold,
 )
+from tiercluster.node.control.admin_requests import AdminRequests
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import Event, PeerReplied, Requested, Started, TurnEnded

@@ -15,7 +15,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import MapOp, Operation
 from tiercluster.cluster.session.steps import Compute, Pause, Procedure, Step
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.node.locks import is_lock
+from tiercluster.node.peers.locks import is_lock
 from tiercluster.values.keys import Space
 
 from .memory_cluster import MemoryCluster, joined

@@ -20,9 +20,9 @@ from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.large import download, transfer, upload
 from tiercluster.large.parts import Part, read_part
 from tiercluster.large.transfer import PartOp
-from tiercluster.node.parts import collector
-from tiercluster.node.parts.table import PartTable
 from tiercluster.node.settings import MiB, TierSettings
+from tiercluster.node.store.parts import collector
+from tiercluster.node.store.parts.table import PartTable
 
 from .memory_cluster import MemoryCluster, MemoryNode, joined
 from .memory_node import calls

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from tiercluster.calls import files
 from tiercluster.large import disk_cache, parts, upload
-from tiercluster.node.parts import service
+from tiercluster.node.store.parts import service
 from tiercluster.values import serialization
 
 PART_PIECES = 4

@@ -35,7 +35,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
 )
 from tiercluster.large.parts import ID_BYTES, PART_PIECES, Part, pieces
-from tiercluster.node.backpressure import MAX_UNREAD_REQUEST_BYTES
+from tiercluster.node.access.backpressure import MAX_UNREAD_REQUEST_BYTES
 from tiercluster.node.redis.changes import MAX_WORDS, pack_words
 from tiercluster.node.redis.resp import (
     MAX_ARGUMENT_BYTES,

@@ -24,8 +24,8 @@ from tiercluster import AsyncClient, Client
 from tiercluster.large import channels, transfer
 from tiercluster.large.channels import Channel, NotOpened, connect
 from tiercluster.large.tickets import MAGIC, ChannelTicket, read_ticket
-from tiercluster.node.cold_messages import MAX_TRANSFERS
-from tiercluster.node.parts.service import TICKET_S
+from tiercluster.node.common.cold_messages import MAX_TRANSFERS
+from tiercluster.node.store.parts.service import TICKET_S
 
 MIB = 2**20
 SIZES = {"cold": "1GiB"}

@@ -16,8 +16,8 @@ import pytest
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
 from tiercluster.cluster.protocol.messages import Status
-from tiercluster.node.health import findings
-from tiercluster.node.health.findings import FindingKind, Level
+from tiercluster.node.monitoring.health import findings
+from tiercluster.node.monitoring.health.findings import FindingKind, Level
 
 COMPOSE = ROOT / "compose"
 RULES = (COMPOSE / "alerts.yaml").read_text()

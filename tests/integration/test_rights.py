@@ -34,7 +34,7 @@ from tiercluster.large import transfer
 from tiercluster.large.channels import Channel, connect
 from tiercluster.memoize import catalog
 from tiercluster.node.cold.parts import PIECE_S
-from tiercluster.node.entries.key_hashes import KeyHashes
+from tiercluster.node.store.entries.key_hashes import KeyHashes
 from tiercluster.node.workers.saved_map import examine
 from tiercluster.tiermap import LimitNamespace, decode_map
 from tiercluster.values.keys import CATALOG, Space

@@ -20,8 +20,8 @@ from tiercluster.client.admin import Admin
 from tiercluster.cluster.net.curve_keys import load_client_keys, read_pair
 from tiercluster.cluster.options import arguments_of_url, parse_nodes
 from tiercluster.errors import Unauthorized
-from tiercluster.node.messages import UseKeys
-from tiercluster.node.security import load_node_keys
+from tiercluster.node.access.security import load_node_keys
+from tiercluster.node.common.messages import UseKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.logs import log_to_stderr
 from tiercluster.node.workers.raft_groups import raft_keys_of

@@ -14,8 +14,8 @@ from tiercluster.cluster.near_cache.copies import ABSENT, FOREVER, Copies, Read
 from tiercluster.cluster.near_cache.feed import OVERDUE_S
 from tiercluster.cluster.protocol.messages import Invalidated
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.effects import Watching
-from tiercluster.node.near_cache import NEAR_LEASE_S, InvalidationTable
+from tiercluster.node.common.effects import Watching
+from tiercluster.node.shard.near_cache import NEAR_LEASE_S, InvalidationTable
 from tiercluster.values.serialization import RAW, ValueCodec
 
 KEYS = tuple(b"\0key%d" % i for i in range(4))

@@ -19,8 +19,8 @@ import pytest
 
 from tests.harness.seeds import seeds
 from tiercluster.node.cold.store import ColdStore, Opened
-from tiercluster.node.failures import Failure
-from tiercluster.node.tiers.injected_faults import Faults
+from tiercluster.node.common.failures import Failure
+from tiercluster.node.store.tiers.injected_faults import Faults
 
 CAPACITY = 2**20
 CALLS = ("pwrite", "fsync", "replace", "unlink", "open")

@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.harness.joins import joined
-from tiercluster.node.control.slow_tiers import SlowTiers
-from tiercluster.node.latency import IDLE, LatencyMeter, Pace
-from tiercluster.node.messages import PeerLatency
+from tiercluster.node.common.latency import IDLE, LatencyMeter, Pace
+from tiercluster.node.common.messages import PeerLatency
+from tiercluster.node.failover.slow_tiers import SlowTiers
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     Command,

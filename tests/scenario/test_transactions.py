@@ -26,11 +26,11 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import Router, holders, slot_of
-from tiercluster.node.entries import block_reads
-from tiercluster.node.failures import FailureKind
+from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.peers.replication import stream
 from tiercluster.node.redis.changes import pack_words, unpack_words
-from tiercluster.node.replication import stream
 from tiercluster.node.shard.events import Requested
+from tiercluster.node.store.entries import block_reads
 from tiercluster.tiermap import Tier
 
 from .outcomes import ALONE_CELLS, CELLS

@@ -25,9 +25,9 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Touch,
 )
-from tiercluster.node.entries import tiering
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.messages import DrainDone
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.messages import DrainDone
+from tiercluster.node.store.entries import tiering
 from tiercluster.tiermap import TIERS, AdminState, Health, Tier
 
 from .outcomes import ALONE_CELLS, CELLS, COLUMNS

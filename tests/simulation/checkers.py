@@ -23,12 +23,12 @@ from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.cluster.session.attempt import Attempt
 from tiercluster.cluster.session.event_loop import MergedRead
 from tiercluster.cluster.session.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
-from tiercluster.node.cold_messages import ColdCommand, ColdRead, ColdWrite
-from tiercluster.node.entries.store import NOBODYS
-from tiercluster.node.membership.slots import SlotState
-from tiercluster.node.messages import TierTripped
+from tiercluster.node.common.cold_messages import ColdCommand, ColdRead, ColdWrite
+from tiercluster.node.common.messages import TierTripped
+from tiercluster.node.peers.membership.slots import SlotState
 from tiercluster.node.shard.requests import DATA
-from tiercluster.node.tiers.entry import REMOTE
+from tiercluster.node.store.entries.store import NOBODYS
+from tiercluster.node.store.tiers.entry import REMOTE
 from tiercluster.tiermap import (
     MIN_MEMBERS_FOR_COPIES,
     STOPPED,

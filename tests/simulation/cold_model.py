@@ -16,7 +16,8 @@ import cbor2
 
 from tiercluster.large.part_files import file_bytes
 from tiercluster.large.parts import read_part
-from tiercluster.node.cold_messages import (
+from tiercluster.node.common.blocks import Packer
+from tiercluster.node.common.cold_messages import (
     ColdAnswer,
     ColdBlocks,
     ColdClose,
@@ -39,10 +40,9 @@ from tiercluster.node.cold_messages import (
     ColdWrite,
     ColdWritten,
 )
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.ledger.batches import Commit, Committed
-from tiercluster.node.tiers.blocks import Packer
-from tiercluster.node.tiers.injected_faults import FaultPlan
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.store.ledger.batches import Commit, Committed
+from tiercluster.node.store.tiers.injected_faults import FaultPlan
 
 from .channel_model import Thread, run_thread
 from .internals import keys_in

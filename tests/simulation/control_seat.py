@@ -5,11 +5,11 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING, Any
 
+from tiercluster.node.common.messages import ShardOrder
 from tiercluster.node.control.actions import Log
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.control.identity import Start
 from tiercluster.node.control.loop import ControlLoop
-from tiercluster.node.messages import ShardOrder
 from tiercluster.tiermap import MapState
 
 from .consensus_model import Consensus

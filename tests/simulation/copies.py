@@ -28,7 +28,7 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.entries.store import Found
+from tiercluster.node.store.entries.store import Found
 from tiercluster.tiermap import NodeState, TierMap
 
 from . import ledger_checkers

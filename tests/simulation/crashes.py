@@ -7,9 +7,9 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from tiercluster.cluster.session.operations import DeleteOp
-from tiercluster.node.cold_messages import ColdKill
-from tiercluster.node.ledger import batches
-from tiercluster.node.tiers.injected_faults import FAULT_KINDS, FaultPlan
+from tiercluster.node.common.cold_messages import ColdKill
+from tiercluster.node.store.ledger import batches
+from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS, FaultPlan
 from tiercluster.tiermap import TIERS, Tier
 from tiercluster.values.keys import Space
 

@@ -155,7 +155,7 @@ class Excuses:
         return self.holders[self._slot_of[key]]
 
     def is_complete(self) -> bool:
-        """Whether the status says that the replicas are complete (`node/health/`)."""
+        """Whether the status says that the replicas are complete (`node/monitoring/health/`)."""
         serving = {node.name for node in self.nodes if node.is_serving}
         members = [member for member in self.map.members if member.has_tier]
         are_ready = (

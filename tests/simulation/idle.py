@@ -15,8 +15,8 @@ from random import Random
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
-from tiercluster.node.failover import probes
-from tiercluster.node.tiers.injected_faults import FaultPlan
+from tiercluster.node.store import probes
+from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import AdminState, Tier, TierRecord, TierRef, TierState
 
 from .node_model import SimNode

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 from tiercluster.cluster.protocol.messages import Get
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.large.parts import Part
+from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record, record_at
+from tiercluster.node.common.effects import Origin
+from tiercluster.node.common.failures import Failure
 from tiercluster.node.control.replica_health import REST_S
-from tiercluster.node.effects import Origin
-from tiercluster.node.entries.key_hashes import ALL_WORDS
-from tiercluster.node.entries.store import EntryStore, Found
 from tiercluster.node.failover.tier_health import NOT_LIVE
-from tiercluster.node.failures import Failure
-from tiercluster.node.ledger.table import address_of, id_at
-from tiercluster.node.tiers.blocks import MAX_ENTRIES, Packer, Record, record_at
-from tiercluster.node.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM
+from tiercluster.node.store.entries.key_hashes import ALL_WORDS
+from tiercluster.node.store.entries.store import EntryStore, Found
+from tiercluster.node.store.ledger.table import address_of, id_at
+from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM
 from tiercluster.tiermap import TIERS
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 SPILLS = ("not_admitted", "dropped", "dropped_disk_too_slow", "dropped_too_large")
 _PACKER = Packer()
 
-Judge = Callable[[int], None]  # receives the place (`node/tiers/entry.py`) that was read from
+Judge = Callable[[int], None]  # receives the place (`node/store/tiers/entry.py`) that was read from
 
 
 def counters(node: SimNode) -> dict[str, int]:

@@ -23,8 +23,8 @@ from tiercluster.cluster.session.steps import FileWork, Pause, Procedure
 from tiercluster.errors import TierclusterError
 from tiercluster.large import download, transfer, upload
 from tiercluster.large.parts import Part, read_part
-from tiercluster.node.parts import collector, table
-from tiercluster.node.parts import files as part_files
+from tiercluster.node.store.parts import collector, table
+from tiercluster.node.store.parts import files as part_files
 from tiercluster.values.keys import Space
 
 from .channel_model import Thread, run_job, run_thread

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from tiercluster.cluster.protocol.routing import holders, slot_of
-from tiercluster.node.wall_clock import WallClock
+from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.tiermap import TierMap, process_of
 
 from . import internals

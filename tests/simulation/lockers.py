@@ -24,7 +24,7 @@ from tiercluster.cluster.protocol.messages import CLAIM, Mode
 from tiercluster.cluster.session.operations import LockOp, Operation
 from tiercluster.cluster.session.steps import Pause, Procedure
 from tiercluster.errors import TierclusterError
-from tiercluster.node import locks as lock_table
+from tiercluster.node.peers import locks as lock_table
 from tiercluster.values.keys import Space
 
 from .client_model import SimClient

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from tiercluster.node.membership.serving_lease import LeaseState
+from tiercluster.node.peers.membership.serving_lease import LeaseState
 
 from .consensus_model import ETCD
 from .promises import Violation

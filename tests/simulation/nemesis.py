@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from tiercluster.node.tiers.injected_faults import FAULT_KINDS, FaultPlan
+from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS, FaultPlan
 from tiercluster.tiermap import Tier
 
 from . import internals

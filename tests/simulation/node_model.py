@@ -16,13 +16,13 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
+from tiercluster.node.common.messages import ShardReport, may_wait
 from tiercluster.node.control.actions import StopRequested
 from tiercluster.node.control.identity import Start, plan_start
 from tiercluster.node.control.loop import ControlMessage
-from tiercluster.node.messages import ShardReport, may_wait
-from tiercluster.node.parts.service import ChannelOffer
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore
+from tiercluster.node.store.parts.service import ChannelOffer
 from tiercluster.node.workers.saved_map import PAUSE_S as SAVE_PAUSE_S
 from tiercluster.tiermap import NO_STATE, MapState, NodeState
 from tiercluster.tiermap.raft.events import ConsensusEvent

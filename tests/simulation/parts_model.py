@@ -17,7 +17,7 @@ from tiercluster.large.channels import NotOpened
 from tiercluster.large.part_files import file_bytes
 from tiercluster.large.parts import Part, bytes_of, pieces, read_part
 from tiercluster.large.tickets import MAGIC, read_ticket
-from tiercluster.node.cold_messages import (
+from tiercluster.node.common.cold_messages import (
     ColdAnswer,
     ColdCreatePart,
     ColdCutChannels,
@@ -29,7 +29,7 @@ from tiercluster.node.cold_messages import (
     ColdRemoveParts,
     ColdSyncParts,
 )
-from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.common.failures import Failure, FailureKind
 
 from .channel_model import End, Thread, connect, run_thread
 from .network import Host, Network

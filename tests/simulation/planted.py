@@ -14,20 +14,21 @@ from typing import Any
 
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.cluster.session import session
-from tiercluster.node.control import prober, quorum
-from tiercluster.node.entries import verbs
-from tiercluster.node.entries.packed import PackedEntries
-from tiercluster.node.entries.tiering import SecondChance
+from tiercluster.node.common.blocks import record_of
+from tiercluster.node.common.failures import Failure
+from tiercluster.node.control import quorum
+from tiercluster.node.failover import prober
 from tiercluster.node.failover.breaker import Breaker
 from tiercluster.node.failover.tier_health import LocalTier
-from tiercluster.node.failures import Failure
-from tiercluster.node.membership.heartbeats import Heartbeats
-from tiercluster.node.membership.serving_lease import ServingLease
-from tiercluster.node.membership.slots import SlotOwnership
+from tiercluster.node.peers.membership.heartbeats import Heartbeats
+from tiercluster.node.peers.membership.serving_lease import ServingLease
+from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.shard.requests import Gate
 from tiercluster.node.shard.retries import RequestDedup
-from tiercluster.node.tiers.blocks import record_of
-from tiercluster.node.tiers.entry import NEVER
+from tiercluster.node.store.entries import verbs
+from tiercluster.node.store.entries.packed import PackedEntries
+from tiercluster.node.store.entries.tiering import SecondChance
+from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import machine
 
 from .checkers import NO_LEASE

@@ -6,14 +6,14 @@ from contextlib import ExitStack
 from typing import Any
 
 from tiercluster.cluster.protocol.messages import Kind, Values
+from tiercluster.node.common.messages import UseMap
 from tiercluster.node.control.actions import ProposeFrame, TellShard
 from tiercluster.node.control.coordinator import Coordinator
-from tiercluster.node.entries.store import NOBODYS, Directory, EntryStore
-from tiercluster.node.entries.verbs import Gathering, Verbs
-from tiercluster.node.messages import UseMap
-from tiercluster.node.replication.sender import ReplicationSender
+from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.requests import PASS, Gate
+from tiercluster.node.store.entries.store import NOBODYS, Directory, EntryStore
+from tiercluster.node.store.entries.verbs import Gathering, Verbs
 from tiercluster.tiermap import apply, decode_command
 
 from .copies import AGREE, KEPT, OLDER

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiercluster.node import locks, wall_clock
+from tiercluster.node.common import wall_clock
+from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.control.lifecycle import Lifecycle
-from tiercluster.node.wall_clock import WallClock
+from tiercluster.node.peers import locks
 
 from .lockers import ONE
 from .misses import COMPLETE, LOST

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from tiercluster.node.control.replica_health import ReplicaHealth
-from tiercluster.node.entries.verbs import Verbs
-from tiercluster.node.replication.backfill import Backfill
-from tiercluster.node.replication.receiver import _OLD_MAP, ReplicationReceiver, _Source
-from tiercluster.node.replication.replica_state import ReplicaState
-from tiercluster.node.replication.sender import ReplicationSender
+from tiercluster.node.peers.replication.backfill import Backfill
+from tiercluster.node.peers.replication.receiver import _OLD_MAP, ReplicationReceiver, _Source
+from tiercluster.node.peers.replication.replica_state import ReplicaState
+from tiercluster.node.peers.replication.sender import ReplicationSender
+from tiercluster.node.store.entries.verbs import Verbs
 from tiercluster.tiermap import ReplicaOutOfSync, machine
 
 from .checkers import GAPS_ARE_KNOWN

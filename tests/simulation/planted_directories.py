@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from tiercluster.node.control.identity import Identity
-from tiercluster.node.membership.heartbeats import Heartbeats
+from tiercluster.node.peers.membership.heartbeats import Heartbeats
 from tiercluster.tiermap import NO_STATE
 
 from . import node_model

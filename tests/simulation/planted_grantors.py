@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiercluster.node.membership.grants import Grants
+from tiercluster.node.peers.membership.grants import Grants
 from tiercluster.tiermap import machine
 
 from .lost_domain import OUTLIVED

@@ -12,12 +12,12 @@ from tiercluster.large.download import Download
 from tiercluster.large.parts import lease_key
 from tiercluster.large.transfer import Transfer
 from tiercluster.large.upload import Upload
-from tiercluster.node.parts import collector
-from tiercluster.node.parts.collector import Collector
-from tiercluster.node.parts.files import PartFiles
-from tiercluster.node.parts.replicator import Replicator
-from tiercluster.node.parts.room import Room
-from tiercluster.node.parts.service import PartService
+from tiercluster.node.store.parts import collector
+from tiercluster.node.store.parts.collector import Collector
+from tiercluster.node.store.parts.files import PartFiles
+from tiercluster.node.store.parts.replicator import Replicator
+from tiercluster.node.store.parts.room import Room
+from tiercluster.node.store.parts.service import PartService
 
 from .large_users import KEPT, STALE, WHOLE
 from .part_checkers import COPIED, FITS, LEFT

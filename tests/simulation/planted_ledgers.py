@@ -6,12 +6,12 @@ from math import inf
 from typing import Any
 
 from tiercluster.node.control.lifecycle import Lifecycle
-from tiercluster.node.ledger import writer
-from tiercluster.node.ledger.table import LedgerTable
-from tiercluster.node.ledger.writer import LedgerWriter
 from tiercluster.node.maintenance.restart import Startup
-from tiercluster.node.parts.table import PartTable
-from tiercluster.node.replication.replica_state import ReplicaState
+from tiercluster.node.peers.replication.replica_state import ReplicaState
+from tiercluster.node.store.ledger import writer
+from tiercluster.node.store.ledger.table import LedgerTable
+from tiercluster.node.store.ledger.writer import LedgerWriter
+from tiercluster.node.store.parts.table import PartTable
 from tiercluster.tiermap import machine
 
 from .crashes import REPORTED, SPARED

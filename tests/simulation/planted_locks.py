@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tiercluster.calls.holds import Hold
-from tiercluster.node.locks import LockTable
+from tiercluster.node.peers.locks import LockTable
 
 from .lockers import FREE, ONE
 from .planting import Bug, only, set_to, wrapped

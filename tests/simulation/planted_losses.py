@@ -6,14 +6,14 @@ from typing import Any
 
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import OK, Flags
-from tiercluster.node.entries.store import EntryStore
-from tiercluster.node.entries.sweep import Purge
-from tiercluster.node.entries.tiering import Tiering
-from tiercluster.node.entries.verbs import Verbs
-from tiercluster.node.entries.walk import Walk
-from tiercluster.node.near_cache import InvalidationTable
-from tiercluster.node.replication import replica_reads
-from tiercluster.node.tiers.entry import COLD
+from tiercluster.node.peers.replication import replica_reads
+from tiercluster.node.shard.near_cache import InvalidationTable
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.sweep import Purge
+from tiercluster.node.store.entries.tiering import Tiering
+from tiercluster.node.store.entries.verbs import Verbs
+from tiercluster.node.store.entries.walk import Walk
+from tiercluster.node.store.tiers.entry import COLD
 
 from .misses import ABSENT, COMPLETE, LOST
 from .planting import COPIES, EXPIRED, STALE, Bug, all_of, only, set_to, wrapped

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from tiercluster.node.failover import probes
-from tiercluster.node.failover.probes import RoutineProbes
 from tiercluster.node.failover.tier_health import TierHealth
+from tiercluster.node.store import probes
+from tiercluster.node.store.probes import RoutineProbes
 from tiercluster.tiermap import AdminState, Health, machine
 
 from .idle import BACK, CLOSED, OUT

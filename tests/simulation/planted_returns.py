@@ -6,11 +6,11 @@ from contextlib import ExitStack
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from tiercluster.node.entries.key_hashes import ALL_WORDS
-from tiercluster.node.entries.packed_index import PackedIndex
-from tiercluster.node.entries.store import EntryStore
-from tiercluster.node.replication.receiver import ReplicationReceiver
-from tiercluster.node.tiers.entry import NEVER, UNCHECKED
+from tiercluster.node.peers.replication.receiver import ReplicationReceiver
+from tiercluster.node.store.entries.key_hashes import ALL_WORDS
+from tiercluster.node.store.entries.packed_index import PackedIndex
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.tiers.entry import NEVER, UNCHECKED
 
 from .copies import LEFT_OVER, OLDER
 from .misses import COMPLETE

@@ -6,7 +6,7 @@ from typing import Any
 
 from tiercluster.node.maintenance import restart
 from tiercluster.node.maintenance.restart import Startup
-from tiercluster.node.replication.sender import ReplicationSender
+from tiercluster.node.peers.replication.sender import ReplicationSender
 
 from .copies import OLDER
 from .misses import COMPLETE, LOST

@@ -8,16 +8,16 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from tiercluster.cluster.protocol.messages import Kind
-from tiercluster.node.entries.verbs import Verbs
-from tiercluster.node.entries.watches import Watches
+from tiercluster.node.peers.replication.sender import ReplicationSender
+from tiercluster.node.peers.replication.uncommitted_suffix import UncommittedSuffix
 from tiercluster.node.redis import batches
 from tiercluster.node.redis.owner import Transactions
 from tiercluster.node.redis.resp import CommandError
 from tiercluster.node.redis.view import View
-from tiercluster.node.replication.sender import ReplicationSender
-from tiercluster.node.replication.uncommitted_suffix import UncommittedSuffix
 from tiercluster.node.shard.requests import Gate
 from tiercluster.node.shard.retries import Retries
+from tiercluster.node.store.entries.verbs import Verbs
+from tiercluster.node.store.entries.watches import Watches
 from tiercluster.values.keys import DATABASES
 
 from .atomicity import ONCE, TAKEN, VOID, WATCHED, WHOLE

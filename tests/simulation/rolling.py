@@ -16,9 +16,9 @@ from typing import Any
 from unittest.mock import patch
 
 from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.node.membership.timeout_multiplier import TimeoutMultiplier
-from tiercluster.node.replication import replica_state
-from tiercluster.node.replication.replica_state import WATCH_S
+from tiercluster.node.peers.membership.timeout_multiplier import TimeoutMultiplier
+from tiercluster.node.peers.replication import replica_state
+from tiercluster.node.peers.replication.replica_state import WATCH_S
 from tiercluster.tiermap import TIERS, AdminState, Command, Drain, HandedOver, Restore
 
 from . import workload

@@ -14,9 +14,14 @@ from tiercluster.cluster.protocol.codec import (
     encode_request,
 )
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Fields, Kind, Reply, Request
-from tiercluster.node.backpressure import UnreadAnswers
-from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdLedgerDone, ColdMovePart
-from tiercluster.node.messages import ShardOrder, ShardReport, ShardStopped, UseMap
+from tiercluster.node.access.backpressure import UnreadAnswers
+from tiercluster.node.common.cold_messages import (
+    ColdAnswer,
+    ColdCommand,
+    ColdLedgerDone,
+    ColdMovePart,
+)
+from tiercluster.node.common.messages import ShardOrder, ShardReport, ShardStopped, UseMap
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import ChannelArrived, Event, Requested, TurnBegan
 from tiercluster.node.shard.loop import ShardLoop

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tiercluster.node.changes import Batch
-from tiercluster.node.entries.tiering import Tiering
+from tiercluster.node.store.changes import Batch
+from tiercluster.node.store.entries.tiering import Tiering
 
 from .copies import ReplicationReceiver
 from .misses import Misses

@@ -6,8 +6,8 @@ from unittest.mock import patch
 
 import pytest
 
-from tiercluster.node.invariants import InvariantError
-from tiercluster.node.replication.replica_state import TRANSITIONS, CopyEvent
+from tiercluster.node.common.invariants import InvariantError
+from tiercluster.node.peers.replication.replica_state import TRANSITIONS, CopyEvent
 
 from .plan import plan_of
 from .world import World

@@ -6,7 +6,7 @@ import pytest
 
 from tests.harness.seeds import seeds
 from tiercluster.node.control import rebalance
-from tiercluster.node.replication.replica_state import DeduplicationWindow
+from tiercluster.node.peers.replication.replica_state import DeduplicationWindow
 
 from .rolling import LAYOUTS, RollingWorld
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tiercluster.cluster.protocol.messages import Kind, Propose, Request
+from tiercluster.node.common.messages import AdminRequested
 from tiercluster.node.control.failure_detector import LOST, STUCK_S
 from tiercluster.node.control.quorum import ALONE_S
-from tiercluster.node.messages import AdminRequested
 from tiercluster.tiermap import ChangeVoters, Command, Drain, RecoverVoters, Tier, encode_command
 
 from .node_model import SimNode

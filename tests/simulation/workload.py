@@ -17,7 +17,7 @@ from tiercluster.cluster.session.operations import (
 )
 from tiercluster.node.control.admin_requests import DECIDE_S
 from tiercluster.node.control.quorum import ALONE_S
-from tiercluster.node.tiers.injected_faults import FAULT_KINDS
+from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS
 from tiercluster.tiermap import (
     TIERS,
     ChangeVoters,

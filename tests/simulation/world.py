@@ -14,16 +14,16 @@ from typing import Any
 from unittest.mock import patch
 
 import tiercluster.cluster.session.session
-import tiercluster.node.replication.replica_state
+import tiercluster.node.peers.replication.replica_state
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.operations import GetOp, StoreOp
 from tiercluster.node.control.quorum import ALONE_S
-from tiercluster.node.entries import accounts, store
 from tiercluster.node.failover import recovery
-from tiercluster.node.ledger import writer
-from tiercluster.node.ledger.writer import MAX_HELD
-from tiercluster.node.membership.timeout_multiplier import MANY
+from tiercluster.node.peers.membership.timeout_multiplier import MANY
+from tiercluster.node.store.entries import accounts, store
+from tiercluster.node.store.ledger import writer
+from tiercluster.node.store.ledger.writer import MAX_HELD
 from tiercluster.tiermap import NodeState, TierState
 
 from .busy_host import HELD_UP_S
@@ -80,7 +80,7 @@ def small_ring(seed: int) -> Iterator[None]:
                     changed.append((module, constant, getattr(module, constant)))
                     setattr(module, constant, value)
     _forget_rings()
-    replica_state: Any = tiercluster.node.replication.replica_state
+    replica_state: Any = tiercluster.node.peers.replication.replica_state
     changed.append((replica_state, "NEW_S", replica_state.NEW_S))
     replica_state.NEW_S = max(TIMEOUTS_S) + 0.5
     changed.append((replica_state, "WATCH_S", replica_state.WATCH_S))

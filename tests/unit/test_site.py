@@ -17,7 +17,7 @@ from tests.harness.pages import DOCS, FOR_CONTRIBUTORS, USER_PAGES
 from tests.harness.process import python_output
 from tiercluster import Client, Lock, errors, local
 from tiercluster.client.admin import Admin
-from tiercluster.node.health.findings import Runbook
+from tiercluster.node.monitoring.health.findings import Runbook
 from tiercluster.testing.nodes import Nodes
 
 PAGES = sorted(DOCS.rglob("*.md"))

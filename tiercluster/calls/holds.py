@@ -2,7 +2,7 @@
 
 `Client.lock` and single flight both use a `Hold` for each attempt to get a lock. Between the
 caller's own calls, a background thread (`LockKeeper` in `client/background.py`) runs rounds of
-`Holds.tend`, which renew held locks and retry releases. `node/locks.py` is the other side.
+`Holds.tend`, which renew held locks and retry releases. `node/peers/locks.py` is the other side.
 
     requested --granted--> held --release, or give_up--> given up --release confirmed--> forgotten
         '--refused, or no answer---------------------------^

@@ -16,8 +16,8 @@ from tiercluster.cluster.local_directory import LocalDirectory, default_parent
 from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.cluster.session.steps import run
 from tiercluster.errors import TierclusterError
-from tiercluster.node.health.view import View
-from tiercluster.node.resources import raise_limit
+from tiercluster.node.monitoring.health.view import View
+from tiercluster.node.workers.resources import raise_limit
 from tiercluster.tiermap import Member, NodeState, TierMap
 
 from .exit_codes import Code, Stop

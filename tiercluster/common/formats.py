@@ -19,11 +19,11 @@ from typing import Final
 from .files import replace_file
 
 FORMATS: Final[Mapping[str, int]] = {
-    "blocks": 1,  # node/cold/log.py, node/tiers/blocks.py
+    "blocks": 1,  # node/cold/log.py, node/common/blocks.py
     "copies": 1,  # large/disk_cache.py
-    "hashes": 1,  # node/entries/key_hashes.py, and their secret in the map
+    "hashes": 1,  # node/store/entries/key_hashes.py, and their secret in the map
     "index": 1,  # node/cold/directory.py, node/cold/marker.py, node/maintenance/restart.py
-    "ledger": 1,  # node/cold/ledger.py, node/ledger/; its header has the format of the index
+    "ledger": 1,  # node/cold/ledger.py, node/store/ledger/; its header has the format of the index
     "map": 1,  # tiermap/*encoding.py, node/workers/saved_map.py
     "parts": 1,  # large/part_files.py
     "raft": 1,  # tiermap/raft/: the journal, snapshot, vote and member files

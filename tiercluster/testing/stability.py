@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from tiercluster.client.admin import Admin
 from tiercluster.errors import DeadlineExceeded, Unavailable, UnknownRef
-from tiercluster.node.health.findings import TIER_OUT, Finding, FindingKind, awaited
-from tiercluster.node.health.view import View
+from tiercluster.node.monitoring.health.findings import TIER_OUT, Finding, FindingKind, awaited
+from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import NodeState, TierRef, TierState
 
 # While anything is broken, replicas may be incomplete for as long as it stays broken.

@@ -15,7 +15,7 @@ from tests.cli.staged import NODES, UNREACHABLE, StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin.check import MAX_LISTED
 from tiercluster.errors import Unauthorized
-from tiercluster.node.health.findings import findings
+from tiercluster.node.monitoring.health.findings import findings
 
 TRIPPED = {"tier": "cold", "breaker": "open"}
 FIGURES = re.compile(r"(\w+=\d+(B|c)?(;\d+){0,4})( \w+=\d+(B|c)?(;\d+){0,4})*")

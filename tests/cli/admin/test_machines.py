@@ -10,8 +10,8 @@ from tests.cli.conftest import Run
 from tests.cli.staged import StagedCluster, of_machines
 from tiercluster.cli.admin.proposals import MAX_REASONS
 from tiercluster.cli.admin.status import MAX_EXCEPTIONS, MAX_NOTES
-from tiercluster.node.health.findings import OF_LAYOUT, findings
-from tiercluster.node.health.machines import machines, members_named
+from tiercluster.node.monitoring.health.findings import OF_LAYOUT, findings
+from tiercluster.node.monitoring.health.machines import machines, members_named
 from tiercluster.tiermap import AdminState, Health, Member, NodeState, Tier, TierMap, TierRecord
 
 DOWN = {"state": NodeState.DOWN, "reason": "unreachable"}

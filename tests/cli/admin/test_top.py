@@ -17,7 +17,7 @@ from tests.harness.memory_cluster import failed
 from tests.harness.process import WAIT_TIMEOUT_S, environment
 from tests.harness.served_cluster import ServedCluster
 from tiercluster.cli.admin.top import lookups_per_s
-from tiercluster.node.health.view import View
+from tiercluster.node.monitoring.health.view import View
 
 RESTORED = b"\x1b[?1049l"  # leaves the alternate screen
 

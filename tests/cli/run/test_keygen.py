@@ -16,7 +16,7 @@ from tiercluster.cluster.net.curve_keys import (
     renewed,
     server_keys,
 )
-from tiercluster.node.security import load_node_keys
+from tiercluster.node.access.security import load_node_keys
 
 
 @pytest.fixture

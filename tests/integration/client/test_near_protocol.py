@@ -19,7 +19,7 @@ from tiercluster import Client
 from tiercluster.client.setup import api_of, connection_of
 from tiercluster.cluster.near_cache.feed import RENEW_S
 from tiercluster.cluster.protocol.messages import Delete, Kind, NearLease, Refusal, Status
-from tiercluster.node.near_cache import NEAR_LEASE_S
+from tiercluster.node.shard.near_cache import NEAR_LEASE_S
 from tiercluster.values.keys import namespaced_key
 
 from .client_world import hide_changes, lose

@@ -12,7 +12,7 @@ from tests.simulation.planting import Plant, set_to, wrapped
 from tiercluster.cli.admin import goals
 from tiercluster.cli.admin.goals import Intent, Step, TierCondition
 from tiercluster.cluster.protocol.node_status import TierReport
-from tiercluster.node.health import findings
+from tiercluster.node.monitoring.health import findings
 from tiercluster.node.shard import status
 
 from .world import DONE, NAMED, SAID, WELL

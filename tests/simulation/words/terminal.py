@@ -30,7 +30,7 @@ from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import Operation
 from tiercluster.common.clock import monotonic
-from tiercluster.node.health.view import View
+from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import Command
 
 HOST = "terminal"

@@ -21,8 +21,8 @@ from tests.simulation.workload import Operators, Workload
 from tests.simulation.world import World, small_ring
 from tiercluster.cli.exit_codes import Code
 from tiercluster.errors import TierclusterError
-from tiercluster.node.health.findings import findings
-from tiercluster.node.tiers.injected_faults import FaultPlan
+from tiercluster.node.monitoring.health.findings import findings
+from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import TIERS, Tier
 
 from .consensus_models import EtcdWithNonVoters, VotersThatReturn

@@ -14,7 +14,7 @@ from tiercluster.cluster.options import make_options
 from tiercluster.cluster.session.operations import GetOp, OnceStoreOp
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.single_flight import get_or_set
-from tiercluster.node.entries.retention import pinned_for
+from tiercluster.node.store.entries.retention import pinned_for
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, PERSISTENT, tag_ids
 

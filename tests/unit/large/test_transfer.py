@@ -30,14 +30,14 @@ from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.large.parts import Manifest, Part, read_part
 from tiercluster.large.tickets import MAX_DETOURS, Detours
 from tiercluster.large.transfer import MAX_QUEUED_S, MAX_UPLOADS, SLICE_S
-from tiercluster.node.cold_messages import MAX_TRANSFERS
-from tiercluster.node.entries import store
-from tiercluster.node.entries.store import GRACE_S
-from tiercluster.node.failures import FailureKind
-from tiercluster.node.ledger.writer import SWEEP_S
-from tiercluster.node.parts import collector, service, tasks
-from tiercluster.node.replication import backfill
+from tiercluster.node.common.cold_messages import MAX_TRANSFERS
+from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.peers.replication import backfill
 from tiercluster.node.settings import MiB
+from tiercluster.node.store.entries import store
+from tiercluster.node.store.entries.store import GRACE_S
+from tiercluster.node.store.ledger.writer import SWEEP_S
+from tiercluster.node.store.parts import collector, service, tasks
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, NO_METADATA, RAW, in_envelope
 
 # --- where parts are, and when they leave ---------------------------------------------------------

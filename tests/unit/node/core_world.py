@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tiercluster.cluster.protocol.messages import Fields, Get, Kind, Pong, Reply, Request, Status
-from tiercluster.node.cold_messages import ColdCommand
-from tiercluster.node.messages import ShardReport, UseMap, Withhold
+from tiercluster.node.common.cold_messages import ColdCommand
+from tiercluster.node.common.messages import ShardReport, UseMap, Withhold
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import Event, PeerReplied, Requested, TurnEnded
 from tiercluster.tiermap import MapState, Member, TierMap

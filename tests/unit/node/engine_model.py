@@ -27,10 +27,10 @@ from tiercluster.cluster.protocol.messages import (
     Touch,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
-from tiercluster.node.entries.key_hashes import ALL_WORDS
-from tiercluster.node.entries.tiering import LENT_WHILE_OUT_BYTES, MAX_LENT_BYTES
-from tiercluster.node.failures import FailureKind
-from tiercluster.node.tiers.entry import COLD, WARM
+from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.store.entries.key_hashes import ALL_WORDS
+from tiercluster.node.store.entries.tiering import LENT_WHILE_OUT_BYTES, MAX_LENT_BYTES
+from tiercluster.node.store.tiers.entry import COLD, WARM
 from tiercluster.tiermap import TIERS, AdminState, Health, MapState, Tier
 
 from .fake_replica import ME

@@ -20,9 +20,9 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.cold_messages import ColdCommand
-from tiercluster.node.effects import Answer, LateAnswer, Origin, ToCold, ToControl, ToPeer
-from tiercluster.node.messages import ShardReport
+from tiercluster.node.common.cold_messages import ColdCommand
+from tiercluster.node.common.effects import Answer, LateAnswer, Origin, ToCold, ToControl, ToPeer
+from tiercluster.node.common.messages import ShardReport
 from tiercluster.node.settings import MiB
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.tiermap import AdminState, Health, MapState, Member, Tier, TierMap

@@ -12,7 +12,8 @@ import cbor2
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.large.parts import read_part
 from tiercluster.node.cold.ledger import LedgerTables
-from tiercluster.node.cold_messages import (
+from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, record_at
+from tiercluster.node.common.cold_messages import (
     ColdAnswer,
     ColdBlocks,
     ColdClose,
@@ -40,11 +41,10 @@ from tiercluster.node.cold_messages import (
     ColdWrite,
     ColdWritten,
 )
-from tiercluster.node.entries.store import Found, NeedsFetch
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.ledger.batches import Commit
+from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.shard.engine import ShardEngine
-from tiercluster.node.tiers.blocks import MAX_ENTRIES, Packer, record_at
+from tiercluster.node.store.entries.store import Found, NeedsFetch
+from tiercluster.node.store.ledger.batches import Commit
 
 
 @dataclass

@@ -15,10 +15,10 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.changes import NO_IDEMPOTENCY_KEY, Batch
-from tiercluster.node.effects import ToPeer
-from tiercluster.node.entries.key_hashes import WORD_BITS, KeyHashes
-from tiercluster.node.replication.sender import ReplicationSender
+from tiercluster.node.common.effects import ToPeer
+from tiercluster.node.peers.replication.sender import ReplicationSender
+from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY, Batch
+from tiercluster.node.store.entries.key_hashes import WORD_BITS, KeyHashes
 
 ME, OTHER = "n1", "n2"
 PAGE = 50  # keys

@@ -19,11 +19,11 @@ from tiercluster.cluster.protocol.messages import (
     Status,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of
-from tiercluster.node.changes import COUNTED
-from tiercluster.node.cold_messages import ColdCommand, ColdWrite, ColdWritten
-from tiercluster.node.messages import ShardReport, ShardTurn, Withhold
+from tiercluster.node.common.cold_messages import ColdCommand, ColdWrite, ColdWritten
+from tiercluster.node.common.messages import ShardReport, ShardTurn, Withhold
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import PeerReplied, Requested
+from tiercluster.node.store.changes import COUNTED
 from tiercluster.tiermap import Member, NodeState, TierMap
 
 from .maps import down, map_of

@@ -31,10 +31,8 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.large.parts import Part
-from tiercluster.node.cold_messages import (
-    ColdCommand,
-)
-from tiercluster.node.effects import (
+from tiercluster.node.common.cold_messages import ColdCommand
+from tiercluster.node.common.effects import (
     Answer,
     Effect,
     InnerEffect,
@@ -45,14 +43,14 @@ from tiercluster.node.effects import (
     ToControl,
     ToPeer,
 )
-from tiercluster.node.entries.store import LACKING, OUT, Found, NeedsFetch
-from tiercluster.node.locks import is_about_locks
-from tiercluster.node.messages import ShardReport
-from tiercluster.node.near_cache import InvalidationBatch
+from tiercluster.node.common.messages import ShardReport
+from tiercluster.node.peers.locks import is_about_locks
 from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
+from tiercluster.node.shard.near_cache import InvalidationBatch
 from tiercluster.node.shard.requests import DATA, keys_of
+from tiercluster.node.store.entries.store import LACKING, OUT, Found, NeedsFetch
 from tiercluster.tiermap import (
     TIERS,
     AdminState,

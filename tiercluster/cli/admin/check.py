@@ -16,9 +16,9 @@ from tiercluster.cli.exit_codes import Stop, advice_on, one_line
 from tiercluster.cli.invocation import Invocation, invocation_of
 from tiercluster.cli.options import Seconds, reach_cluster
 from tiercluster.errors import TierclusterError, Unauthorized
-from tiercluster.node.health import findings as health
-from tiercluster.node.health.findings import TIER_OUT, Finding, FindingKind, findings
-from tiercluster.node.health.view import View
+from tiercluster.node.monitoring.health import findings as health
+from tiercluster.node.monitoring.health.findings import TIER_OUT, Finding, FindingKind, findings
+from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import AdminState, listed
 
 MAX_LISTED = 5

@@ -23,13 +23,13 @@ from tiercluster.cli.run.config import ConfigError, load
 from tiercluster.common.addresses import port_problem
 from tiercluster.common.credentials import VARIABLE
 from tiercluster.errors import TierclusterError
-from tiercluster.node.health.findings import RULES, FindingKind, Level, Runbook, findings
-from tiercluster.node.health.machines import machines
-from tiercluster.node.health.view import View
-from tiercluster.node.resources import raise_limit
+from tiercluster.node.monitoring.health.findings import RULES, FindingKind, Level, Runbook, findings
+from tiercluster.node.monitoring.health.machines import machines
+from tiercluster.node.monitoring.health.view import View
+from tiercluster.node.monitoring.unknown_commands import TOOLS
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.unknown_commands import TOOLS
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, Gateway
+from tiercluster.node.workers.resources import raise_limit
 from tiercluster.tiermap import Event
 from tiercluster.tiermap.etcd import EtcdError
 

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from tiercluster.node.health.machines import Machine
-from tiercluster.node.health.view import View
+from tiercluster.node.monitoring.health.machines import Machine
+from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import AdminState, Member, NodeState, Tier, TierRecord, TierRef, TierState
 
 SILENT = "no answer"  # the state of what is UP in the map and does not answer

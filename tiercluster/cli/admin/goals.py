@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
-from tiercluster.node.health.findings import Finding, FindingKind, findings
-from tiercluster.node.health.view import View
+from tiercluster.node.monitoring.health.findings import Finding, FindingKind, findings
+from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import Member, NodeState, Tier, TierRef, TierState
 
 

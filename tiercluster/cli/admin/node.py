@@ -9,8 +9,8 @@ from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.node.health.findings import new_voter_for
-from tiercluster.node.health.view import View
+from tiercluster.node.monitoring.health.findings import new_voter_for
+from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import (
     MIN_MEMBERS_FOR_COPIES,
     NodeState,

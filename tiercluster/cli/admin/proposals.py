@@ -23,8 +23,8 @@ from tiercluster.cli.rendering import print_json
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.node.health.machines import machines, members_named
-from tiercluster.node.health.view import View
+from tiercluster.node.monitoring.health.machines import machines, members_named
+from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import (
     TIERS,
     Command,

@@ -13,9 +13,16 @@ from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.common.units import short_size
-from tiercluster.node.health.findings import IDLE, OF_LAYOUT, FindingKind, awaited, causes, findings
-from tiercluster.node.health.machines import FEW_MEMBERS, Machine, is_grouped, machines
-from tiercluster.node.health.view import View
+from tiercluster.node.monitoring.health.findings import (
+    IDLE,
+    OF_LAYOUT,
+    FindingKind,
+    awaited,
+    causes,
+    findings,
+)
+from tiercluster.node.monitoring.health.machines import FEW_MEMBERS, Machine, is_grouped, machines
+from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import Member, NodeState, listed
 
 from .documents import Sums, cluster_document, hit_ratio, is_exception, sums_of, tier_document

@@ -14,7 +14,7 @@ from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.common.units import short_size
-from tiercluster.node.health.view import View
+from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import (
     TIERS,
     Drain,

@@ -21,8 +21,8 @@ from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import console, print_json, print_lines, table
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
-from tiercluster.node.health.machines import is_grouped, machines
-from tiercluster.node.health.view import View
+from tiercluster.node.monitoring.health.machines import is_grouped, machines
+from tiercluster.node.monitoring.health.view import View
 
 from .documents import cluster_document
 from .status import MACHINE_COLUMNS, TIER_COLUMNS, headline, notes, tables

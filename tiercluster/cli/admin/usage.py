@@ -19,14 +19,13 @@ from tiercluster.cluster.protocol.messages import TopKeysQuery, UsageQuery
 from tiercluster.cluster.protocol.usage import MAX_REPORTED_KEYS, NodeUsage, Usage
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import short_size
-from tiercluster.node.usage.summary import (
+from tiercluster.node.monitoring.usage import (
     Summary,
-    label_of,
     namespaces_document,
-    printable,
     summarize,
 )
 from tiercluster.values.keys import decode_text, namespace_of
+from tiercluster.values.labels import label_of, printable
 
 from .documents import hit_ratio
 

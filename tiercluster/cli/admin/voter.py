@@ -15,7 +15,7 @@ from tiercluster.cli.rendering import print_json
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, NoQuorum, Unavailable
-from tiercluster.node.health.findings import of_voters_together
+from tiercluster.node.monitoring.health.findings import of_voters_together
 from tiercluster.tiermap import MAX_VOTERS, Barrier, ChangeVoters, NodeState, RecoverVoters, TierMap
 
 from . import proposals

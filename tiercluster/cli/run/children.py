@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tiercluster.node.inbox import Inbox
+from tiercluster.node.workers.inbox import Inbox
 
 MAX_EVENTS = 1000  # unread; threads then wait, and the reader has as much room again for its own
 AGAIN_S = 0.05

@@ -35,7 +35,7 @@ from tiercluster.cluster.net.curve_keys import (
 )
 from tiercluster.common.files import replace_file
 from tiercluster.node.access.rights import Rights
-from tiercluster.node.security import (
+from tiercluster.node.access.security import (
     CLIENTS,
     NODES,
     PUBLIC,

@@ -17,8 +17,8 @@ from itertools import combinations
 from pathlib import Path
 
 from tiercluster.common import addresses
-from tiercluster.node.resources import usable_cores
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
+from tiercluster.node.workers.resources import usable_cores
 from tiercluster.tiermap import MAX_NODE_ID_CHARS, MIN_WEIGHT
 
 AUTO = "auto"

@@ -31,17 +31,17 @@ from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.common.interpreter import python_command, python_environment
 from tiercluster.common.signals import accept_reloads, blocked
 from tiercluster.errors import TierclusterError
+from tiercluster.node.access.security import load_node_keys
 from tiercluster.node.control.actions import Log
-from tiercluster.node.inbox import Inbox
-from tiercluster.node.page.life import Life
-from tiercluster.node.resources import raise_limit
-from tiercluster.node.security import load_node_keys
+from tiercluster.node.monitoring.page.life import Life
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers import member
 from tiercluster.node.workers.http import HttpPort
+from tiercluster.node.workers.inbox import Inbox
 from tiercluster.node.workers.logs import log_to_stderr
 from tiercluster.node.workers.machine_http import machine_handler
 from tiercluster.node.workers.process import END_OF_INPUT
+from tiercluster.node.workers.resources import raise_limit
 from tiercluster.node.workers.supervisor import Supervisor
 from tiercluster.tiermap import TIERS, Command, RemoveNode, Restore
 from tiercluster.tiermap.raft import lock_directory

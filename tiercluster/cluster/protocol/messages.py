@@ -835,7 +835,7 @@ class LocksQuery(Fields):
 
 @message
 class Locks(Fields, Result):
-    """A node's records of the locks in ``slots`` (`node/locks.py`), as of the map
+    """A node's records of the locks in ``slots`` (`node/peers/locks.py`), as of the map
     ``version``; EVER if it has stopped. ``exact``, ``through`` and ``clear_ms`` have a number for
     each slot; the other tuples one for each lock. This answers LocksQuery. A node that has lost
     slots, or stops, also sends it to all members."""

@@ -19,8 +19,8 @@ from typing import Any, get_args
 import cbor2
 
 from tiercluster.common.codec import Convert, from_plain, to_plain
-from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdNote
-from tiercluster.node.tiers.blocks import Buffer
+from tiercluster.node.common.blocks import Buffer
+from tiercluster.node.common.cold_messages import ColdAnswer, ColdCommand, ColdNote
 
 LENGTH = struct.Struct("=Q")
 MAX_PIECES = 512  # in one system call, which allows 1,024

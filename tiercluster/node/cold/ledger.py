@@ -1,7 +1,7 @@
 """The ledger on disk: an SQLite database of the persistent entries, and of the stored parts.
 
 An entry has a narrow row, from which the next process builds its index, and a block with its key
-and value (`tiers/blocks.py`), which has a checksum. Each commit is synced before it is answered.
+and value (`common/blocks.py`), which has a checksum. Each commit is synced before it is answered.
 The write-ahead log lets one thread read blocks while another waits for that.
 
 A full ledger evicts by GreedyDual (N. Young, 1994), on a clock that counts turnovers of its
@@ -24,7 +24,8 @@ from tiercluster.common.files import sync_directory, write_all
 from tiercluster.errors import SerializationError
 from tiercluster.large.part_files import DamagedFile, PartFile
 from tiercluster.large.parts import bytes_of, pieces, read_part
-from tiercluster.node.ledger.batches import (
+from tiercluster.node.common.blocks import Packer, Record
+from tiercluster.node.store.ledger.batches import (
     CHECKED_BYTES,
     ROW_BITS,
     ROW_MASK,
@@ -35,7 +36,6 @@ from tiercluster.node.ledger.batches import (
     Removed,
     SlotRows,
 )
-from tiercluster.node.tiers.blocks import Packer, Record
 
 from .directory import LEDGER, NAME, remove_ledger
 from .disk import Damaged, drop_cached

@@ -19,8 +19,8 @@ from operator import attrgetter
 import xxhash
 
 from tiercluster.common.files import write_all
-from tiercluster.node.tiers.blocks import Buffer
-from tiercluster.node.tiers.injected_faults import Faults
+from tiercluster.node.common.blocks import Buffer
+from tiercluster.node.store.tiers.injected_faults import Faults
 
 from .disk import Damaged, Flusher, read_cached
 

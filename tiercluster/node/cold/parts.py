@@ -28,7 +28,7 @@ from tiercluster.large.channels import Channel, NotOpened, connect
 from tiercluster.large.part_files import DamagedFile, PartFile
 from tiercluster.large.parts import SUFFIX, bytes_of, pieces, read_part
 from tiercluster.large.tickets import MAGIC, read_ticket
-from tiercluster.node.cold_messages import (
+from tiercluster.node.common.cold_messages import (
     MAX_TRANSFERS,
     ColdAnswer,
     ColdCreatePart,
@@ -41,8 +41,8 @@ from tiercluster.node.cold_messages import (
     ColdRemoveParts,
     ColdSyncParts,
 )
-from tiercluster.node.failures import Failure, FailureKind, from_oserror
-from tiercluster.node.tiers.injected_faults import Faults
+from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
+from tiercluster.node.store.tiers.injected_faults import Faults
 
 from .directory import NAME
 from .disk import Flusher, drop_cached

@@ -21,7 +21,8 @@ from typing import assert_never
 import cbor2
 
 from tiercluster.common.clock import monotonic
-from tiercluster.node.cold_messages import (
+from tiercluster.node.common.blocks import Packer
+from tiercluster.node.common.cold_messages import (
     UNASKED,
     ColdAnswer,
     ColdBlocks,
@@ -49,10 +50,9 @@ from tiercluster.node.cold_messages import (
     ColdWrite,
     ColdWritten,
 )
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.ledger.batches import Commit
-from tiercluster.node.tiers.blocks import Packer
-from tiercluster.node.tiers.injected_faults import FaultPlan, Faults
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.store.ledger.batches import Commit
+from tiercluster.node.store.tiers.injected_faults import FaultPlan, Faults
 
 from .frames import ColdFrameReader, Message, decode, encode, send
 from .parts import PartWorkers

@@ -17,10 +17,10 @@ from typing import TypeVar
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.files import write_all
-from tiercluster.node.failures import Failure, FailureKind, from_oserror
-from tiercluster.node.ledger.batches import Commit, Committed, FoundLedger, SlotRows
-from tiercluster.node.tiers.blocks import Buffer, is_intact
-from tiercluster.node.tiers.injected_faults import Faults
+from tiercluster.node.common.blocks import Buffer, is_intact
+from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
+from tiercluster.node.store.ledger.batches import Commit, Committed, FoundLedger, SlotRows
+from tiercluster.node.store.tiers.injected_faults import Faults
 
 from .directory import (
     LEDGER,

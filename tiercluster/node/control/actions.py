@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from tiercluster.node.messages import ShardOrder, ShardReport
+from tiercluster.node.common.messages import ShardOrder, ShardReport
 from tiercluster.tiermap import MapState
 from tiercluster.tiermap.raft import ConsensusEvent
 

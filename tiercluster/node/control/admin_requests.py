@@ -22,7 +22,7 @@ from tiercluster.cluster.protocol.messages import (
     Result,
     Status,
 )
-from tiercluster.node.messages import AdminAnswer, AdminRequested, Probed, ProbeDenied
+from tiercluster.node.common.messages import AdminAnswer, AdminRequested, Probed, ProbeDenied
 from tiercluster.tiermap import (
     TIERS,
     MapState,

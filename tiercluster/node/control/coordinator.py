@@ -23,7 +23,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 
-from tiercluster.node.messages import (
+from tiercluster.node.common.messages import (
     AdminAnswer,
     AdminRequested,
     ClusterHeard,
@@ -46,6 +46,10 @@ from tiercluster.node.messages import (
     UseMap,
     Withhold,
 )
+from tiercluster.node.common.proposals import Proposal, Proposer, facts_of
+from tiercluster.node.failover.slow_tiers import SlowTiers
+from tiercluster.node.failover.tier_failover import TierFailover
+from tiercluster.node.monitoring.node_view import NodeView
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     NO_STATE,
@@ -74,14 +78,10 @@ from .admin_requests import AdminRequests, recover
 from .failure_detector import FailureDetector
 from .identity import Identity
 from .lifecycle import JoinStage, Lifecycle
-from .node_view import NodeView
-from .proposals import Proposal, Proposer, facts_of
 from .quorum import NextVoters, QuorumStatus, split_brain_proposals
 from .rebalance import Rebalancer
 from .replica_health import ReplicaHealth
 from .resumption import Resumption
-from .slow_tiers import SlowTiers
-from .tier_failover import TierFailover
 
 TICK_S = 0.02  # between ticks while anything is pending
 CALM_S = 0.15  # between ticks otherwise

@@ -24,8 +24,9 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from tiercluster.node.membership.timeout_multiplier import TimeoutMultiplier
-from tiercluster.node.messages import PingReceived, ShardTurn
+from tiercluster.node.common.messages import PingReceived, ShardTurn
+from tiercluster.node.common.proposals import Proposal
+from tiercluster.node.peers.membership.timeout_multiplier import TimeoutMultiplier
 from tiercluster.node.settings import DetectorSettings
 from tiercluster.tiermap import (
     Member,
@@ -36,8 +37,6 @@ from tiercluster.tiermap import (
     TierMap,
     evidence,
 )
-
-from .proposals import Proposal
 
 LOST = 4.0  # after this many timeouts a member is reported as lost, which bypasses the guard
 LEAD_S = 0.05  # how long grants are withheld before the report

@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import ClusterInfo
-from tiercluster.node.messages import ClusterHeard, SplitBrainDetected
+from tiercluster.node.common.messages import ClusterHeard, SplitBrainDetected
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     MAX_VOTERS,

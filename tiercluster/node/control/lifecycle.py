@@ -23,7 +23,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Sequence
 from enum import StrEnum
 
-from tiercluster.node.messages import (
+from tiercluster.node.common.messages import (
     ColdReady,
     Dismiss,
     HandOver,
@@ -31,6 +31,7 @@ from tiercluster.node.messages import (
     StopServing,
     StoreClosed,
 )
+from tiercluster.node.common.proposals import Proposal
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     STOPPED,
@@ -50,7 +51,6 @@ from tiercluster.tiermap import (
 )
 
 from .actions import Action, BecomeReady, Finish, TellShard, log
-from .proposals import Proposal
 
 REJOIN_PAUSE_S = 1.0  # between two joins of one process
 FREE_LOSSES = 2  # a node may be lost this often within LATELY_S, and still rejoin at once

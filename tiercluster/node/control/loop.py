@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Protocol, assert_never
 
 from tiercluster.cluster.protocol.routing import prepare
-from tiercluster.node.messages import ShardOrder, UseKeys, UseMap
+from tiercluster.node.common.messages import ShardOrder, UseKeys, UseMap
 from tiercluster.tiermap.raft import Stalled
 
 from .actions import (

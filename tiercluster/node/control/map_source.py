@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from tiercluster.node.security import NodeKeys
+from tiercluster.node.access.security import NodeKeys
 from tiercluster.tiermap import NO_STATE, MapState, TierMap
 
 

@@ -15,7 +15,8 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from tiercluster.node.messages import ConsensusReport, SplitBrainDetected, SplitBrainLost
+from tiercluster.node.common.messages import ConsensusReport, SplitBrainDetected, SplitBrainLost
+from tiercluster.node.common.proposals import Proposal
 from tiercluster.tiermap import MapState, ResolveSplitBrain, TierMap, VoterReady
 from tiercluster.tiermap.raft import (
     BarrierDone,
@@ -29,7 +30,6 @@ from tiercluster.tiermap.raft import (
 from tiercluster.tiermap.types import MAX_COUNT
 
 from .actions import Action, ControlEvent, LeaveFeed, SubscribeToFeed, log
-from .proposals import Proposal
 
 BARRIER_AGAIN_S = 5.0
 # Wait before using a feed; an election is faster, and delivers the missing maps.

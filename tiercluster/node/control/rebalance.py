@@ -5,7 +5,7 @@
 
 A member is fully synced under a map if it has all entries that this map assigns to it. Members
 report that in their pings. The first serving member proposes `Rebalanced`. A member also stays
-until it has passed on its parts of large values (`node/parts/replicator.py`).
+until it has passed on its parts of large values (`node/store/parts/replicator.py`).
 
 Members of one machine that stop together, or are drained together, hand over in one step. Otherwise
 each would wait until the previous member's keys had been copied again (decision 0044).
@@ -16,9 +16,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tiercluster.cluster.protocol.routing import holders
+from tiercluster.node.common.proposals import Proposal
 from tiercluster.tiermap import HandedOver, Member, NodeState, Rebalanced, TierMap
-
-from .proposals import Proposal
 
 
 def is_newcomer(tier_map: TierMap, member: Member) -> bool:

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from tiercluster.node.membership.timeout_multiplier import MANY
-from tiercluster.node.messages import ShardTurn
+from tiercluster.node.common.messages import ShardTurn
+from tiercluster.node.common.proposals import Proposal
+from tiercluster.node.peers.membership.timeout_multiplier import MANY
 from tiercluster.tiermap import (
     Member,
     NodeBackfilled,
@@ -22,7 +23,6 @@ from tiercluster.tiermap import (
     evidence,
 )
 
-from .proposals import Proposal
 from .rebalance import is_newcomer
 
 BACKFILL_TIMEOUT_S = 900.0  # then a member serves, and asks its replicas for what it lacks

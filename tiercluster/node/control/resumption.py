@@ -20,7 +20,8 @@ once: the member's next process, or a node that got the member's last ping witho
 
 from __future__ import annotations
 
-from tiercluster.node.messages import PingReceived
+from tiercluster.node.common.messages import PingReceived
+from tiercluster.node.common.proposals import Proposal
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     STOPPED,
@@ -34,7 +35,6 @@ from tiercluster.tiermap import (
 
 from .actions import Action, log
 from .failure_detector import LOST
-from .proposals import Proposal
 
 LOG_EACH_S = 10.0  # between two log lines about the wait
 SUBJECT = "start"  # of this module's proposals

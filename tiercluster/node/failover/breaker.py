@@ -10,7 +10,7 @@
     any --trip (its worker died)--> OPEN
 
 Unless it is CLOSED, only probes may use the tier, one at a time. Probes do not close it: after
-enough successes (`control/tier_failover.py`) the map brings the tier back. While it is CLOSED, any
+enough successes (`failover/tier_failover.py`) the map brings the tier back. While it is CLOSED, any
 number of probes may run. Each trip and each close begins a new ``epoch``; results of operations
 that began in another epoch are ignored.
 """
@@ -21,7 +21,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from tiercluster.node.failures import COUNTS, FailureKind
+from tiercluster.node.common.failures import COUNTS, FailureKind
 from tiercluster.node.settings import TierSettings
 
 BUCKETS = 10  # steps in a window

@@ -19,9 +19,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol, assert_never
 
-from tiercluster.node.effects import Outbox
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.messages import RecoveryAttempted
+from tiercluster.node.common.effects import Outbox
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.messages import RecoveryAttempted
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, Tier, TierRecord, evidence
 

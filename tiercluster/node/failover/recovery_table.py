@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import assert_never
 
-from tiercluster.node.failures import COUNTS, FailureKind
+from tiercluster.node.common.failures import COUNTS, FailureKind
 from tiercluster.tiermap import Health, Member, NodeState, OutcomeCode, Tier, TierMap, TierRef
 
 SHRINK_TO = 0.9  # of the bytes that the tier holds

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from tiercluster.node.effects import Outbox
-from tiercluster.node.failures import Failure
-from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import TierTripped
+from tiercluster.node.common.effects import Outbox
+from tiercluster.node.common.failures import Failure
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     TIERS,

@@ -25,19 +25,19 @@ from functools import partial
 from typing import Protocol
 
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.cold_messages import ColdClose, ColdKill, ColdOpen
-from tiercluster.node.effects import Outbox
-from tiercluster.node.entries.block_writer import BlockWriter
-from tiercluster.node.entries.cold_queue import ColdQueue, ColdResult
-from tiercluster.node.entries.store import EntryStore
-from tiercluster.node.entries.tiering import Tiering
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import DrainDone
-from tiercluster.node.parts.replicator import Replicator
-from tiercluster.node.replication.backfill import OUTAGE_S
-from tiercluster.node.replication.sender import ReplicationSender
-from tiercluster.node.tiers.entry import COLD, HOT, WARM
+from tiercluster.node.common.cold_messages import ColdClose, ColdKill, ColdOpen
+from tiercluster.node.common.effects import Outbox
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.messages import DrainDone
+from tiercluster.node.peers.replication.backfill import OUTAGE_S
+from tiercluster.node.peers.replication.sender import ReplicationSender
+from tiercluster.node.store.entries.block_writer import BlockWriter
+from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.tiering import Tiering
+from tiercluster.node.store.parts.replicator import Replicator
+from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.tiermap import FORCED, TIERS, AdminState
 
 DRAIN_BYTES_PER_S = 32 * 2**20

@@ -36,7 +36,7 @@ from typing import Any
 import cbor2
 
 from tiercluster.cluster.protocol.routing import SLOTS, holders
-from tiercluster.node.cold_messages import (
+from tiercluster.node.common.cold_messages import (
     ColdClose,
     ColdDied,
     ColdFailed,
@@ -44,36 +44,36 @@ from tiercluster.node.cold_messages import (
     ColdOpened,
     ColdWritten,
 )
-from tiercluster.node.effects import Outbox
-from tiercluster.node.entries.block_writer import BlockWriter
-from tiercluster.node.entries.clears import Mark
-from tiercluster.node.entries.cold_queue import (
+from tiercluster.node.common.effects import Outbox
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.messages import ColdAwaited, ColdReady, StoreClosed
+from tiercluster.node.common.wall_clock import Stamp, WallClock
+from tiercluster.node.peers.locks import LockRequests
+from tiercluster.node.peers.membership.slots import SlotOwnership
+from tiercluster.node.peers.replication.receiver import ReplicationReceiver
+from tiercluster.node.peers.replication.replica_state import ReplicaState
+from tiercluster.node.peers.replication.sender import ReplicationSender
+from tiercluster.node.peers.replication.stream import Op
+from tiercluster.node.peers.replication.uncommitted_suffix import Change
+from tiercluster.node.store.entries.block_writer import BlockWriter
+from tiercluster.node.store.entries.clears import Mark
+from tiercluster.node.store.entries.cold_queue import (
     SERVICE_DEADLINE_S,
     SLOWEST_BYTES_PER_S,
     ColdQueue,
     ColdResult,
 )
-from tiercluster.node.entries.packed import PackedEntries
-from tiercluster.node.entries.packed_index import Leaf
-from tiercluster.node.entries.store import NOBODYS, EntryStore
-from tiercluster.node.entries.sweep import ExpirySweep
-from tiercluster.node.entries.tiering import Tiering
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.ledger.batches import FoundLedger
-from tiercluster.node.ledger.writer import LedgerWriter
-from tiercluster.node.locks import LockRequests
-from tiercluster.node.map_view import MapView
-from tiercluster.node.membership.slots import SlotOwnership
-from tiercluster.node.messages import ColdAwaited, ColdReady, StoreClosed
-from tiercluster.node.parts.table import PartTable
-from tiercluster.node.replication.receiver import ReplicationReceiver
-from tiercluster.node.replication.replica_state import ReplicaState
-from tiercluster.node.replication.sender import ReplicationSender
-from tiercluster.node.replication.stream import Op
-from tiercluster.node.replication.uncommitted_suffix import Change
-from tiercluster.node.tiers.cold import ColdTier
-from tiercluster.node.tiers.entry import COLD, HOT
-from tiercluster.node.wall_clock import Stamp, WallClock
+from tiercluster.node.store.entries.packed import PackedEntries
+from tiercluster.node.store.entries.packed_index import Leaf
+from tiercluster.node.store.entries.store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.sweep import ExpirySweep
+from tiercluster.node.store.entries.tiering import Tiering
+from tiercluster.node.store.ledger.batches import FoundLedger
+from tiercluster.node.store.ledger.writer import LedgerWriter
+from tiercluster.node.store.parts.table import PartTable
+from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.node.store.tiers.entry import COLD, HOT
 from tiercluster.tiermap import Member, Tier, TierMap, decode_map, encode_map, process_of
 
 from .drain import Evacuation, HotEvacuation, WarmEvacuation

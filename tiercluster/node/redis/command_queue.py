@@ -20,7 +20,7 @@ from typing import Protocol, cast
 
 from tiercluster.cluster.session.operations import Operation
 from tiercluster.errors import TierclusterError
-from tiercluster.node.backpressure import Output
+from tiercluster.node.access.backpressure import Output
 from tiercluster.values.limits import MAX_KEY_BYTES
 
 from .long_work import PIECE_BYTES, SLICE_KEYS

@@ -28,15 +28,15 @@ from tiercluster.cluster.protocol.messages import (
     WireError,
 )
 from tiercluster.errors import TierclusterError
-from tiercluster.node import effects
-from tiercluster.node.effects import Origin
-from tiercluster.node.entries.lookup import NOT_NOW, Lookup, Outcome, Query, until_of
-from tiercluster.node.entries.store import FAILED, EntryStore, Fetched, Found, LookupResult
-from tiercluster.node.entries.tiering import Tiering
-from tiercluster.node.entries.verbs import DISK_BEHIND, Verbs
+from tiercluster.node.common import effects
+from tiercluster.node.common.effects import Origin
+from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.tiers.entry import GONE
-from tiercluster.node.wall_clock import WallClock
+from tiercluster.node.store.entries.lookup import NOT_NOW, Lookup, Outcome, Query, until_of
+from tiercluster.node.store.entries.store import FAILED, EntryStore, Fetched, Found, LookupResult
+from tiercluster.node.store.entries.tiering import Tiering
+from tiercluster.node.store.entries.verbs import DISK_BEHIND, Verbs
+from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.values.keys import DATABASES, is_internal
 
 from .changes import commands_in, pack_words, unpack_words

@@ -36,7 +36,7 @@ from tiercluster.cluster.session.attempt import Attempt
 from tiercluster.cluster.session.operations import KeyIndices, Operation
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import AccessDenied, DeadlineExceeded, ProtocolError, Unavailable
-from tiercluster.node.backpressure import TimeSlice
+from tiercluster.node.access.backpressure import TimeSlice
 from tiercluster.tiermap import TierMap
 
 from .changes import TransactOp

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeAlias
 
-from tiercluster.node.unknown_commands import counter_for
+from tiercluster.node.monitoring.unknown_commands import counter_for
 
 from . import batches, info, keys, scripts, server, strings
 from .arguments import SYNTAX

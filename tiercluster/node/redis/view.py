@@ -22,9 +22,9 @@ from tiercluster.cluster.session.operations import (
     TouchOp,
     UnixTime,
 )
-from tiercluster.node.entries.store import Found
-from tiercluster.node.entries.verbs import expires_at, seconds_left
-from tiercluster.node.tiers.entry import GONE, NEVER
+from tiercluster.node.store.entries.store import Found
+from tiercluster.node.store.entries.verbs import expires_at, seconds_left
+from tiercluster.node.store.tiers.entry import GONE, NEVER
 from tiercluster.values.serialization import ENCODING, PERSISTENT, RAW
 
 from .resp import Answer, CommandError

@@ -29,7 +29,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     StatusQuery,
 )
-from tiercluster.node.cold_messages import (
+from tiercluster.node.common.cold_messages import (
     ColdAnswer,
     ColdCommand,
     ColdDied,
@@ -39,12 +39,16 @@ from tiercluster.node.cold_messages import (
     ColdOpening,
     ColdStarted,
 )
-from tiercluster.node.effects import Effect, LinkPeers, Origin, ToClient, ToCold, ToControl, ToPeer
-from tiercluster.node.maintenance.restart import OPEN_TOKEN
-from tiercluster.node.membership.heartbeats import Heartbeats, Pulse
-from tiercluster.node.membership.serving_lease import LeaseState, ServingLease
-from tiercluster.node.membership.slots import SlotOwnership
-from tiercluster.node.messages import (
+from tiercluster.node.common.effects import (
+    Effect,
+    LinkPeers,
+    Origin,
+    ToClient,
+    ToCold,
+    ToControl,
+    ToPeer,
+)
+from tiercluster.node.common.messages import (
     AdminAnswer,
     AdminRequested,
     ConsensusReport,
@@ -61,6 +65,10 @@ from tiercluster.node.messages import (
     UseMap,
     Withhold,
 )
+from tiercluster.node.maintenance.restart import OPEN_TOKEN
+from tiercluster.node.peers.membership.heartbeats import Heartbeats, Pulse
+from tiercluster.node.peers.membership.serving_lease import LeaseState, ServingLease
+from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState, Member, NodeState, TierMap
 

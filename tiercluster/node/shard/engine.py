@@ -37,48 +37,49 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.usage import NodeUsage, encode_usage
 from tiercluster.node.access.audit import Denials
-from tiercluster.node.cold_messages import ColdAnswer, ColdBlocks, ColdFault
-from tiercluster.node.effects import Answer, Origin, Outbox
-from tiercluster.node.entries.block_reads import BlockReads
-from tiercluster.node.entries.block_writer import BlockWriter
-from tiercluster.node.entries.cold_queue import ColdQueue
-from tiercluster.node.entries.lookup import Lookup
-from tiercluster.node.entries.store import EntryStore
-from tiercluster.node.entries.sweep import ExpirySweep, Purge
-from tiercluster.node.entries.tiering import SecondChance, Tiering
-from tiercluster.node.entries.verbs import Verbs
-from tiercluster.node.entries.versions import Versions
-from tiercluster.node.entries.walk import Walk
-from tiercluster.node.failover.probes import Probes, ReadOnlyProber, RoutineProbes
+from tiercluster.node.common.cold_messages import ColdAnswer, ColdBlocks, ColdFault
+from tiercluster.node.common.effects import Answer, Origin, Outbox
+from tiercluster.node.common.latency import IDLE
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.messages import ShardStats, TierStats
+from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.recovery import Recovery, Sized
 from tiercluster.node.failover.tier_health import TierHealth
-from tiercluster.node.latency import IDLE
-from tiercluster.node.ledger.writer import LedgerWriter
-from tiercluster.node.locks import LockRequests
 from tiercluster.node.maintenance.drain import Drains
 from tiercluster.node.maintenance.restart import LedgerHeaders, Shutdown, Startup
-from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import ShardStats, TierStats
-from tiercluster.node.near_cache import InvalidationTable, first_subscription
-from tiercluster.node.parts.files import PartFiles
-from tiercluster.node.parts.service import PartService
-from tiercluster.node.peer_requests import PeerRequests
+from tiercluster.node.peers.locks import LockRequests
+from tiercluster.node.peers.replication.auditor import Auditor
+from tiercluster.node.peers.replication.backfill import Backfill
+from tiercluster.node.peers.replication.check import Checks
+from tiercluster.node.peers.replication.receiver import ReplicationReceiver
+from tiercluster.node.peers.replication.replica_reads import ReplicaAnswers, ReplicaReads
+from tiercluster.node.peers.replication.replica_state import ReplicaState
+from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.redis.owner import Transactions
-from tiercluster.node.replication.auditor import Auditor
-from tiercluster.node.replication.backfill import Backfill
-from tiercluster.node.replication.check import Checks
-from tiercluster.node.replication.receiver import ReplicationReceiver
-from tiercluster.node.replication.replica_reads import ReplicaAnswers, ReplicaReads
-from tiercluster.node.replication.replica_state import ReplicaState
-from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.tiers.cold import WholeDisk
-from tiercluster.node.tiers.entry import COLD, HOT, WARM
-from tiercluster.node.tiers.injected_faults import FaultPlan
+from tiercluster.node.store.entries.block_reads import BlockReads
+from tiercluster.node.store.entries.block_writer import BlockWriter
+from tiercluster.node.store.entries.cold_queue import ColdQueue
+from tiercluster.node.store.entries.lookup import Lookup
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.sweep import ExpirySweep, Purge
+from tiercluster.node.store.entries.tiering import SecondChance, Tiering
+from tiercluster.node.store.entries.verbs import Verbs
+from tiercluster.node.store.entries.versions import Versions
+from tiercluster.node.store.entries.walk import Walk
+from tiercluster.node.store.ledger.writer import LedgerWriter
+from tiercluster.node.store.parts.files import PartFiles
+from tiercluster.node.store.parts.service import PartService
+from tiercluster.node.store.probes import Probes, ReadOnlyProber, RoutineProbes
+from tiercluster.node.store.tiers.cold import WholeDisk
+from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
+from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.node.usage.census import Census, Wish
 from tiercluster.node.usage.quotas import Quotas
-from tiercluster.node.wall_clock import WallClock
 from tiercluster.tiermap import MapState, Tier, TierMap
+
+from .near_cache import InvalidationTable, first_subscription
 
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
 _NOT_OURS = Status.BAD_REQUEST, Refusal("not a request for the shard core"), b""

@@ -8,9 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from tiercluster.cluster.protocol.messages import Kind, Reply, Request, Result, Status
-from tiercluster.node.cold_messages import ColdAnswer
-from tiercluster.node.effects import Effect
-from tiercluster.node.messages import ShardOrder
+from tiercluster.node.common.cold_messages import ColdAnswer
+from tiercluster.node.common.effects import Effect
+from tiercluster.node.common.messages import ShardOrder
 
 
 @dataclass(slots=True)

@@ -30,10 +30,10 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     WireError,
 )
+from tiercluster.node.access.backpressure import UnreadAnswers
 from tiercluster.node.access.check import ANYBODY, BOUND, AccessCheck, Credential, bind
-from tiercluster.node.backpressure import UnreadAnswers
-from tiercluster.node.cold_messages import ColdAnswer
-from tiercluster.node.messages import ShardOrder
+from tiercluster.node.common.cold_messages import ColdAnswer
+from tiercluster.node.common.messages import ShardOrder
 
 from .backlog import TURN_S, Backlog, needs_unpacking
 from .core import ShardCore

@@ -41,7 +41,7 @@ from tiercluster.cluster.protocol.messages import (
     kinds_for,
 )
 from tiercluster.cluster.protocol.routing import slot_of, slots_of
-from tiercluster.node.effects import (
+from tiercluster.node.common.effects import (
     NOT_KEPT,
     Answer,
     FromItself,
@@ -55,13 +55,13 @@ from tiercluster.node.effects import (
     ToClient,
     ToItself,
 )
-from tiercluster.node.locks import is_about_locks
-from tiercluster.node.map_view import MapView
-from tiercluster.node.membership.serving_lease import ServingLease
-from tiercluster.node.membership.slots import SlotOwnership, SlotState
-from tiercluster.node.near_cache import NEAR_LEASE_S, watched
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.peers.locks import is_about_locks
+from tiercluster.node.peers.membership.serving_lease import ServingLease
+from tiercluster.node.peers.membership.slots import SlotOwnership, SlotState
 
 from .engine import ShardEngine
+from .near_cache import NEAR_LEASE_S, watched
 from .retries import REPLICATED, Retries, SavedAnswer, answer_for_all, is_set, rest_of
 from .status import MAX_CALL_S, StatusReports
 

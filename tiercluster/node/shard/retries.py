@@ -46,7 +46,7 @@ from tiercluster.cluster.protocol.messages import (
     Store,
     Stored,
 )
-from tiercluster.node.effects import SetKeys
+from tiercluster.node.common.effects import SetKeys
 
 from .engine import ShardEngine
 

@@ -17,9 +17,9 @@ from tiercluster.cluster.protocol.messages import (
     Welcome,
 )
 from tiercluster.cluster.protocol.node_status import encode_brief_status, encode_status
-from tiercluster.node.health.view import node_status
-from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import ConsensusReport, ServingChanged, ShardStats
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.messages import ConsensusReport, ServingChanged, ShardStats
+from tiercluster.node.monitoring.health.view import node_status
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import encode_event
 

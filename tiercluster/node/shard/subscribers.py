@@ -15,8 +15,8 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.shares import may_take
-from tiercluster.node.effects import Origin
-from tiercluster.node.map_view import MapView
+from tiercluster.node.common.effects import Origin
+from tiercluster.node.common.map_view import MapView
 from tiercluster.tiermap import MAX_EVENTS, TierMap, diff, encode_delta, encode_event, encode_map
 
 from .requests import Replies

@@ -25,19 +25,19 @@ from typing import NamedTuple
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS, NodeUsage, Usage
 from tiercluster.large.placement import slot_of_part
-from tiercluster.node.entries.accounts import SHARED
-from tiercluster.node.entries.block_reads import BlockReads, Reading
-from tiercluster.node.entries.cold_queue import TIMEOUT_S
-from tiercluster.node.entries.key_hashes import TAG_BITS
-from tiercluster.node.entries.packed_index import SIZES, Leaf, PackedIndex
-from tiercluster.node.entries.store import EntryStore, Fetched, NeedsFetch
+from tiercluster.node.common.blocks import Record
 from tiercluster.node.failover.tier_health import NOT_LIVE
-from tiercluster.node.ledger.batches import ROW_BITS
-from tiercluster.node.ledger.table import address_of
-from tiercluster.node.locks import LockTable
-from tiercluster.node.parts.table import LargeValue
-from tiercluster.node.tiers.blocks import Record
-from tiercluster.node.tiers.entry import COLD, GONE
+from tiercluster.node.peers.locks import LockTable
+from tiercluster.node.store.entries.accounts import SHARED
+from tiercluster.node.store.entries.block_reads import BlockReads, Reading
+from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.store.entries.key_hashes import TAG_BITS
+from tiercluster.node.store.entries.packed_index import SIZES, Leaf, PackedIndex
+from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch
+from tiercluster.node.store.ledger.batches import ROW_BITS
+from tiercluster.node.store.ledger.table import address_of
+from tiercluster.node.store.parts.table import LargeValue
+from tiercluster.node.store.tiers.entry import COLD, GONE
 from tiercluster.values.keys import is_internal, namespace_of
 
 SAMPLE_ROWS = 50_000  # of the index; a smaller one is counted row by row

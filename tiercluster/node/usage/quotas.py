@@ -20,17 +20,17 @@ from typing import Any, NamedTuple
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.cluster.protocol.usage import Usage
 from tiercluster.large.placement import takes_parts
-from tiercluster.node.entries.accounts import ENTRY_BYTES, SHARED, SLACK_SHARE, Account
-from tiercluster.node.entries.packed_index import SIZES, PackedIndex
-from tiercluster.node.entries.retention import pinned_for
-from tiercluster.node.entries.store import EntryStore
-from tiercluster.node.entries.walk import END, Listing, Walk
-from tiercluster.node.ledger.batches import ROW_BITS
-from tiercluster.node.ledger.table import address_of
-from tiercluster.node.map_view import MapView
-from tiercluster.node.parts.service import PartService
-from tiercluster.node.tiers.blocks import Record
-from tiercluster.node.tiers.entry import COLD, HOT, WARM
+from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.store.entries.accounts import ENTRY_BYTES, SHARED, SLACK_SHARE, Account
+from tiercluster.node.store.entries.packed_index import SIZES, PackedIndex
+from tiercluster.node.store.entries.retention import pinned_for
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.walk import END, Listing, Walk
+from tiercluster.node.store.ledger.batches import ROW_BITS
+from tiercluster.node.store.ledger.table import address_of
+from tiercluster.node.store.parts.service import PartService
+from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.values.keys import Space, scope_prefix
 
 from .census import KEY_US, PIECE, STEP_US, Steps

@@ -1,7 +1,8 @@
 """The client port: the ZeroMQ socket on which clients and other members send their requests.
 
 It knows each connection's credential, and counts what ZeroMQ holds for it. The limits are in
-`node/backpressure.py`. A connection's *identity* is its routing id, and then its key if it has one.
+`node/access/backpressure.py`. A connection's *identity* is its routing id, and then its key if it
+has one.
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ from tiercluster.cluster.net.listener import Connections, Listener, source_of
 from tiercluster.cluster.net.sockets import NOBLOCK, Context, is_readable, send_frames, user_of
 from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.common.clock import monotonic
+from tiercluster.node.access.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
 from tiercluster.node.access.check import ANYBODY, Credential
+from tiercluster.node.access.security import NodeKeys, load_node_keys
 from tiercluster.node.access.shares import holding_more
-from tiercluster.node.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
-from tiercluster.node.resources import REMEDY, client_places
-from tiercluster.node.security import NodeKeys, load_node_keys
 from tiercluster.node.settings import NodeSettings
 
 from .direct_port import ID_BYTES
 from .peer_links import tune
 from .poller import Poller
+from .resources import REMEDY, client_places
 
 MAX_FRAMES = 3  # of a request: identity, header, body
 DISCARDED_AT_ONCE = 256  # frames of a message that has more

@@ -21,7 +21,8 @@ from tiercluster.common.clock import awake_time, monotonic
 from tiercluster.common.interpreter import python_command, python_environment
 from tiercluster.common.signals import STOP_AND_RELOAD, blocked
 from tiercluster.node.cold.frames import ColdFrameReader, decode, encode, send
-from tiercluster.node.cold_messages import (
+from tiercluster.node.common.blocks import Buffer
+from tiercluster.node.common.cold_messages import (
     MAX_TRANSFERS,
     UNASKED,
     ColdAnswer,
@@ -40,7 +41,6 @@ from tiercluster.node.cold_messages import (
     ColdStarted,
     ColdStop,
 )
-from tiercluster.node.tiers.blocks import Buffer
 
 WAITING_LIMIT = 2048  # commands that are not answered yet
 WAITING_BYTES_LIMIT = 32 * 2**20  # their total size; may be exceeded by one command

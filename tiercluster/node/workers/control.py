@@ -15,6 +15,7 @@ from typing import Any
 import structlog
 
 from tiercluster.common.clock import monotonic
+from tiercluster.node.common.messages import ShardOrder, ShardReport, may_wait
 from tiercluster.node.control.actions import (
     Finish,
     Log,
@@ -23,13 +24,13 @@ from tiercluster.node.control.actions import (
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.control.loop import ControlLoop, ControlMessage
 from tiercluster.node.control.map_source import Consensus
-from tiercluster.node.control.node_view import NodeView
-from tiercluster.node.inbox import Inbox
-from tiercluster.node.messages import ShardOrder, ShardReport, may_wait
-from tiercluster.node.page.life import Life
+from tiercluster.node.monitoring.node_view import NodeView
+from tiercluster.node.monitoring.page.life import Life
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import NO_STATE, MapState
 from tiercluster.tiermap.raft import ConsensusEvent
+
+from .inbox import Inbox
 
 INBOX_LIMIT = 20_000
 

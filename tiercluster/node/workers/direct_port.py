@@ -23,11 +23,11 @@ from tiercluster.cluster.net.tls import server_context
 from tiercluster.cluster.protocol.framing import TOKEN_BYTES, Body, FrameReader, Ticket, pieces
 from tiercluster.cluster.protocol.messages import WireError
 from tiercluster.common.clock import monotonic
+from tiercluster.node.access.backpressure import Output, Strangers, TimeSlice
 from tiercluster.node.access.check import ANYBODY, Credential
+from tiercluster.node.access.security import KeyPair, NodeKeys, Tokens
 from tiercluster.node.access.shares import may_take
-from tiercluster.node.backpressure import Output, Strangers, TimeSlice
-from tiercluster.node.parts.service import ChannelOffer
-from tiercluster.node.security import KeyPair, NodeKeys, Tokens
+from tiercluster.node.store.parts.service import ChannelOffer
 
 from .poller import Poller
 from .tcp import TcpClient, TcpPort

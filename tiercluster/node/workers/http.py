@@ -1,7 +1,7 @@
 """The HTTP port: `/` for people, `/metrics` for Prometheus, `/healthz` and `/readyz` for checks.
 
 Each request gets a thread of its own, which only reads the node's view. What is answered is decided
-in `node/page/`.
+in `node/monitoring/page/`.
 """
 
 from __future__ import annotations
@@ -42,17 +42,17 @@ from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
 from tiercluster.common.addresses import join, resolve
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
-from tiercluster.node.control.node_view import NodeView
-from tiercluster.node.page.document import (
+from tiercluster.node.access.security import NodeKeys
+from tiercluster.node.monitoring.node_view import NodeView
+from tiercluster.node.monitoring.page.document import (
     Changes,
     PageState,
     since_version,
     snapshot,
     usage_document,
 )
-from tiercluster.node.page.monitoring import OWN_ONLY, liveness, metrics_text, readiness
-from tiercluster.node.page.turns import Turns
-from tiercluster.node.security import NodeKeys
+from tiercluster.node.monitoring.page.monitoring import OWN_ONLY, liveness, metrics_text, readiness
+from tiercluster.node.monitoring.page.turns import Turns
 from tiercluster.tiermap import NodeState, TierMap
 
 GetView = Callable[[], NodeView]
@@ -319,7 +319,7 @@ class StatusPage:
         self._made_at = self._read_at = self._usage_at = -math.inf
         self.files = {
             f"/{file.name}": File(CONTENT_TYPES[file.name.rpartition(".")[2]], file.read_bytes())
-            for file in (files("tiercluster.node.page") / "files").iterdir()
+            for file in (files("tiercluster.node.monitoring.page") / "files").iterdir()
         }
         self.files["/"] = self.files["/index.html"]
 

@@ -42,7 +42,7 @@ from tiercluster.common.files import sync_directory
 from tiercluster.common.formats import check_formats
 from tiercluster.common.ports import HOST, reserved_ports
 from tiercluster.errors import Unavailable
-from tiercluster.node.security import NODES
+from tiercluster.node.access.security import NODES
 from tiercluster.node.settings import DetectorSettings, MiB, NodeSettings, RecoverySettings
 
 from .process import Node, StartError, run_node, unusable_directory

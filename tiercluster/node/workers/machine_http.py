@@ -10,8 +10,8 @@ from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler
 from urllib.parse import quote
 
-from tiercluster.node.page.machine import Answers, merged_metrics, verdict
-from tiercluster.node.page.monitoring import OWN_ONLY
+from tiercluster.node.monitoring.page.machine import Answers, merged_metrics, verdict
+from tiercluster.node.monitoring.page.monitoring import OWN_ONLY
 
 from .http import METRICS, REFUSED, TEXT, Response, handler_of
 

@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from tiercluster.common.clock import monotonic
-from tiercluster.node.inbox import Inbox
 from tiercluster.tiermap.etcd import EtcdDriver, EtcdError, MapLog
 from tiercluster.tiermap.raft import Applied, BarrierDone, ConsensusEvent
 
 from .etcd_gateway import Gateway
+from .inbox import Inbox
 
 BEAT_S = 0.5  # between reads while nothing happens; they prove that etcd has a quorum
 INBOX_LIMIT = 1000

@@ -28,11 +28,12 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import other_protocol
 from tiercluster.common.names import NAMES
 from tiercluster.errors import ProtocolError, Unauthorized
+from tiercluster.node.access.security import NodeKeys
 from tiercluster.node.control.map_subscription import MapSubscriber, barrier_frame
-from tiercluster.node.inbox import Inbox
-from tiercluster.node.security import NodeKeys
 from tiercluster.tiermap import MapState
 from tiercluster.tiermap.raft import BarrierDone, ConsensusEvent
+
+from .inbox import Inbox
 
 PROPOSALS_LIMIT = 1000
 POLL_S = 0.1

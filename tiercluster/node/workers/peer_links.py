@@ -31,8 +31,8 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     WireError,
 )
-from tiercluster.node.membership.timeout_multiplier import MANY
-from tiercluster.node.security import KeyPair, NodeKeys
+from tiercluster.node.access.security import KeyPair, NodeKeys
+from tiercluster.node.peers.membership.timeout_multiplier import MANY
 from tiercluster.tiermap import TierMap, first_member_of, process_of
 
 from .poller import Poller

@@ -26,13 +26,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.common.signals import accept_reloads
 from tiercluster.errors import TierclusterError
-from tiercluster.node.control.identity import DataFound, Start, plan_start
-from tiercluster.node.control.map_source import Consensus
-from tiercluster.node.heap import keep_free_pages, return_free_pages, share_one_heap
-from tiercluster.node.inbox import Inbox
-from tiercluster.node.messages import KeysNotRenewed, LendDisk, UseKeys, UseRedisSecrets
-from tiercluster.node.resources import raise_limit
-from tiercluster.node.security import (
+from tiercluster.node.access.security import (
     NodeKeys,
     RedisSecrets,
     Stamp,
@@ -40,16 +34,22 @@ from tiercluster.node.security import (
     load_redis_secrets,
     stamp,
 )
+from tiercluster.node.common.heap import keep_free_pages, return_free_pages, share_one_heap
+from tiercluster.node.common.messages import KeysNotRenewed, LendDisk, UseKeys, UseRedisSecrets
+from tiercluster.node.control.identity import DataFound, Start, plan_start
+from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState, NodeState, TierMap, Voters, decode_map, first_member_of
 from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
 
 from .control import ControlWorker
 from .etcd_gateway import EtcdPlace, Gateway, load_secrets
+from .inbox import Inbox
 from .logs import log_to_stderr
 from .map_on_etcd import MapOnEtcd
 from .map_subscriber import MapSubscriberWorker
 from .raft_groups import RaftWorkers, forget_unfounded
+from .resources import raise_limit
 from .saved_map import MapSaver, examine, forget
 from .shard import ShardWorker
 from .supervisor import Supervisor

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 import structlog
 
-from tiercluster.node.security import NodeKeys
+from tiercluster.node.access.security import NodeKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     MapState,

@@ -16,11 +16,11 @@ from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.sockets import Context, Socket
 from tiercluster.cluster.session.session import Session
 from tiercluster.common.clock import monotonic
-from tiercluster.node.backpressure import ConnectionProtocol, Strangers
-from tiercluster.node.heap import resident_bytes
+from tiercluster.node.access.backpressure import ConnectionProtocol, Strangers
+from tiercluster.node.access.security import NodeKeys, RedisSecrets
+from tiercluster.node.common.heap import resident_bytes
 from tiercluster.node.redis.port import RedisPort, Serve
 from tiercluster.node.redis.state import Process, ServerState
-from tiercluster.node.security import NodeKeys, RedisSecrets
 from tiercluster.node.settings import NodeSettings
 
 from .poller import Poller

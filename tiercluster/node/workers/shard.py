@@ -23,14 +23,13 @@ from tiercluster.cluster.protocol.messages import Fields, Kind, Reply, Welcome
 from tiercluster.common.clock import boot_id, monotonic
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.audit import AuditLog
+from tiercluster.node.access.backpressure import CLOGGED_BYTES
 from tiercluster.node.access.check import AccessCheck, Credential
 from tiercluster.node.access.rights import Rights
-from tiercluster.node.backpressure import CLOGGED_BYTES
-from tiercluster.node.cold_messages import ColdAnswer
-from tiercluster.node.heap import resident_bytes, return_holes
-from tiercluster.node.inbox import Inbox
-from tiercluster.node.memory_watch import MemoryWatch
-from tiercluster.node.messages import (
+from tiercluster.node.access.security import NodeKeys, RedisSecrets
+from tiercluster.node.common.cold_messages import ColdAnswer
+from tiercluster.node.common.heap import resident_bytes, return_holes
+from tiercluster.node.common.messages import (
     KeysNotRenewed,
     ShardOrder,
     ShardReport,
@@ -40,8 +39,6 @@ from tiercluster.node.messages import (
     UseRedisSecrets,
 )
 from tiercluster.node.redis.lua_runtime import load_lua
-from tiercluster.node.resources import tcp_places
-from tiercluster.node.security import NodeKeys, RedisSecrets
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import ChannelArrived
@@ -51,9 +48,12 @@ from tiercluster.tiermap import MAX_MEMBERS, TierMap
 from .client_port import ClientPort
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
+from .inbox import Inbox
+from .memory_watch import MemoryWatch
 from .peer_links import PeerLinks
 from .poller import Poller
 from .redis_port import RedisSockets
+from .resources import tcp_places
 
 SOCKETS = 4 * MAX_MEMBERS  # a link has several while it reconnects; ZeroMQ's default is 1,023
 ORDERS_LIMIT = 10_000

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from tiercluster.common.clock import monotonic
-from tiercluster.node.page.life import Life
+from tiercluster.node.monitoring.page.life import Life
 
 CHECK_S = 5.0  # between checks, unless the watchdog needs them more often
 CHECKS = 4  # checks per watchdog timeout

@@ -2,7 +2,7 @@
 
 Each connection has a `ConnectionProtocol`, which turns its input into output. Those with work to do
 wait in one line, and a turn serves as many as its time slice allows. Strangers may have a line
-of their own, which gets a fixed share of the time. The limits are in `node/backpressure.py`.
+of their own, which gets a fixed share of the time. The limits are in `node/access/backpressure.py`.
 
 A connection outlives its client: however that hangs up, the requests that have arrived are carried
 out first. Only `TcpPort.drop` throws them away.
@@ -23,7 +23,7 @@ from tiercluster.cluster.net.stream import READ_BYTES, Stream
 from tiercluster.cluster.net.tls import TlsStream
 from tiercluster.common.addresses import join, resolve
 from tiercluster.large.tickets import MAGIC, PREAMBLE_BYTES
-from tiercluster.node.backpressure import (
+from tiercluster.node.access.backpressure import (
     STRANGER_READ_BYTES,
     Connection,
     ConnectionLimits,

@@ -15,7 +15,7 @@ from tiercluster.cluster.net import direct as direct_module
 from tiercluster.cluster.net.direct import DOUBT_S, GREETING_S, SILENT_S, Direct
 from tiercluster.cluster.net.tls import PinnedStream, TlsStream, server_context
 from tiercluster.cluster.protocol.framing import LARGE_BYTES, Body
-from tiercluster.node.backpressure import SLOW_S
+from tiercluster.node.access.backpressure import SLOW_S
 from tiercluster.node.workers.certificate import new_certificate
 
 MIB = 2**20

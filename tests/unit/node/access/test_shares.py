@@ -36,21 +36,20 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.large.parts import Part
 from tiercluster.large.tickets import read_ticket
-from tiercluster.node import near_cache
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.check import Credential, bind
 from tiercluster.node.access.rights import Rights
 from tiercluster.node.access.shares import may_take
-from tiercluster.node.cold_messages import MAX_TRANSFERS, ColdCutChannels
-from tiercluster.node.entries import clears
-from tiercluster.node.messages import UseCredentials
-from tiercluster.node.parts.service import ChannelOffer
-from tiercluster.node.parts.table import room_for
+from tiercluster.node.common.cold_messages import MAX_TRANSFERS, ColdCutChannels
+from tiercluster.node.common.messages import UseCredentials
 from tiercluster.node.settings import MiB
-from tiercluster.node.shard import core, retries
+from tiercluster.node.shard import core, near_cache, retries
 from tiercluster.node.shard.events import Requested
 from tiercluster.node.shard.retries import RequestDedup
 from tiercluster.node.shard.subscribers import Subscribers
+from tiercluster.node.store.entries import clears
+from tiercluster.node.store.parts.service import ChannelOffer
+from tiercluster.node.store.parts.table import room_for
 
 GUEST = Credential("guest", Role.CLIENT, public_key=b"guest's")
 TEAM = Credential("team", Role.CLIENT, public_key=b"team's")

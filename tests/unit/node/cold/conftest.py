@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tiercluster.node.cold.store import ColdStore, Opened
-from tiercluster.node.tiers.injected_faults import Faults
+from tiercluster.node.store.tiers.injected_faults import Faults
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tiercluster.node.cold.store import ColdStore
-from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.common.failures import Failure, FailureKind
 
 MiB = 2**20
 ROOM = 10 * MiB

@@ -8,8 +8,8 @@ from unittest.mock import patch
 import pytest
 
 from tiercluster.node.cold.store import ColdStore, Opened
-from tiercluster.node.failures import FailureKind
-from tiercluster.node.tiers.injected_faults import Faults
+from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.store.tiers.injected_faults import Faults
 
 from .store_calls import MARKER, get, kind_of, put
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.harness.process import python_output
 from tiercluster.node.cold.frames import LENGTH, ColdFrameReader, Message, decode, encode, send
-from tiercluster.node.cold_messages import (
+from tiercluster.node.common.cold_messages import (
     UNASKED,
     ColdBlocks,
     ColdClose,
@@ -22,7 +22,7 @@ from tiercluster.node.cold_messages import (
     ColdStop,
     ColdWrite,
 )
-from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.common.failures import Failure, FailureKind
 
 DAMAGED = Failure(FailureKind.CORRUPT, "block 7")
 

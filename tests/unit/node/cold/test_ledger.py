@@ -19,9 +19,9 @@ from tiercluster.large.parts import Part
 from tiercluster.node.cold import ledger, marker
 from tiercluster.node.cold.directory import LEDGER
 from tiercluster.node.cold.store import ColdStore, Opened
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.ledger.batches import Commit, Committed, Put
-from tiercluster.node.tiers.injected_faults import Faults
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.store.ledger.batches import Commit, Committed, Put
+from tiercluster.node.store.tiers.injected_faults import Faults
 
 FAULTS = Faults(lambda seconds: None)
 VALUE = b"an incompressible value"

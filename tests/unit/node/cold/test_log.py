@@ -12,8 +12,8 @@ import pytest
 from tiercluster.node.cold import log as log_module
 from tiercluster.node.cold.disk import Damaged
 from tiercluster.node.cold.log import HEADER, MIN_SEGMENT_BYTES, Block, BlockLog, Segment, path_of
-from tiercluster.node.tiers.cold import HEADER_BYTES
-from tiercluster.node.tiers.injected_faults import Faults
+from tiercluster.node.store.tiers.cold import HEADER_BYTES
+from tiercluster.node.store.tiers.injected_faults import Faults
 
 MiB = 2**20
 ROOM = 100 * MiB

@@ -28,7 +28,7 @@ from tiercluster.node.cold import disk as disk_module
 from tiercluster.node.cold import parts
 from tiercluster.node.cold.directory import NAME
 from tiercluster.node.cold.parts import PartWorkers
-from tiercluster.node.cold_messages import (
+from tiercluster.node.common.cold_messages import (
     ColdAnswer,
     ColdCreatePart,
     ColdCutChannels,
@@ -39,8 +39,8 @@ from tiercluster.node.cold_messages import (
     ColdPartDone,
     ColdRemoveParts,
 )
-from tiercluster.node.failures import FailureKind
-from tiercluster.node.tiers.injected_faults import FaultPlan
+from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.node.workers.certificate import new_certificate
 
 PIECE, WAIT_S, ADDRESS = 1000, 60.0, "127.0.0.1:1"

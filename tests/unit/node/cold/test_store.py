@@ -15,8 +15,8 @@ import pytest
 
 from tests.harness.mounts import Ext4Disk, fill, mount_tmpfs
 from tiercluster.node.cold.store import ColdStore, Opened
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.tiers.injected_faults import FaultPlan, Faults
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.store.tiers.injected_faults import FaultPlan, Faults
 
 from .store_calls import MARKER, ROOM, get, kind_of, put
 

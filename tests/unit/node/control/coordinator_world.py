@@ -8,17 +8,8 @@ from typing import TypeVar
 
 from tests.harness.joins import committed
 from tiercluster.cluster.protocol.messages import Kind, Propose, Request
-from tiercluster.node.control.actions import (
-    Action,
-    AskBarrier,
-    ControlEvent,
-    Log,
-    ProposeFrame,
-    TellShard,
-)
-from tiercluster.node.control.coordinator import Coordinator
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.messages import (
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.messages import (
     AdminRequested,
     ColdReady,
     PingReceived,
@@ -29,6 +20,15 @@ from tiercluster.node.messages import (
     TierTripped,
     Withhold,
 )
+from tiercluster.node.control.actions import (
+    Action,
+    AskBarrier,
+    ControlEvent,
+    Log,
+    ProposeFrame,
+    TellShard,
+)
+from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.settings import NodeSettings, RecoverySettings
 from tiercluster.tiermap import (
     NO_STATE,

@@ -7,16 +7,16 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.control.coordinator_world import SETTINGS, World, join, vote_out
-from tiercluster.node.control.actions import AskBarrier, BecomeReady, ProposeFrame, TellShard
-from tiercluster.node.control.coordinator import CALM_S, TICK_S, Coordinator
-from tiercluster.node.control.failure_detector import LEAD_S
-from tiercluster.node.messages import (
+from tiercluster.node.common.messages import (
     ColdReady,
     ConsensusReport,
     PingReceived,
     ServingChanged,
     Withhold,
 )
+from tiercluster.node.control.actions import AskBarrier, BecomeReady, ProposeFrame, TellShard
+from tiercluster.node.control.coordinator import CALM_S, TICK_S, Coordinator
+from tiercluster.node.control.failure_detector import LEAD_S
 from tiercluster.tiermap import (
     Health,
     MapState,

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 from tests.unit.node.control.coordinator_world import SETTINGS, World
+from tiercluster.node.common.messages import (
+    PingReceived,
+    ShardStopped,
+    ShardTurn,
+    Withhold,
+    may_wait,
+)
 from tiercluster.node.control.failure_detector import LOST
-from tiercluster.node.messages import PingReceived, ShardStopped, ShardTurn, Withhold, may_wait
 from tiercluster.tiermap import STOPPED, NodeState, ReportUnreachable
 
 

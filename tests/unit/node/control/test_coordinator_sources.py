@@ -8,6 +8,15 @@ import pytest
 
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import LEADS, LOST, SETTINGS, World, join, vote_out
+from tiercluster.node.common.messages import (
+    ConsensusReport,
+    HandOver,
+    PingReceived,
+    ShardStopped,
+    StopServing,
+    UseMap,
+    Withhold,
+)
 from tiercluster.node.control.actions import (
     Action,
     Finish,
@@ -18,15 +27,6 @@ from tiercluster.node.control.actions import (
 )
 from tiercluster.node.control.lifecycle import ELECTION_S, HAND_OVER_S, SILENT_SHARD_S
 from tiercluster.node.control.quorum import QuorumStatus
-from tiercluster.node.messages import (
-    ConsensusReport,
-    HandOver,
-    PingReceived,
-    ShardStopped,
-    StopServing,
-    UseMap,
-    Withhold,
-)
 from tiercluster.tiermap import (
     Barrier,
     ChangeVoters,

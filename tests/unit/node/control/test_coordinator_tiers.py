@@ -16,9 +16,8 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Status,
 )
-from tiercluster.node.control.admin_requests import DECIDE_S, PROBE_S
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.messages import (
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.messages import (
     AdminAnswer,
     AdminRequested,
     DrainDone,
@@ -28,6 +27,7 @@ from tiercluster.node.messages import (
     ShardStats,
     TierStats,
 )
+from tiercluster.node.control.admin_requests import DECIDE_S, PROBE_S
 from tiercluster.tiermap import (
     AdminState,
     Drain,

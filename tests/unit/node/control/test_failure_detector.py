@@ -7,8 +7,8 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tiercluster.node.common.messages import PingReceived, ShardTurn
 from tiercluster.node.control.failure_detector import LEAD_S, FailureDetector
-from tiercluster.node.messages import PingReceived, ShardTurn
 from tiercluster.node.settings import DetectorSettings
 from tiercluster.tiermap import (
     Command,

@@ -10,9 +10,9 @@ import pytest
 
 from tests.harness.joins import committed
 from tiercluster.cluster.protocol.messages import ClusterInfo
+from tiercluster.node.common.messages import ClusterHeard, ConsensusReport, ShardStopped, Withhold
 from tiercluster.node.control.actions import Finish
 from tiercluster.node.control.identity import WAITING_S, DataFound, Identity, plan_start
-from tiercluster.node.messages import ClusterHeard, ConsensusReport, ShardStopped, Withhold
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     NO_STATE,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from tiercluster.node.common.messages import RecoveryAttempted
 from tiercluster.node.control.actions import Log
 from tiercluster.node.control.coordinator import Coordinator
-from tiercluster.node.messages import RecoveryAttempted
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import Tier
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tiercluster.node.messages import ConsensusReport
+from tiercluster.node.common.messages import ConsensusReport
 from tiercluster.tiermap import ChangeVoters, MapState, VoterReady, apply
 from tiercluster.tiermap.raft import ConsensusEvent, Healed, LearnerStatus, Sick, Stalled
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from tiercluster.node.common.messages import ShardStopped
 from tiercluster.node.control.actions import Finish
-from tiercluster.node.messages import ShardStopped
 from tiercluster.tiermap import MapState, TierMap
 from tiercluster.tiermap.raft import Applied, ConsensusEvent, Superseded
 

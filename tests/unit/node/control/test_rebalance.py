@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.control.coordinator_world import World
+from tiercluster.node.common.messages import PingReceived
 from tiercluster.node.control.actions import StopRequested
 from tiercluster.node.control.lifecycle import ELECTION_S
 from tiercluster.node.control.rebalance import Rebalancer
-from tiercluster.node.messages import PingReceived
 from tiercluster.tiermap import HandedOver, MapState, Member, TierMap
 from tiercluster.tiermap.raft import Applied
 

@@ -7,16 +7,16 @@ from dataclasses import replace
 import pytest
 
 from tiercluster.cluster.protocol.messages import Status
-from tiercluster.node.control.actions import LeaveFeed, SubscribeToFeed, UseVoters
-from tiercluster.node.control.coordinator import REST_S
-from tiercluster.node.control.quorum import ALONE_S, MEND_S
-from tiercluster.node.messages import (
+from tiercluster.node.common.messages import (
     AdminAnswer,
     ConsensusReport,
     SplitBrainDetected,
     SplitBrainLost,
     Withhold,
 )
+from tiercluster.node.control.actions import LeaveFeed, SubscribeToFeed, UseVoters
+from tiercluster.node.control.coordinator import REST_S
+from tiercluster.node.control.quorum import ALONE_S, MEND_S
 from tiercluster.tiermap import RecoverVoters, ResolveSplitBrain, apply
 from tiercluster.tiermap.raft import Applied, RaftCounters
 

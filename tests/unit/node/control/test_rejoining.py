@@ -6,9 +6,9 @@ import pytest
 
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import WALL, World, vote_out
+from tiercluster.node.common.messages import ShardStopped
 from tiercluster.node.control.actions import BecomeReady, Finish, StopRequested
 from tiercluster.node.control.lifecycle import LATELY_S, READY_TIMEOUT_S, hold_down_s, losses_of
-from tiercluster.node.messages import ShardStopped
 from tiercluster.tiermap import (
     STOPPED,
     ChangeVoters,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.node.control.proposals import Proposal
+from tiercluster.node.common.proposals import Proposal
 from tiercluster.node.control.replica_health import ReplicaDamper
-from tiercluster.node.membership.timeout_multiplier import MANY
+from tiercluster.node.peers.membership.timeout_multiplier import MANY
 from tiercluster.tiermap import Barrier, Member, TierMap
 
 WANTED = [Proposal("copies:n2", True, Barrier(id="", by="n1"))]

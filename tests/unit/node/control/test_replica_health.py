@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.control.replica_health import (
     BACKFILL_TIMEOUT_S,
     CALM_S,
@@ -14,7 +15,6 @@ from tiercluster.node.control.replica_health import (
     SPARED_S,
     ReplicaHealth,
 )
-from tiercluster.node.messages import ShardTurn
 from tiercluster.tiermap import (
     Command,
     Member,

@@ -8,10 +8,7 @@ from typing import Any
 
 import pytest
 
-from tiercluster.node.control.actions import Finish, StopRequested
-from tiercluster.node.control.lifecycle import ELECTION_S
-from tiercluster.node.control.tier_failover import OPEN_STATS
-from tiercluster.node.messages import (
+from tiercluster.node.common.messages import (
     ColdReady,
     Dismiss,
     PingReceived,
@@ -21,6 +18,9 @@ from tiercluster.node.messages import (
     StoreClosed,
     TierStats,
 )
+from tiercluster.node.control.actions import Finish, StopRequested
+from tiercluster.node.control.lifecycle import ELECTION_S
+from tiercluster.node.failover.tier_failover import OPEN_STATS
 from tiercluster.tiermap import (
     AdminState,
     AwaitDisks,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from tiercluster.node.common.messages import PingReceived
 from tiercluster.node.control.failure_detector import STUCK_S
-from tiercluster.node.messages import PingReceived
 from tiercluster.tiermap import Drain, ReportReachable, ReportUnreachable, Tier
 
 from .coordinator_world import LOST, World

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tiercluster.node.common.failures import COUNTS, FailureKind
 from tiercluster.node.failover.breaker import BUCKETS, Breaker, BreakerState
-from tiercluster.node.failures import COUNTS, FailureKind
 from tiercluster.node.settings import MiB, TierSettings
 
 IO = FailureKind.IO_ERROR

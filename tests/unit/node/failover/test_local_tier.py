@@ -6,13 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.control.test_tier_failover import AFTER_A_TRIP
 from tests.unit.node.shard_world import alone
+from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.failover.breaker import Breaker
 from tiercluster.node.failover.tier_health import LocalTier
-from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import AdminState, Tier, TierRecord
+
+from .test_tier_failover import AFTER_A_TRIP
 
 RECORD = TierRecord(Tier.COLD)
 

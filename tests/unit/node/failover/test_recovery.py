@@ -8,13 +8,13 @@ from tests.unit.node.fake_replica import OTHER
 from tests.unit.node.shard_world import NOISE, World, counter, inject, key, only, put
 from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.protocol.messages import Get, Incr, Status
-from tiercluster.node.cold_messages import ColdProbe, ColdWrite
+from tiercluster.node.common.cold_messages import ColdProbe, ColdWrite
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.messages import RecoveryAttempted, TierTripped
 from tiercluster.node.failover.recovery import SHRINK_QUIET_S
 from tiercluster.node.failover.recovery_table import SHRINK_LIMIT
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.messages import RecoveryAttempted, TierTripped
 from tiercluster.node.settings import MiB
-from tiercluster.node.tiers.entry import COLD
+from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import TIERS, Health, Tier
 
 K = FailureKind

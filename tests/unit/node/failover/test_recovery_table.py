@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tiercluster.node.common.failures import COUNTS, FailureKind
 from tiercluster.node.failover.recovery_table import (
     RECOVERY,
     SHRINK_LIMIT,
@@ -19,7 +20,6 @@ from tiercluster.node.failover.recovery_table import (
     opens_breaker,
     shrunk_capacity,
 )
-from tiercluster.node.failures import COUNTS, FailureKind
 from tiercluster.tiermap import Health, Member, OutcomeCode, Tier, TierMap, TierRecord, TierRef
 
 K, S = FailureKind, Strategy

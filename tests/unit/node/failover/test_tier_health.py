@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import World, alone, inject, only
-from tiercluster.node.cold_messages import UNASKED, ColdDone, ColdFailed, ColdProbe
-from tiercluster.node.failover.probes import SYNC_S
-from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.messages import DrainDone, Probed, ProbeDenied, TierTripped
+from tiercluster.node.common.cold_messages import UNASKED, ColdDone, ColdFailed, ColdProbe
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.messages import DrainDone, Probed, ProbeDenied, TierTripped
+from tiercluster.node.store.probes import SYNC_S
 from tiercluster.tiermap import TIERS, AdminState, Tier
 
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.shard_world import World, fill, only
-from tiercluster.node.cold_messages import ColdClose, ColdOpen
-from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
-from tiercluster.node.messages import DrainDone, Probed, ProbeDenied
+from tiercluster.node.common.cold_messages import ColdClose, ColdOpen
+from tiercluster.node.common.messages import DrainDone, Probed, ProbeDenied
+from tiercluster.node.store.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.tiermap import TIERS, AdminState, Health, Tier
 
 

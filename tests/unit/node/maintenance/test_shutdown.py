@@ -12,14 +12,14 @@ from tests.unit.node.shard_world import World, fill, key, noise, only, settings
 from tiercluster.cluster.protocol.messages import DeletePrefix, MovePart, Touch, Via
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.large import parts
-from tiercluster.node.cold_messages import ColdOpen
-from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
-from tiercluster.node.entries.packed_index import Leaf
-from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.common.cold_messages import ColdOpen
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.messages import ColdAwaited, Probed, StoreClosed, TierTripped
 from tiercluster.node.maintenance import restart
-from tiercluster.node.messages import ColdAwaited, Probed, StoreClosed, TierTripped
 from tiercluster.node.settings import MiB
-from tiercluster.node.tiers.entry import COLD
+from tiercluster.node.store.entries.cold_queue import SERVICE_DEADLINE_S
+from tiercluster.node.store.entries.packed_index import Leaf
+from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import AdminState, Health, MapState, Tier
 
 WALL = 1_000_000.0  # the wall clock is so far ahead of the first process's clock

@@ -22,10 +22,9 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import holders, slot_of
-from tiercluster.node.cold_messages import ColdClose, ColdOpen
-from tiercluster.node.effects import ToControl
-from tiercluster.node.maintenance.restart import holding_in
-from tiercluster.node.messages import (
+from tiercluster.node.common.cold_messages import ColdClose, ColdOpen
+from tiercluster.node.common.effects import ToControl
+from tiercluster.node.common.messages import (
     HandOver,
     PingReceived,
     StopServing,
@@ -33,7 +32,8 @@ from tiercluster.node.messages import (
     UseMap,
     Withhold,
 )
-from tiercluster.node.replication.replica_state import ReplicaState
+from tiercluster.node.maintenance.restart import holding_in
+from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Requested, Started, TurnBegan
 from tiercluster.tiermap import (

@@ -17,10 +17,10 @@ from tiercluster.cluster.protocol.messages import (
     Store,
     Transact,
 )
-from tiercluster.node.entries import verbs, watches
 from tiercluster.node.redis import batches, changes
 from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.redis.strings import MAX_REREADS
+from tiercluster.node.store.entries import verbs, watches
 from tiercluster.values.serialization import PERSISTENT, ValueCodec
 
 KEY = b"\0k"

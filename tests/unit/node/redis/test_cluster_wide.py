@@ -13,10 +13,10 @@ from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import Operation
 from tiercluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.node.monitoring.unknown_commands import FEATURES, OTHER, tried
 from tiercluster.node.redis import info
 from tiercluster.node.redis.command_queue import Run
 from tiercluster.node.redis.table import TABLE
-from tiercluster.node.unknown_commands import FEATURES, OTHER, tried
 
 KEYS = [f"key{number}" for number in range(100)]
 

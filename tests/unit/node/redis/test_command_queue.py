@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.node import backpressure
+from tiercluster.node.access import backpressure
 from tiercluster.node.redis.command_queue import MAX_RUNNING, MAX_STARTED
 from tiercluster.node.redis.resp import Push
 

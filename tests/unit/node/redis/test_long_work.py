@@ -97,8 +97,8 @@ def test_the_number_of_options_is_limited(world: RedisWorld) -> None:
 
 
 def test_a_scan_waits_until_a_crowded_slot_is_sorted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tiercluster.node.tiers.hot.CROWDED_KEYS", 2)
-    monkeypatch.setattr("tiercluster.node.tiers.hot.DEALT_KEYS", 1)
+    monkeypatch.setattr("tiercluster.node.store.tiers.hot.CROWDED_KEYS", 2)
+    monkeypatch.setattr("tiercluster.node.store.tiers.hot.DEALT_KEYS", 1)
     world = RedisWorld()
     for number in range(300):
         world.play(f"SET {{tag}}{number} v")
@@ -108,7 +108,7 @@ def test_a_scan_waits_until_a_crowded_slot_is_sorted(monkeypatch: pytest.MonkeyP
 def test_values_are_counted_while_the_rest_of_an_mget_is_read(
     world: RedisWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tiercluster.node.entries.verbs.MAX_READ_BYTES", 10_000)
+    monkeypatch.setattr("tiercluster.node.store.entries.verbs.MAX_READ_BYTES", 10_000)
     values = [letter * 10_000 for letter in "abc"]
     world.play("MSET a {} b {} c {}".format(*values))
     world.is_slow = True

@@ -19,10 +19,9 @@ from tiercluster.cluster.protocol.messages import (
     WatchGet,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node import near_cache
-from tiercluster.node.effects import ToClient
-from tiercluster.node.messages import ShardStats
-from tiercluster.node.shard import retries, subscribers
+from tiercluster.node.common.effects import ToClient
+from tiercluster.node.common.messages import ShardStats
+from tiercluster.node.shard import near_cache, retries, subscribers
 from tiercluster.node.shard.events import NotSent, Requested
 from tiercluster.node.shard.retries import RequestDedup
 

@@ -26,8 +26,8 @@ from tiercluster.cluster.protocol.messages import (
     Store,
     Subscribe,
 )
-from tiercluster.node.membership.serving_lease import ELECTION_S
-from tiercluster.node.messages import ConsensusReport, ServingChanged
+from tiercluster.node.common.messages import ConsensusReport, ServingChanged
+from tiercluster.node.peers.membership.serving_lease import ELECTION_S
 from tiercluster.node.shard import core, retries
 from tiercluster.node.shard.events import PeerReplied, Requested, TurnBegan, TurnEnded
 from tiercluster.node.shard.retries import RequestDedup, SavedAnswer

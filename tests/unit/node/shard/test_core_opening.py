@@ -5,9 +5,9 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from tests.unit.node.replicas_world import World
-from tiercluster.node.cold_messages import ColdOpening, ColdStarted
+from tiercluster.node.common.cold_messages import ColdOpening, ColdStarted
+from tiercluster.node.common.messages import ColdAwaited
 from tiercluster.node.maintenance.restart import OPEN_S, PROCESS_START_S
-from tiercluster.node.messages import ColdAwaited
 from tiercluster.node.settings import COLD_TIMEOUT_S
 from tiercluster.node.shard.events import Event, Started
 

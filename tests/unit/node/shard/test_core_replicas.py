@@ -20,7 +20,7 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.replication.stream import MAX_BYTES, RESEND_S
+from tiercluster.node.peers.replication.stream import MAX_BYTES, RESEND_S
 from tiercluster.node.shard.core import TICK_S, TIDY_S
 from tiercluster.node.shard.events import TurnBegan, TurnEnded
 from tiercluster.tiermap import Health, Tier

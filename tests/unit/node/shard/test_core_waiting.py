@@ -35,9 +35,9 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.cold_messages import ColdBlocks, ColdClose, ColdRead
+from tiercluster.node.common.blocks import Packer
+from tiercluster.node.common.cold_messages import ColdBlocks, ColdClose, ColdRead
 from tiercluster.node.shard.events import Requested
-from tiercluster.node.tiers.blocks import Packer
 from tiercluster.tiermap import Health, Member, NodeState, Tier
 
 

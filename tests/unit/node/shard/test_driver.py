@@ -10,9 +10,9 @@ from tests.unit.node.core_world import ALONE, CoreWorld
 from tests.unit.node.replicas_world import World, key_of
 from tests.unit.node.shard_world import CLIENT, put
 from tiercluster.cluster.protocol.messages import Get, Hello, Kind, Replicate, Request
-from tiercluster.node.effects import ToClient, ToCold
-from tiercluster.node.messages import Withhold
-from tiercluster.node.replication.stream import REFUSED_PAUSE_S
+from tiercluster.node.common.effects import ToClient, ToCold
+from tiercluster.node.common.messages import Withhold
+from tiercluster.node.peers.replication.stream import REFUSED_PAUSE_S
 from tiercluster.node.shard.core import drive
 from tiercluster.node.shard.events import Event, NotSent, Requested, Started, TurnEnded
 

@@ -20,8 +20,8 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Transact,
 )
-from tiercluster.node.backpressure import RECEIPT_BYTES, UnreadAnswers
-from tiercluster.node.messages import ShardOrder, StopServing
+from tiercluster.node.access.backpressure import RECEIPT_BYTES, UnreadAnswers
+from tiercluster.node.common.messages import ShardOrder, StopServing
 from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.shard.backlog import BULK_KEYS, PACKED_BYTES, TURN_S
 from tiercluster.node.shard.events import (

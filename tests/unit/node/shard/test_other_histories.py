@@ -17,8 +17,8 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Status,
 )
-from tiercluster.node.membership.heartbeats import MAX_CALLED
-from tiercluster.node.messages import ClusterHeard, SplitBrainDetected, SplitBrainLost
+from tiercluster.node.common.messages import ClusterHeard, SplitBrainDetected, SplitBrainLost
+from tiercluster.node.peers.membership.heartbeats import MAX_CALLED
 from tiercluster.node.shard.events import PeerReplied, Requested
 from tiercluster.tiermap import Member, NodeState, TierMap
 from tiercluster.tiermap.types import FORCED_RECONFIGURATION_GAP

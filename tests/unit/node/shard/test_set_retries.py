@@ -33,8 +33,8 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.changes import BY_KEY
 from tiercluster.node.shard import retries
+from tiercluster.node.store.changes import BY_KEY
 
 ONE, OTHER = key_of("n3", "n1"), key_of("n3", "n1", 1)
 BATCH = named(70 | BY_KEY << 56)

@@ -8,8 +8,8 @@ from tests.harness.memory_cluster import MemoryCluster, joined
 from tests.unit.node.shard_world import settings
 from tiercluster.cluster.protocol.messages import StatusQuery
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
-from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import ConsensusReport, ServingChanged, ShardStats, TierStats
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.messages import ConsensusReport, ServingChanged, ShardStats, TierStats
 from tiercluster.node.shard.status import StatusReports
 
 STATS = ShardStats((TierStats(0, 0, 0, 0, 0),) * 3, (), ("closed",) * 3)

@@ -6,8 +6,8 @@ import pytest
 
 from tiercluster.cluster.protocol.messages import Kind, Request, Subscribe
 from tiercluster.cluster.session.members import MapFeed
-from tiercluster.node.effects import Origin, Outbox
-from tiercluster.node.map_view import MapView
+from tiercluster.node.common.effects import Origin, Outbox
+from tiercluster.node.common.map_view import MapView
 from tiercluster.node.shard.requests import Replies
 from tiercluster.node.shard.subscribers import (
     EXPIRY_S,

@@ -13,7 +13,7 @@ from tests.unit.node.control.coordinator_world import World
 from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.shard_world import key, only
 from tiercluster.cluster.protocol.messages import Store
-from tiercluster.node.messages import PingReceived, ShardTurn, UseMap
+from tiercluster.node.common.messages import PingReceived, ShardTurn, UseMap
 from tiercluster.node.shard.events import TurnBegan
 from tiercluster.tiermap import Health, Tier, TierFailed
 

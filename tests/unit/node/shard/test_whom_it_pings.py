@@ -19,8 +19,8 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Subscribe,
 )
-from tiercluster.node.membership.heartbeats import MAX_ASKED
-from tiercluster.node.messages import HandOver, PingReceived, ShardTurn
+from tiercluster.node.common.messages import HandOver, PingReceived, ShardTurn
+from tiercluster.node.peers.membership.heartbeats import MAX_ASKED
 from tiercluster.node.shard.events import PeerReplied, Requested
 from tiercluster.tiermap import Member, TierMap
 

@@ -26,11 +26,11 @@ from tiercluster.cluster.protocol.usage import (
     decode_usage,
 )
 from tiercluster.large import parts
-from tiercluster.node.cold_messages import ColdRead
-from tiercluster.node.entries.store import EntryStore
-from tiercluster.node.failures import FailureKind
+from tiercluster.node.common.cold_messages import ColdRead
+from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
-from tiercluster.node.tiers.entry import COLD, HOT, WARM
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.usage import census
 from tiercluster.node.usage.census import PERIOD_S, STABLE_AFTER_S
 from tiercluster.tiermap import Tier

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from tiercluster.node.common.messages import ColdReady
 from tiercluster.node.control.lifecycle import Lifecycle
-from tiercluster.node.messages import ColdReady
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.raft_groups import TIER_MAP
 from tiercluster.tiermap import (

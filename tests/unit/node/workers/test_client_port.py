@@ -18,9 +18,9 @@ import zmq
 from tests.harness import zmtp
 from tests.harness.cluster import wait_until
 from tests.harness.direct_node import APPLICATION
-from tiercluster.node import backpressure
-from tiercluster.node.backpressure import CROWDED_SLOW_S, SLOW_S
-from tiercluster.node.security import KeyPair, NodeKeys
+from tiercluster.node.access import backpressure
+from tiercluster.node.access.backpressure import CROWDED_SLOW_S, SLOW_S
+from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.client_port import ClientPort
 from tiercluster.node.workers.peer_links import tune

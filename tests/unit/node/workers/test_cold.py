@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 import zmq
 
-from tiercluster.node.cold_messages import (
+from tiercluster.node.common.blocks import Packer, Record, record_of
+from tiercluster.node.common.cold_messages import (
     UNASKED,
     ColdAnswer,
     ColdBlocks,
@@ -33,8 +34,7 @@ from tiercluster.node.cold_messages import (
     ColdWrite,
     ColdWritten,
 )
-from tiercluster.node.failures import FailureKind
-from tiercluster.node.tiers.blocks import Packer, Record, record_of
+from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.workers import cold as cold_module
 from tiercluster.node.workers.cold import ColdProcess
 from tiercluster.values.limits import MAX_VALUE_BYTES

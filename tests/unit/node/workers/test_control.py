@@ -11,10 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.harness.cluster import wait_until
-from tiercluster.node.control.coordinator import Coordinator
-from tiercluster.node.control.loop import STALLED_S
-from tiercluster.node.control.map_source import Consensus
-from tiercluster.node.messages import (
+from tiercluster.node.common.messages import (
     ColdReady,
     ConsensusReport,
     PingReceived,
@@ -24,6 +21,9 @@ from tiercluster.node.messages import (
     StopServing,
     UseMap,
 )
+from tiercluster.node.control.coordinator import Coordinator
+from tiercluster.node.control.loop import STALLED_S
+from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.control import ControlWorker
 from tiercluster.tiermap import MapState, NodeState, apply, decode_command

@@ -13,7 +13,7 @@ import pytest
 from tiercluster.cluster.protocol.framing import FrameReader, joined
 from tiercluster.cluster.protocol.messages import Role
 from tiercluster.common.clock import monotonic
-from tiercluster.node import backpressure
+from tiercluster.node.access import backpressure
 from tiercluster.node.workers.direct_port import DirectPort
 from tiercluster.node.workers.poller import Poller
 

@@ -17,14 +17,14 @@ from tests.harness.direct_node import ADMIN, APPLICATION, GREETING, KEYS, N1, OT
 from tiercluster.cluster.net.direct import Direct, Offer, offer_in
 from tiercluster.cluster.protocol.framing import Ticket, joined
 from tiercluster.cluster.protocol.messages import Role, Welcome
-from tiercluster.node import backpressure
-from tiercluster.node.backpressure import (
+from tiercluster.node.access import backpressure
+from tiercluster.node.access.backpressure import (
     MAX_STRANGER_READS,
     MIN_STEP_S,
     PORT_TURN_S,
     STRANGER_SHARE,
 )
-from tiercluster.node.security import KeyPair
+from tiercluster.node.access.security import KeyPair
 from tiercluster.node.workers import certificate
 
 

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator
 
 import pytest
 
-from tests.unit.node.page.monitored import Monitored
-from tiercluster.node.messages import ServingChanged
+from tests.unit.node.monitoring.page.monitored import Monitored
+from tiercluster.node.common.messages import ServingChanged
 from tiercluster.node.workers import http
 from tiercluster.node.workers.http import MAX_CONNECTIONS, HttpServer
 

@@ -15,7 +15,7 @@ from tests.harness.ports import free_ports
 from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Reply, Status, StatusQuery
-from tiercluster.node.security import KeyPair, NodeKeys
+from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.workers import peer_links
 from tiercluster.node.workers.peer_links import PeerLinks
 from tiercluster.node.workers.poller import Poller

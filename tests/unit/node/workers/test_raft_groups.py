@@ -13,8 +13,8 @@ from tests.harness.cluster import wait_until
 from tests.harness.ports import free_ports
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import join
+from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.control.identity import plan_start
-from tiercluster.node.security import KeyPair, NodeKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.raft_groups import (
     NO_KEY,

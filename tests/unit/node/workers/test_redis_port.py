@@ -15,9 +15,9 @@ import pytest
 from tests.harness.direct_node import soon
 from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.net.tls import server_context
-from tiercluster.node import backpressure
-from tiercluster.node.backpressure import MAX_STRANGER_READS, MIN_STEP_S, PORT_TURN_S
-from tiercluster.node.security import RedisSecrets
+from tiercluster.node.access import backpressure
+from tiercluster.node.access.backpressure import MAX_STRANGER_READS, MIN_STEP_S, PORT_TURN_S
+from tiercluster.node.access.security import RedisSecrets
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.certificate import new_certificate
 from tiercluster.node.workers.poller import Poller

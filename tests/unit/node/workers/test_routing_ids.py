@@ -19,7 +19,7 @@ from tests.harness.direct_node import APPLICATION, soon
 from tiercluster.cluster.net.listener import Places
 from tiercluster.cluster.net.sockets import Socket, send_frames
 from tiercluster.node.access.rights import Rights
-from tiercluster.node.security import KeyPair, NodeKeys
+from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers import client_port
 from tiercluster.node.workers.peer_links import tune

@@ -11,9 +11,8 @@ import pytest
 import zmq
 
 from tests.unit.node.shard_world import settings
-from tiercluster.node.invariants import InvariantError
-from tiercluster.node.membership.slots import SlotOwnership
-from tiercluster.node.messages import (
+from tiercluster.node.common.invariants import InvariantError
+from tiercluster.node.common.messages import (
     ShardReport,
     ShardStats,
     ShardStopped,
@@ -21,6 +20,7 @@ from tiercluster.node.messages import (
     StoreClosed,
     UseMap,
 )
+from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.workers.shard import ShardWorker
 from tiercluster.tiermap import MapState, Member, TierMap
 

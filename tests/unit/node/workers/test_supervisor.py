@@ -13,7 +13,7 @@ import pytest
 
 from tests.harness.cluster import PROGRAM
 from tests.harness.ports import free_ports
-from tiercluster.node.page.life import Life
+from tiercluster.node.monitoring.page.life import Life
 from tiercluster.node.workers.supervisor import Supervisor
 
 NOW = 1000.0

@@ -1,0 +1,213 @@
+"""Which connections a node hangs up on."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import cast
+from unittest.mock import Mock
+
+import pytest
+
+from tiercluster.node.access import backpressure
+from tiercluster.node.access.backpressure import (
+    AHEAD_BYTES,
+    CLOGGED_BYTES,
+    CROWDED_BYTES,
+    CROWDED_SLOW_S,
+    FAIR_BYTES,
+    HEARTBEAT_BYTES_PER_S,
+    MAX_AHEAD_BYTES,
+    MAX_HELD_BYTES,
+    MAX_JOINED_BYTES,
+    MAX_UNREAD_ANSWER_BYTES,
+    MAX_UNREAD_REQUEST_BYTES,
+    RECEIPT_BYTES,
+    SLOW_S,
+    STUCK_S,
+    Connection,
+    ConnectionLimits,
+    Output,
+    UnreadAnswers,
+    UnreadRequests,
+)
+
+
+class TcpWorld:
+    def __init__(self) -> None:
+        self.limits = ConnectionLimits[Connection](self._drop)
+        self.dropped: list[tuple[Connection, str]] = []
+        self.running_bytes = 0  # what a connection still holds after it is dropped
+
+    def _drop(self, connection: Connection, reason: str) -> None:
+        self.dropped.append((connection, reason))
+        cast(Mock, connection.protocol).held_bytes = self.running_bytes
+        self.limits.remove(connection)
+
+    def connect(
+        self, *, is_identified: bool = True, held_bytes: int = 0, application: int = 0
+    ) -> Connection:
+        connection = Connection(0.0)
+        connection.application = application
+        connection.protocol = Mock(
+            is_identified=is_identified, held_bytes=held_bytes, output=Output()
+        )
+        self.limits.add(connection)
+        self.limits.count_memory(connection)
+        return connection
+
+
+@pytest.mark.parametrize("is_identified", [True, False])
+def test_answers_do_not_extend_the_time_to_authenticate(is_identified: bool) -> None:
+    world = TcpWorld()
+    connection = world.connect(is_identified=is_identified)
+    connection.sent(b"-NOAUTH\r\n", 9, SLOW_S - 1)
+    world.limits.drop_slow(SLOW_S + 1)
+    assert world.dropped == ([] if is_identified else [(connection, "unknown")])
+
+
+def test_the_answer_to_a_bulk_get_of_small_values_leaves_in_one_send() -> None:
+    output, pieces = Output(), (b"header", bytes(100 * 1024))
+    output.add(pieces)
+    assert output.take_view() == b"".join(pieces)
+
+
+@pytest.mark.parametrize(
+    ("excess", "copied"), [(0, [True]), (1, [True, True]), (MAX_JOINED_BYTES, [True, False])]
+)
+def test_output_is_joined_only_up_to_the_limit(excess: int, copied: list[bool]) -> None:
+    output, header = Output(), b"header"
+    value = Random(0).randbytes(MAX_JOINED_BYTES - len(header) + excess)
+    output.add((header, value))
+    sends = list(iter(output.take_view, b""))
+    assert b"".join(sends) == header + value
+    assert [memoryview(one).obj is not value for one in sends] == copied
+
+
+def test_what_a_dropped_connection_still_holds_counts_until_it_is_freed() -> None:
+    world, half = TcpWorld(), MAX_HELD_BYTES // 2
+    world.running_bytes = half
+    first = world.connect(held_bytes=MAX_HELD_BYTES + 1)
+    world.running_bytes = 0
+    second = world.connect(held_bytes=half + 1)
+    cast(Mock, first.protocol).held_bytes = 0
+    world.connect(held_bytes=MAX_HELD_BYTES)
+    assert world.dropped == [(first, "memory"), (second, "memory")]
+
+
+def test_a_client_is_dropped_once_it_has_read_nothing_for_long() -> None:
+    world = TcpWorld()
+    connection = world.connect()
+    connection.sent(b"a long answer", 1, 5.0)
+    world.limits.drop_slow(5.0 + SLOW_S)
+    assert not world.dropped
+    world.limits.drop_slow(6.0 + SLOW_S)
+    assert world.dropped == [(connection, "not_reading")]
+
+
+def test_unidentified_clients_are_dropped_for_memory_first_and_modest_ones_never() -> None:
+    world = TcpWorld()
+    world.connect(is_identified=False, held_bytes=FAIR_BYTES)
+    unidentified = world.connect(is_identified=False, held_bytes=FAIR_BYTES + 1)
+    largest = world.connect(held_bytes=MAX_HELD_BYTES)
+    assert world.dropped == [(unidentified, "memory"), (largest, "memory")]
+
+
+@pytest.mark.parametrize(
+    ("is_identified", "is_stuck", "own_bytes", "others_bytes", "may_read"),
+    [
+        (True, False, 0, AHEAD_BYTES - 1, True),
+        (True, False, 0, AHEAD_BYTES, False),
+        (True, True, MAX_AHEAD_BYTES - 1, AHEAD_BYTES, True),
+        (True, True, MAX_AHEAD_BYTES, 0, False),
+        (False, False, 0, 0, False),
+        (False, True, 0, 0, False),
+    ],
+)
+def test_input_is_read_ahead_only_within_limits_and_never_that_of_a_stranger(
+    is_identified: bool, is_stuck: bool, own_bytes: int, others_bytes: int, may_read: bool
+) -> None:
+    world = TcpWorld()
+    world.connect(held_bytes=others_bytes)
+    connection = world.connect(is_identified=is_identified, held_bytes=own_bytes)
+    cast(Mock, connection.protocol).wants_input, connection.unsent = False, b"+"
+    world.limits.mark_stuck(STUCK_S + 0.1 * is_stuck)
+    assert world.limits.may_read(connection) is may_read
+
+
+def test_a_client_that_reads_again_has_to_wait_again() -> None:
+    world = TcpWorld()
+    connection = world.connect(held_bytes=AHEAD_BYTES)
+    cast(Mock, connection.protocol).wants_input, connection.unsent = False, b"+"
+    assert world.limits.mark_stuck(1.0) == [connection]
+    connection.sent(b"+", 1, 1.0)
+    assert not world.limits.may_read(connection)
+
+
+def test_only_large_answers_are_refused_when_too_many_are_unread() -> None:
+    unread, receipt = UnreadAnswers({1: b"c"}, Mock()), Mock(done=False)
+    unread.sent(b"c", MAX_UNREAD_ANSWER_BYTES + 1, receipt, 0.0)
+    assert unread.has_room_for(b"c", RECEIPT_BYTES - 1)
+    assert not unread.has_room_for(b"c", RECEIPT_BYTES)
+    receipt.done = True
+    unread.recount(0.0)
+    assert unread.has_room_for(b"c", RECEIPT_BYTES)
+
+
+def test_the_unread_answers_of_one_application_hold_up_only_its_own_reads() -> None:
+    identities = {fd: bytes((1, fd)) for fd in range(CROWDED_BYTES // CLOGGED_BYTES + 1)}
+    identities[99], hang_up = b"\2", Mock()
+    unread = UnreadAnswers(identities, hang_up, lambda identity: identity[0])
+    for identity in identities.values():
+        unread.sent(identity, CLOGGED_BYTES, Mock(done=False), 0.0)
+    assert [unread.is_clogged(one) for one in (b"\1new", b"\2")] == [True, False]
+    unread.recount(CROWDED_SLOW_S + 1)
+    assert list(identities) == [99]
+
+
+def test_many_small_connections_of_one_application_give_way_to_a_large_one_of_another() -> None:
+    world = TcpWorld()
+    small = [
+        world.connect(held_bytes=FAIR_BYTES, application=1)
+        for _ in range(MAX_HELD_BYTES // FAIR_BYTES)
+    ]
+    world.connect(held_bytes=2 * FAIR_BYTES, application=2)
+    assert world.dropped == [(one, "memory") for one in small[:2]]
+
+
+class RequestsWorld:
+    """Two connections, with the descriptors 1 and 2."""
+
+    def __init__(self) -> None:
+        self.received, self.hang_up = {1: 0, 2: 0}, Mock()
+        identities = {1: b"a", 2: b"b"}
+        self.unread = UnreadRequests(
+            identities, identities, self.received.__getitem__, self.hang_up
+        )
+        self.unread.recount(0.0)
+
+
+def test_above_the_limit_the_connection_with_most_unread_requests_is_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world, half = RequestsWorld(), MAX_UNREAD_REQUEST_BYTES // 2
+    monkeypatch.setattr(backpressure, "COUNTED_AT_ONCE", 1)
+    world.received.update({1: half, 2: half + 1})
+    world.unread.recount(0.0)
+    assert not world.hang_up.called
+    for _ in range(3):
+        world.unread.recount(0.0)
+    world.hang_up.assert_called_once_with(2, "memory", half + 1)
+    assert world.unread.dropped == {b"b"}
+
+
+def test_requests_that_were_read_and_heartbeats_do_not_count(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(backpressure, "MAX_UNREAD_REQUEST_BYTES", 5000)
+    world = RequestsWorld()
+    for second in range(1, 20):
+        world.received[1] += 6000
+        world.unread.read(1, [bytes(6000)])
+        world.received[2] += HEARTBEAT_BYTES_PER_S
+        world.unread.recount(second)
+    assert not world.hang_up.called

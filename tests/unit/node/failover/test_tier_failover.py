@@ -1,0 +1,100 @@
+"""When a node's control plane is done with a tripped tier, and what it tells the map meanwhile."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.unit.node.control.coordinator_world import SETTINGS, World
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.messages import RunProbe, TierTripped
+from tiercluster.node.failover.tier_failover import TierFailover
+from tiercluster.tiermap import (
+    AdminState,
+    Health,
+    Member,
+    Restore,
+    Tier,
+    TierFailed,
+    TierRecovered,
+    TierRecovering,
+)
+
+ME = Member("n1", "a:1", incarnation="t#1")
+DOWN, UP = {"health": Health.DOWN}, {"health": Health.UP}
+LATER = {"since_version": ME.tier(Tier.COLD).since_version + 1}
+# What the maps after a trip say of the tier, and whether it may be used again then.
+AFTER_A_TRIP = [
+    ([{}], False),
+    ([DOWN], False),
+    ([DOWN, UP], True),
+    ([DOWN, {"suspect": True}], False),
+    ([{"generation": 9}], True),
+    ([LATER], True),
+    ([LATER | {"admin": AdminState.DRAINING}], False),
+]
+
+
+def with_cold(**changes: object) -> Member:
+    return replace(ME, tiers=(*ME.tiers[:2], replace(ME.tier(Tier.COLD), **changes)))
+
+
+def tripped() -> TierFailover:
+    tiers = TierFailover("n1", SETTINGS.recovery)
+    tiers.use_member(ME, 0.0, 0.5)
+    tiers.tripped(TierTripped(Tier.COLD, 1, FailureKind.IO_ERROR, (), 0.75), 1.0)
+    return tiers
+
+
+@pytest.mark.parametrize(("maps", "is_back"), AFTER_A_TRIP)
+def test_a_trip_is_over_once_the_map_has_brought_the_tier_back(
+    maps: list[dict[str, object]], is_back: bool
+) -> None:
+    tiers = tripped()
+    for changes in maps:
+        tiers.use_member(with_cold(**changes), 2.0, 0.5)
+    assert tiers.is_tripped(Tier.COLD) is not is_back
+
+
+def test_the_failover_is_idle_only_for_a_member_whose_tiers_all_work() -> None:
+    tiers = TierFailover("n1", SETTINGS.recovery)
+    for member in (None, ME, with_cold(**DOWN), with_cold(suspect=True)):
+        tiers.use_member(member, 0.0, 0.5)
+        assert tiers.is_well is (member is ME)
+    assert not tripped().is_well
+
+
+def test_two_tiers_that_trip_together_are_both_proposed_with_their_evidence() -> None:
+    tiers = tripped()
+    tiers.tripped(TierTripped(Tier.WARM, 1, FailureKind.CORRUPT, (), 0.5), 1.0)
+    _, desires = tiers.tick(1.0, 0.5)
+    assert {one.subject: dict(one.command.evidence) for one in desires} == {
+        "n1/cold": {"kind": "io_error", "to_trip_ms": 250.0},
+        "n1/warm": {"kind": "corrupt", "to_trip_ms": 500.0},
+    }
+
+
+def test_a_tier_that_works_again_is_recovering_before_it_is_up() -> None:
+    world = World("n2", "n3")
+    world.trip()
+    world.answer_probes(5)
+    assert [type(one) for one in world.proposed[1:]] == [TierFailed, TierRecovering, TierRecovered]
+
+
+def test_a_restored_tier_that_fails_its_probe_is_down_with_the_cause() -> None:
+    """`doctor` takes its advice from this evidence."""
+    world = World("n2", "n3")
+    world.trip()
+    world.commit(Restore(id="r", by="op", node="n1", tiers=(Tier.COLD,)))
+    world.answer_probes(2, Failure(FailureKind.GONE, "unmounted"))
+    assert world.tier().health is Health.DOWN
+    assert dict(world.tier().evidence) == {"probe": "gone: unmounted"}
+
+
+def test_all_tiers_that_are_out_are_probed() -> None:
+    world = World("n2", "n3")
+    for tier in (Tier.WARM, Tier.COLD):
+        world.trip(tier)
+    world.run(1.5)
+    assert {probe.tier for probe in world.of(RunProbe)} == {Tier.WARM, Tier.COLD}

@@ -1,0 +1,186 @@
+"""Each kind of finding arises from its cause, and whose word counts that there is a quorum."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
+from tiercluster.node.monitoring.health.findings import RULES, FindingKind, awaited, findings
+from tiercluster.node.monitoring.health.view import View
+from tiercluster.tiermap import (
+    ON_ETCD,
+    TIERS,
+    AdminState,
+    ClusterStop,
+    Health,
+    Member,
+    NodeState,
+    Tier,
+    TierMap,
+    TierRecord,
+    VoterChange,
+)
+
+NODES = ("n1", "n2", "n3")
+WELL = NodeStatus(version=9, leader="n1", quorum=True, hears_quorum=True, voting=True, serving=True)
+LOST = {"quorum": False, "hears_quorum": False}
+IDLE = {"serving": False}
+TOLD = {"quorum": False, "voting": False}  # of a quorum, by another member
+NO_ROOM = {"slots_to_backfill": 3, "backfill_waits_for_room": 1}
+TRIPPED = (TierReport("cold", breaker="half_open"),)
+
+
+def view(
+    member: dict[str, Any] | None = None,
+    says: dict[str, Any] | None = None,
+    all_say: dict[str, Any] | None = None,
+    silent: tuple[str, ...] = (),
+    raft: str = "h:2",
+    hosts: str = "h1 h2 h3",
+    **of_map: Any,
+) -> View:
+    """A healthy cluster, but for n2 in the map (``member``) and in its own status (``says``)."""
+    members = [Member(n, "h:1", raft, host=h) for n, h in zip(NODES, hosts.split(), strict=True)]
+    members[1] = replace(members[1], **member or {})
+    statuses = {node: replace(WELL, **all_say or {}) for node in NODES}
+    statuses["n2"] = replace(statuses["n2"], **says or {})
+    tier_map = TierMap(version=9, members=tuple(members), replicas=2, **of_map)
+    return View(tier_map, {node: one for node, one in statuses.items() if node not in silent})
+
+
+def cold(**record: Any) -> dict[str, Any]:
+    return {"tiers": (TierRecord(Tier.HOT), TierRecord(Tier.WARM), TierRecord(Tier.COLD, **record))}
+
+
+def all_tiers(**record: Any) -> dict[str, Any]:
+    return {"tiers": tuple(TierRecord(tier, **record) for tier in TIERS)}
+
+
+# A view, what is found in it, and whether `status --wait` waits.
+CASES: list[tuple[View, str, bool]] = [
+    (view(), "", False),
+    (view(all_say=LOST), "no_quorum, cut_off n1, cut_off n2, cut_off n3", True),
+    (view(says=LOST), "cut_off n2", True),
+    (view(all_say=IDLE), "outage, not_serving n1, not_serving n2, not_serving n3", True),
+    (view(all_say=IDLE, silent=("n2",)), "silent n2, not_serving n1, not_serving n3", True),
+    (view(says={"is_in_minority": True, "serving": False}), "not_serving n2, cut_off n2", True),
+    (view(says={"digest": "other"}), "disagree", False),
+    (view(says={"failed_frames": 1}), "disagree n2", False),
+    (view({"state": NodeState.DOWN}, silent=("n2",)), "node_down n2", True),
+    (view({"state": NodeState.LEFT}, silent=("n2",)), "no_vote n2", True),
+    (view({"state": NodeState.LEFT, "raft": ""}, silent=("n2",)), "", False),
+    (view(silent=("n2",)), "silent n2", True),
+    (view(says=TOLD), "no_vote n2", True),
+    (view(says=TOLD, raft=ON_ETCD), "no_vote n2", True),
+    (view({"raft": ""}, TOLD), "", False),
+    (view(first_voters=(("n1", "h:2"), ("n4", "h:2"))), "not_joined n4", True),
+    (view(says={"other_voters": "n2 (since version 3)"}), "other_voters n2", True),
+    (
+        view({"incarnation": "t#1"}, {"raft": "moved:2", "incarnation": "t"}),
+        "other_voters n2",
+        True,
+    ),
+    (view(says={"strangers": ("n1",)}), "stranger n1", True),
+    (view(says={"raft": "moved:2", "incarnation": "not joined yet"}), "", False),
+    (view(says={"serving": False}), "not_serving n2", True),
+    (view({"handed_over": True}, {"serving": False}), "no_tier n2", True),
+    (view({"backfilling": True}, {"serving": False}), "syncing n2", True),
+    (view(says={"version": 8}), "other_version n2", True),
+    (view(cold(health=Health.DOWN), {"tiers": TRIPPED}), "tier_down n2/cold", True),
+    (view(cold(health=Health.RECOVERING)), "tier_recovering n2/cold", True),
+    (view(cold(suspect=True)), "tier_failing n2/cold", True),
+    (view(says={"tiers": TRIPPED}), "tier_failing n2/cold", True),
+    (view(says={"tiers": (TierReport("cold", note="shrunk"),)}), "tier_limited n2/cold", False),
+    (view(cold(admin=AdminState.DRAINING)), "draining n2/cold", True),
+    (view(cold(admin=AdminState.OUT), {"tiers": TRIPPED}), "tier_drained n2/cold", False),
+    (view(all_tiers(admin=AdminState.DRAINING)), "draining n2", True),
+    (view(all_tiers(admin=AdminState.OUT), {"serving": False}), "node_drained n2", True),
+    (view(says={"counters": NO_ROOM}), "lacks_copies n2", True),
+    (
+        view(says={"counters": NO_ROOM, "tiers": TRIPPED}),
+        "tier_failing n2/cold, no_room n2",
+        True,
+    ),
+    (
+        view(cold(admin=AdminState.OUT), {"counters": NO_ROOM}),
+        "no_room n2, tier_drained n2/cold",
+        True,
+    ),
+    (view({"out_of_sync": ("n1",)}), "out_of_sync n2", True),
+    (view(old_ring=(("n1", 1.0, 0, 0),)), "moving", True),
+    (view({"disk_of": "i"}, stop=ClusterStop(8)), "stopped", True),
+    (view(voter_change=VoterChange(8, "n2")), "voters_changing n2", True),
+    (view(says={"counters": {"index_excess_bytes": 1}}), "index_too_large n2", False),
+    (view(says={"counters": {"old_credentials": 3}}), "old_credentials n2", False),
+    (view(says={"counters": {"credentials_not_reloaded": 1}}), "old_credentials n2", False),
+    (view(says={"counters": {"dropped_disk_too_slow": 1}}), "dropped n2", False),
+    (view(says={"counters": {"dropped_too_large": 1}}), "too_large n2", False),
+    (view(says={"counters": {"slots_lost": 1}}), "lost n2", False),
+    (view(says={"counters": {"large_values_lost": 1}}), "lost n2", False),
+    (view(says={"counters": {"parts_without_room": 1}}), "too_large n2", False),
+    (view(says={"counters": {"slots_lost": 1, "large_values_lost": 1}}), "lost n2, lost n2", False),
+    (
+        view(says={"counters": {"dropped_too_large": 1, "parts_without_room": 1}}),
+        "too_large n2, too_large n2",
+        False,
+    ),
+    (view(says={"counters": {"parts_to_copy": 1}}), "lacks_copies n2", True),
+    (view(says={"counters": {"redis_unknown:HSET": 1}}), "unknown_commands", False),
+    (view(says={"counters": {"redis_unknown:SLOWLOG": 1, "redis_unknown:(other)": 1}}), "", False),
+    (view(hosts="h1 h1 h1"), "copies_together, voters_together", False),
+    (view(hosts="h1 h1 h2"), "voters_together, uneven_domains", False),
+]
+
+
+@pytest.mark.parametrize(("seen", "found", "waits"), CASES, ids=[case[1] for case in CASES])
+def test_a_cause_gives_its_findings_and_no_others(seen: View, found: str, waits: bool) -> None:
+    assert ", ".join(f"{one.kind} {one.subject}".strip() for one in findings(seen)) == found
+    assert bool(awaited(seen)) == waits
+    assert all(one.subject in one.text and one.advice for one in findings(seen))
+
+
+def test_every_kind_has_a_rule_and_a_case() -> None:
+    assert (
+        set(FindingKind) == set(RULES) == {one.kind for case in CASES for one in findings(case[0])}
+    )
+
+
+def test_a_failing_tier_is_found_without_a_quorum_to_decide_it() -> None:
+    found = findings(view(says={"tiers": TRIPPED}, all_say=LOST))
+    assert [one.kind for one in found[:2]] == [FindingKind.NO_QUORUM, FindingKind.TIER_FAILING]
+
+
+@pytest.mark.parametrize(("silent", "is_advised"), [(("n2",), False), (("n2", "n3"), True)])
+def test_a_dead_node_that_too_few_are_left_to_vote_out_is_removed_by_hand(
+    silent: tuple[str, ...], is_advised: bool
+) -> None:
+    found = findings(view({"unreachable_by": ("n1",)}, silent=silent, raft=ON_ETCD))
+    assert ("node remove n2 --force" in found[0].advice) is is_advised
+
+
+def test_a_quorum_that_is_only_known_second_hand_does_not_count() -> None:
+    seen = view(all_say=TOLD, raft=ON_ETCD)
+    assert (seen.has_quorum, seen.leader) == (False, None)
+
+
+def test_a_non_voter_is_believed_in_place_of_voters_that_were_not_heard() -> None:
+    seen = view({"raft": ""}, TOLD, silent=("n1", "n3"))
+    assert (seen.has_quorum, seen.leader) == (True, "n1")
+
+
+@pytest.mark.parametrize(
+    ("record", "cause"),
+    [
+        ({"reason": "refused by the guard", "evidence": (("kind", "gone"),)}, "is missing"),
+        ({"evidence": (("probe", "no_space: the deadline is no matter"),)}, "its disk is full"),
+        ({"reason": "slow: p95 of reads 100.0 ms"}, "much slower than its peers"),
+        ({"reason": "a deadline was missed"}, "a deadline was missed"),
+    ],
+)
+def test_the_cause_comes_from_the_kind_of_failure_not_from_its_text(
+    record: dict[str, Any], cause: str
+) -> None:
+    assert cause in findings(view(cold(health=Health.DOWN, **record)))[0].text

@@ -1,0 +1,314 @@
+"""Work for the cold process is bounded, and overload is not failure."""
+
+from __future__ import annotations
+
+import gc
+import random
+
+import pytest
+
+from tests.unit.node.shard_world import World, counter, key, noise, only
+from tests.unit.node.shard_world import settings as node_settings
+from tiercluster.cluster.protocol.messages import Get, Status, Store, Stored
+from tiercluster.node.common.cold_messages import ColdDied, ColdRead, ColdWrite
+from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.common.latency import IDLE
+from tiercluster.node.common.messages import TierTripped
+from tiercluster.node.settings import MiB
+from tiercluster.node.store.entries import tiering
+from tiercluster.node.store.entries.block_reads import PORTION
+from tiercluster.node.store.entries.cold_queue import BATCH, WINDOW
+from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.tiermap import Tier
+
+
+def on_disk(count: int) -> World:
+    """Keys 0 to count - 1, each in a block of its own, and no other tier that takes anything."""
+    world = only(Tier.COLD)
+    for number in range(count):
+        assert world.store(number, b"v")
+    return world
+
+
+def failed_reads(world: World) -> int:
+    breaker = world.shard.tier_health.tiers[COLD].breaker
+    (reads, _), _ = breaker._tally()  # noqa: SLF001 - a closed breaker shows no counts
+    return reads
+
+
+def test_a_cold_read_past_its_deadline_is_a_miss_and_counts_against_the_tier() -> None:
+    world = on_disk(1)
+    world.hold_cold = True
+    rid = world.send(Get((key(0),)))
+    world.tick(0.24)
+    assert rid not in world.answers
+    world.tick(0.02)
+    assert world.answers[rid][1].sizes == (-1,)
+    assert failed_reads(world) == 1
+    world.hold_cold = False
+    world.run()
+    assert world.get(0) == b"v"
+
+
+def test_a_hung_disk_trips_the_breaker_and_reads_miss_at_once() -> None:
+    world = on_disk(20)
+    world.cold.silent = True
+    for number in range(20):
+        world.send(Get((key(number),)))
+        world.tick(0.26)
+    tripped = world.reported(TierTripped)[-1]
+    assert isinstance(tripped, TierTripped)
+    assert (tripped.tier, tripped.kind) == (Tier.COLD, FailureKind.TIMEOUT)
+    assert world.get(0) is None
+
+
+def test_the_reads_of_one_request_go_to_the_disk_in_one_message() -> None:
+    world = on_disk(20)
+    world.hold_cold = True
+    rid = world.send(Get(tuple(map(key, range(20)))))
+    (read,) = world.cold_waiting
+    assert isinstance(read, ColdRead)
+    assert len(read.numbers) == 20
+    world.release_cold()
+    assert world.answers[rid][2] == b"v" * 20
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("portion_s", "deadline_s", "portions"),
+    [(0.1, 60.0, 20), (0.2, 1.0, 3), (0.3, 60.0, 0)],
+    ids=["all of them", "for half of its time", "until the disk fails"],
+)
+def test_a_request_for_thousands_of_entries_on_disk_gets_them_all(
+    portion_s: float, deadline_s: float, portions: int
+) -> None:
+    world, count = only(Tier.COLD), 20 * PORTION
+    keys = tuple(map(key, range(count)))
+    world.ask(Store(0, keys, (1,) * count, bytes(count), (None,)), b"v" * count)
+    world.hold_cold = True
+    began, rid = world.now, world.send(Get(keys), deadline=world.now + deadline_s)
+    while rid not in world.answers:
+        assert len(world.cold_waiting) < WINDOW  # others get their turn
+        world.tick(portion_s)
+        world.release_cold(WINDOW)
+    assert world.answers[rid][2] == b"v" * portions * PORTION
+    assert world.now - began == pytest.approx(max(portions, 1) * portion_s)
+    # A leak would show only after thousands of such requests.
+    assert world.shard._reads._waiting == world.shard._reads._held_bytes == 0  # noqa: SLF001
+
+
+def test_no_more_than_a_window_is_in_flight_and_the_rest_waits() -> None:
+    world = on_disk(WINDOW + 10)
+    world.hold_cold = True
+    rids = [world.send(Get((key(number),))) for number in range(WINDOW + 10)]
+    assert len(world.cold_waiting) == WINDOW
+    world.hold_cold = False
+    world.run()
+    assert all(world.answers[rid][2] == b"v" for rid in rids)
+
+
+def test_a_read_that_waits_too_long_for_the_window_is_shed_and_does_not_count() -> None:
+    world = on_disk(WINDOW + 2 * BATCH)
+    world.hold_cold = True
+    rids = [world.send(Get((key(number),))) for number in range(WINDOW + BATCH)]
+    world.tick(0.2)
+    world.release_cold(WINDOW)
+    late = [rid for rid in rids if rid not in world.answers]
+    assert len(late) == BATCH
+    world.cold_waiting.clear()
+    world.tick(0.06)
+    assert world.shard.stats(world.now).paces[2][0].operations == WINDOW
+
+
+def test_a_value_that_only_a_failing_disk_took_is_not_stored_and_the_old_one_is_gone() -> None:
+    world = only(Tier.COLD)
+    world.store("k", b"old")
+    world.cold.failing = FailureKind.IO_ERROR
+    refused = world.send(Store(0, (key("k"),), (1,), b"\0", (None,)), b"v")
+    world.tick(0.03, 30)
+    assert world.answers[refused][1] == Stored((0,))
+    world.cold.failing = None
+    world.recover(Tier.COLD, keep=True)
+    assert world.get("k") is None
+
+
+def test_a_full_inbox_of_the_cold_process_does_not_count_against_the_tier() -> None:
+    world = on_disk(30)
+    world.hold_cold = True
+    rids = [world.send(Get((key(number),))) for number in range(30)]
+    while world.cold_waiting:
+        world.shard.cold_queue.not_sent(world.cold_waiting.popleft(), world.now)
+        world.run()
+    assert all(world.answers[rid][0] is Status.RETRY for rid in rids)
+    assert failed_reads(world) == 0
+    world.hold_cold = False
+    assert world.get(0) == b"v"
+
+
+def test_the_death_of_the_cold_process_ends_all_waiting_reads() -> None:
+    world = on_disk(1)
+    world.hold_cold = True
+    rid = world.send(Get((key(0),)))
+    world.shard.cold_answer(ColdDied("killed by signal 9"), world.now)
+    world.run()
+    assert world.answers[rid][1].sizes == (-1,)
+    tripped = world.reported(TierTripped)[-1]
+    assert isinstance(tripped, TierTripped)
+    assert tripped.kind is FailureKind.DEAD
+
+
+def test_the_latency_of_the_store_is_measured_and_forgotten_while_it_is_out() -> None:
+    world = only(Tier.COLD)
+    for number in range(20):
+        world.store(number, b"v")
+        assert world.get(number) == b"v"
+    _, _, (reads, writes) = world.shard.stats(world.now).paces
+    assert (reads.operations, writes.operations) == (20, 20)
+    assert 0.001 <= reads.p95_s <= 0.00125
+    world.fail(Tier.COLD)
+    world.tick()
+    world.recover(Tier.COLD, keep=True)
+    assert world.shard.stats(world.now).paces[2] == IDLE
+
+
+def test_a_missed_deadline_counts_as_a_latency_of_that_deadline() -> None:
+    world = on_disk(1)
+    world.hold_cold = True
+    world.send(Get((key(0),)))
+    world.tick(0.3)
+    assert world.shard.stats(world.now).paces[2][0].p95_s >= 0.25
+
+
+def test_writers_that_are_faster_than_the_disk_wait_for_it_and_lose_nothing() -> None:
+    world = World(node_settings(cold=16 * MiB), is_alone=True)
+    world.hold_cold = True
+    waiting: list[int] = []
+    number = 0
+    while not waiting:
+        rid = world.send(
+            Store(0, (key(number),), (30_000,), b"\0", (None,)), noise(number)[:30_000]
+        )
+        waiting += [rid] if rid not in world.answers else []
+        number += 1
+    assert any(isinstance(command, ColdWrite) for command in world.cold_waiting)
+    world.hold_cold = False
+    world.run()
+    assert all(rid in world.answers for rid in waiting)
+    assert all(world.get(one) == noise(one)[:30_000] for one in range(number))
+    assert counter(world, "dropped_disk_too_slow") == counter(world, "dropped") == 0
+
+
+def test_a_writer_waits_no_longer_than_its_deadline_allows() -> None:
+    world = World(is_alone=True)
+    world.hold_cold = True
+    rids = [
+        world.send(Store(0, (key(n),), (30_000,), b"\0", (None,)), noise(n)[:30_000])
+        for n in range(75)
+    ]
+    assert any(rid not in world.answers for rid in rids)
+    world.tick(0.1, 12)
+    assert all(rid in world.answers for rid in rids)
+
+
+def burst(world: World, writers: int, first_key: int = 1000) -> list[int]:
+    """So many requests at once, each three times as large as warm."""
+    rids = []
+    for first in range(first_key, first_key + 100 * writers, 100):
+        keys = tuple(key(first + n) for n in range(100))
+        values = [noise(first + n) for n in range(100)]
+        asked = Store(0, keys, tuple(map(len, values)), bytes(100), (None,))
+        rids.append(world.send(asked, b"".join(values), deadline=world.now + 0.2))
+    return rids
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("memory", [(Tier.HOT, Tier.WARM), (Tier.HOT,), (Tier.WARM,)])
+def test_many_large_writes_at_once_lose_nothing(memory: tuple[Tier, ...]) -> None:
+    world = only(*memory, Tier.COLD, config=node_settings(cold=64 * MiB))
+    world.hold_cold = True
+    rids = burst(world, 8)
+    assert rids[-1] not in world.answers
+    world.hold_cold = False
+    world.run()
+    assert all(rid in world.answers for rid in rids)
+    assert world.shard.store.packed.warm.size_bytes <= MiB
+    assert all(world.get(number) == noise(number) for number in range(1000, 1800))
+
+
+@pytest.mark.parametrize("below", [(Tier.WARM, Tier.COLD), (Tier.COLD,)])
+def test_writers_that_outrun_the_disk_are_refused_before_anything_is_dropped(
+    below: tuple[Tier, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tiering, "MAX_LENT_BYTES", 32 * MiB)
+    world = only(Tier.HOT, *below, config=node_settings(cold=64 * MiB))
+    world.hold_cold, packed = True, world.shard.store.packed
+    rids = []
+    for number in range(10):
+        rids += burst(world, 1, 100 * number)
+        world.shard.cold_queue.held_up(0.11)  # the disk is slow, and never late
+        world.tick(0.11)
+    assert packed.warm.size_bytes + packed.leaving.size_bytes < 21 * MiB
+    statuses = [world.answers[rid][0] for rid in rids]
+    taken = statuses.count(Status.OK)
+    assert statuses[taken:] == [Status.RETRY] * (10 - taken) != []
+    world.hold_cold = False
+    world.run()
+    assert all(world.get(number) == noise(number) for number in range(100 * taken))
+    assert world.store("later", b"v")
+
+
+def test_a_large_value_on_its_way_to_the_disk_holds_up_no_other_write() -> None:
+    world = World(node_settings(cold=256 * MiB))
+    world.hold_cold = True
+    large = random.Random(1).randbytes(5 * MiB)
+    assert (
+        world.send(Store(0, (key(0),), (len(large),), b"\0", (None,)), large) not in world.answers
+    )
+    assert world.store("small", b"v")
+
+
+def test_bulk_reads_stay_queued_for_as_long_as_the_disk_answers() -> None:
+    world, count = only(Tier.COLD), 25 * PORTION
+    keys = tuple(map(key, range(count)))
+    world.ask(Store(0, keys, (1,) * count, bytes(count), (None,)), b"v" * count)
+    world.hold_cold = True
+    *patient, hurried = (Get(keys[at : at + PORTION]) for at in range(0, count, PORTION))
+    rids = [world.send(asked, deadline=world.now + 30) for asked in patient]
+    last = world.send(hurried, deadline=world.now + 1)
+    for step in range(12):
+        world.tick(0.15)
+        assert (last in world.answers) is (step >= 3)
+        world.release_cold(WINDOW)
+    assert [len(world.answers[rid][2]) for rid in (*rids, last)] == [PORTION] * 24 + [0]
+
+
+def test_blocks_that_wait_for_the_disk_exceed_warm_only_up_to_a_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(tiering, "MAX_LENT_BYTES", MiB // 2)
+    world = World()
+    world.hold_cold = True
+    burst(world, 1)
+    assert MiB < world.shard.store.packed.warm.size_bytes <= 1.5 * MiB
+    assert counter(world, "dropped_disk_too_slow")
+    assert counter(world, "slots_to_backfill")
+
+
+def test_a_read_leaves_no_reference_cycle_behind() -> None:
+    """The collector's full pass is put off: a cycle that has lived for a while stays for good."""
+    world = on_disk(100)
+    while gc.collect():  # the finalizers of earlier tests' garbage may release more
+        pass
+    gc.disable()
+    try:
+        world.hold_cold = True
+        rids = [world.send(Get((key(number),))) for number in range(100)]
+        world.hold_cold = False
+        world.run()
+        assert all(world.answers[rid][2] == b"v" for rid in rids)
+        world.hold_cold = True
+        world.send(Get((key(0),)))
+        world.tick(0.3, 4)  # given up
+        assert gc.collect() == 0
+    finally:
+        gc.enable()

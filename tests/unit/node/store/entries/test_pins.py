@@ -1,0 +1,157 @@
+"""The entries that hot pins against eviction: claims, leases, manifests and the tokens of tags."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.shard_world import World, counter, key, noise, settings
+from tiercluster.cluster.protocol.messages import Get, Inspect, Kind, Mode, Store
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
+from tiercluster.large.parts import lease_key
+from tiercluster.node.settings import MiB
+from tiercluster.node.store.entries.tiering import CLAIMED_SHARE
+from tiercluster.node.store.tiers.entry import GONE, HOT, OVERHEAD_BYTES
+from tiercluster.node.store.tiers.eviction import FOR_VALUES, FOR_WORK, PINNED_SHARE, S3Fifo
+from tiercluster.values.keys import Space
+from tiercluster.values.serialization import (
+    ENVELOPE,
+    MANIFEST,
+    NO_METADATA,
+    RAW,
+    TOKEN_BYTES,
+    claim_placeholder,
+    in_envelope,
+)
+
+CLAIM = claim_placeholder(bytes(TOKEN_BYTES))
+A_MANIFEST = in_envelope(bytes(30), MANIFEST, NO_METADATA)
+PINNED = {
+    "claim": (key("claim"), ENVELOPE, CLAIM),
+    "lease": (lease_key(bytes(16), b"\0k"), RAW, b""),
+    "manifest": (key("manifest"), ENVELOPE, A_MANIFEST),
+    "token": (Space(b"shop").tags().encode_key("t"), RAW, bytes(TOKEN_BYTES)),
+}
+TOO_MANY = MiB // PINNED_SHARE // OVERHEAD_BYTES
+
+
+@pytest.fixture
+def world() -> World:
+    return World(settings(cold=MiB), is_alone=True)
+
+
+def put(world: World, encoded_key: bytes, flags: int, value: bytes) -> None:
+    world.ask(Store(int(Mode.SET), (encoded_key,), (len(value),), bytes((flags,)), (None,)), value)
+
+
+def place(world: World, encoded_key: bytes) -> int:
+    return world.shard.store.place_of(encoded_key, slot_of(encoded_key), world.now)
+
+
+def flood(world: World, count: int = 130, *, is_read: bool = False) -> None:
+    """By default, more than all tiers hold. Only entries that are read turn all of hot over."""
+    first = counter(world, "stored")
+    for number in range(first, first + count):
+        world.store(number, noise(number))
+        if is_read:
+            world.get(number)
+
+
+def claim(world: World, name: str) -> int:
+    return world.store(name, CLAIM, Mode.ADD, ENVELOPE)
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("is_owner", [True, False])
+def test_a_flood_evicts_no_pinned_entry(world: World, is_owner: bool) -> None:
+    world.shard.store.directory.owned = bytes((is_owner,)) * SLOTS
+    for entry in PINNED.values():
+        put(world, *entry)
+    world.store("sealed", in_envelope(b"", RAW, NO_METADATA), flags=ENVELOPE)
+    world.store("alike", CLAIM, flags=RAW)
+    flood(world)
+    assert [place(world, one) for one, _, _ in PINNED.values()] == [HOT] * len(PINNED)
+    assert world.place("sealed") is world.place("alike") is None
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(("later", "tier"), [(80, "cold"), (50, "warm"), (0, "hot")])
+def test_an_entry_that_serves_as_a_claim_stays_until_it_is_replaced(
+    world: World, later: int, tier: str
+) -> None:
+    version = world.store("result", b"old")
+    flood(world, later)
+    assert world.place("result") == tier
+    assert not claim(world, "result")
+    flood(world, is_read=True)
+    assert world.get("result") == b"old"
+    assert world.store("result", b"new", Mode.CAS, version=version)
+    flood(world, is_read=True)
+    assert world.place("result") != "hot"
+
+
+@pytest.mark.slow
+def test_neither_a_plain_add_nor_the_claim_of_a_bulky_entry_pins_it(world: World) -> None:
+    world.store("small", b"old")
+    world.store("bulky", bytes(MiB // CLAIMED_SHARE + 1))
+    assert not world.store("small", b"new", Mode.ADD)
+    assert not claim(world, "bulky")
+    flood(world)
+    assert world.place("small") is world.place("bulky") is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("many", "other"), [(CLAIM, A_MANIFEST), (A_MANIFEST, CLAIM)], ids=["claims", "manifests"]
+)
+def test_beyond_their_share_the_oldest_of_a_kind_go(
+    world: World, many: bytes, other: bytes
+) -> None:
+    world.store("other", other, flags=ENVELOPE)
+    for number in range(TOO_MANY):
+        world.store(f"p{number}", many, flags=ENVELOPE)
+    flood(world)
+    kept = [world.place(f"p{number}") == "hot" for number in range(TOO_MANY)]
+    assert kept == sorted(kept)
+    assert TOO_MANY * 0.75 < sum(kept) < TOO_MANY
+    assert world.place("other") == "hot"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_room", [True, False])
+@pytest.mark.parametrize("read", [Get, Inspect])
+def test_a_manifest_below_hot_returns_when_it_is_asked_for(
+    world: World, read: type[Get | Inspect], has_room: bool
+) -> None:
+    for number in range(0 if has_room else TOO_MANY):
+        world.store(f"p{number}", A_MANIFEST, flags=ENVELOPE)
+    flood(world, 50)
+    store, name = world.shard.store, key("manifest")
+    put(world, *PINNED["manifest"])
+    entry = store.directory.get(name, slot_of(name))
+    assert entry
+    store.forget(name, slot_of(name))
+    store.packed.add(entry.record, slot_of(name), entry.expires)
+    world.send(read((name,)), kind=Kind[read.__name__.upper()])
+    assert place(world, name) != GONE
+    assert (place(world, name) == HOT) == has_room
+
+
+def test_a_drain_finds_the_pinned_entries_too() -> None:
+    policy = S3Fifo()
+    policy.add(b"plain", 100)
+    policy.pin(policy.add(b"claim", 1), FOR_WORK)
+    policy.pin(policy.add(b"manifest", 1), FOR_VALUES)
+    assert list(policy.hottest_first()) == [b"claim", b"manifest", b"plain"]
+    for _ in range(3):
+        policy.remove(policy.victim())
+    assert policy.size_bytes == policy.pinned_bytes(FOR_WORK) == len(policy.pinned) == 0
+
+
+@pytest.mark.slow
+def test_the_claims_of_a_batch_are_pinned(world: World) -> None:
+    world.store("old", b"old")
+    world.store("bulky", bytes(MiB // CLAIMED_SHARE + 1))
+    keys, flags = tuple(map(key, ("new", "newer", "old", "bulky"))), bytes((ENVELOPE,)) * 4
+    world.ask(Store(int(Mode.ADD), keys, (len(CLAIM),) * 4, flags, (None,)), CLAIM * 4)
+    flood(world)
+    assert [place(world, one) for one in keys] == [HOT, HOT, HOT, GONE]

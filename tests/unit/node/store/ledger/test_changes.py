@@ -1,0 +1,211 @@
+"""Each change of a persistent key, wherever its entry lies, against each state of the disk."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.shard_world import key, transaction
+from tiercluster.cluster.protocol.messages import (
+    Delete,
+    DeletePrefix,
+    Get,
+    Incr,
+    Mode,
+    Scan,
+    Status,
+    Touch,
+)
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad
+from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.store.ledger.table import address_of
+from tiercluster.tiermap import Tier
+
+from .world import Node, store
+
+K = key("k")
+# The request, and what a crash a second later leaves of the key. It has held 5.
+CHANGES = {
+    "set": (store("k", b"6"), b"6"),
+    "set-not-persistent": (store("k", b"6", flags=0), None),
+    "replace": (store("k", b"6", mode=int(Mode.REPLACE)), b"6"),
+    "incr": ((Incr(K, 1, None, None),), b"6"),
+    "delete": ((Delete((K,)),), None),
+    "touch": ((Touch((K,), 0.9),), None),
+    "prefix": ((DeletePrefix(K, 0),), None),
+    "namespace": ((DeletePrefix(K[:1], 0),), None),
+    "transaction": (transaction("DEL k"), None),
+}
+BLIND = "set", "set-not-persistent", "prefix", "namespace"  # these need not read the entry
+
+each_change = pytest.mark.parametrize("change", CHANGES)
+
+
+@pytest.fixture(params=["in-hot", "on-disk"])
+def node(request: pytest.FixtureRequest) -> Node:
+    node = Node()
+    node.set("k", b"5")
+    node.wait(0.5)
+    if request.param == "on-disk":
+        node.start()
+    return node
+
+
+def after_crash(node: Node) -> bytes | None:
+    node.disk.failing, node.now = None, node.now + 1
+    node.start()
+    node.recover(Tier.COLD)
+    node.wait(0.2)
+    return node.get("k")
+
+
+@each_change
+def test_a_change_and_its_readers_wait_until_it_is_durable(node: Node, change: str) -> None:
+    request, left = CHANGES[change]
+    node.hangs = (ColdCommit,)
+    waiting = node.send(*request), node.send(Get((K,), False))
+    assert [*map(node.status, waiting)] == [None, None]
+    assert node.status(node.send(Delete((b"\1xother",)))) is Status.OK
+    node.resume()
+    assert [*map(node.status, waiting)] == [Status.OK, Status.OK]
+    assert after_crash(node) == left
+
+
+@each_change
+@pytest.mark.parametrize("fault", ["out", "hung", "full", "read-only"])
+@pytest.mark.slow_after_first
+def test_a_change_that_is_answered_without_the_disk_voids_the_ledger(
+    node: Node, change: str, fault: str
+) -> None:
+    node.has_quorum, node.hangs = False, (ColdCommit,) * (fault == "hung")
+    node.disk.failing = {"full": FailureKind.NO_SPACE, "read-only": FailureKind.READ_ONLY}.get(
+        fault
+    )
+    if fault == "out":
+        node.fail(Tier.COLD)
+    rid = node.send(*CHANGES[change][0])
+    node.wait(3.0)
+    assert node.status(rid) is None
+    node.has_quorum = True
+    node.wait(0.2)
+    assert (node.status(rid), node.count("ledger_void")) == (Status.OK, 1)
+    assert after_crash(node) is None
+
+
+@each_change
+def test_a_disk_that_returns_gets_the_changes_that_it_missed(change: str) -> None:
+    node, (request, left) = Node(), CHANGES[change]
+    node.set("k", b"5")
+    node.set("other", b"kept")
+    node.wait(0.5)
+    node.fail(Tier.COLD)
+    node.call(*request)
+    node.recover(Tier.COLD)
+    node.wait(0.5)
+    assert after_crash(node) == left
+    assert node.get("other") == (None if change == "namespace" else b"kept")
+
+
+@each_change
+def test_a_change_does_not_overtake_the_reading_of_the_index(change: str) -> None:
+    node, (request, left) = Node(), CHANGES[change]
+    node.set("k", b"5")
+    node.wait(0.5)
+    node.start(hangs=(ColdLoad,))
+    rid = node.send(*request)
+    assert node.status(rid) is (None if change in BLIND else Status.RETRY)
+    node.resume()
+    node.wait(0.3)
+    assert after_crash(node) == (left if change in BLIND else b"5")
+
+
+@pytest.mark.parametrize("unread", ["row", "index", "abandoned"])
+def test_an_entry_that_a_scan_for_a_delete_could_not_list_never_returns(unread: str) -> None:
+    node = Node()
+    node.set("k", b"5")
+    node.wait(0.5)
+    node.start(hangs=(ColdLoad,) * (unread == "index"))
+    node.fail(Tier.COLD)
+    if unread == "abandoned":
+        node.core.engine.store.ledger.abandon()
+    assert not node.call(Scan(K, 0, 10, to_delete=True)).fields.keys
+    assert after_crash(node) is None
+
+
+def test_a_touch_waits_for_the_removal_of_a_row_that_was_given_up() -> None:
+    node = Node()
+    node.set("k", b"5")
+    node.wait(0.5)
+    node.fail(Tier.COLD)
+    entries, slot = node.core.engine.store, slot_of(K)
+    entries.discard(slot, address_of(entries.ledger.find(K, slot)[0]))  # hot still has a copy
+    node.call(*CHANGES["touch"][0])
+    assert after_crash(node) is None
+
+
+def test_an_outage_in_which_nothing_changes_costs_nothing(node: Node) -> None:
+    node.fail(Tier.COLD)
+    node.set("new", b"1")
+    node.wait(0.5)
+    assert after_crash(node) == b"5"
+
+
+def test_an_entry_outlasts_the_loss_of_hot(node: Node) -> None:
+    node.fail(Tier.HOT)
+    assert node.get("k") == b"5"
+    node.recover(Tier.HOT, keep=False)
+    assert node.get("k") == b"5"
+
+
+def test_changes_share_a_commit() -> None:
+    node = Node()
+    for name in range(10):
+        node.set(name, b"5")
+    node.wait(0.5)
+    before, node.hangs = node.count("ledger_commits"), (ColdCommit,)
+    waiting = [node.send(Delete((key(name),))) for name in range(10)]
+    node.resume()
+    assert {*map(node.status, waiting)} == {Status.OK}
+    assert node.count("ledger_commits") == before + 2
+
+
+@pytest.mark.parametrize(
+    "change",
+    [store("k", b"6"), (Scan(prefix=K, cursor=0, limit=9, to_delete=True),)],
+    ids=["set", "scan"],
+)
+@pytest.mark.parametrize("recovers", [False, True])
+def test_a_local_node_fails_a_change_rather_than_lose_its_other_entries(
+    change: tuple, recovers: bool
+) -> None:
+    node = Node(waits_for_ledger=True)
+    node.set("k", b"5")
+    node.set("other", b"5")
+    node.wait(0.5)
+    node.start()
+    node.fail(Tier.COLD)
+    rid = node.send(*change)
+    node.wait(6)
+    assert node.status(rid) in (Status.UNKNOWN_OUTCOME, Status.RETRY)
+    if recovers:
+        node.recover(Tier.COLD)
+    node.stop()
+    node.start()
+    assert node.get("other") == b"5"
+
+
+@pytest.mark.parametrize(
+    "change",
+    [store("k", b"6", mode=int(Mode.ADD)), (Touch((K,), 60.0),), (Incr(K, 1, 0, None),)],
+    ids=["add", "touch", "incr"],
+)
+def test_a_local_node_does_not_take_an_entry_on_a_failed_disk_for_absent(change: tuple) -> None:
+    node = Node(waits_for_ledger=True)
+    node.set("k", b"5")
+    node.wait(0.5)
+    node.start()
+    node.fail(Tier.COLD)
+    assert node.status(node.send(*change)) is Status.RETRY
+    node.set("new", b"1", mode=int(Mode.ADD))
+    node.recover(Tier.COLD)
+    assert node.get("k") == b"5"

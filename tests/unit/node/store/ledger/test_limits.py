@@ -1,0 +1,322 @@
+"""A full ledger, and each limit of what waits for it."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.shard_world import key, noise
+from tiercluster.cluster.protocol.messages import Delete, DeletePrefix, Get, Status, Sync
+from tiercluster.node.cold import ledger
+from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad
+from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.common.messages import StopServing, StoreClosed, TierTripped
+from tiercluster.node.settings import MiB
+from tiercluster.node.store.entries import sweep
+from tiercluster.node.store.ledger import table, writer
+from tiercluster.tiermap import NodeStopping, Tier
+
+from .world import Node, store
+
+
+def filled(count: int, **sizes: int) -> Node:
+    node = Node(**sizes)
+    for number in range(count):
+        node.set(number, noise(number))
+    node.wait(0.5)
+    return node
+
+
+def test_a_full_ledger_keeps_what_is_read_and_what_was_costly() -> None:
+    node = Node(cold=2 * MiB)
+    node.set("read", b"1")
+    node.set("costly", b"2", is_costly=True)
+    for number in range(200):
+        node.set(number, noise(number))
+        assert node.get("read") == b"1"
+        node.wait(0.1 * (number % 2))
+        assert node.core.engine.store.packed.disk.used_bytes <= 2 * MiB
+    node.wait(0.5)
+    assert (node.count("entries") + node.count("evicted"), node.disk.size_bytes) == (202, 0)
+    node.start()
+    assert [*map(node.get, ("read", "costly", 0, 145))] == [b"1", b"2", None, noise(145)]
+
+
+def lose_an_answer(node: Node) -> None:
+    """The next commit takes effect, but only after the shard has given it up."""
+    node.wait(0.3)
+    node.disk.do(node.hanging.pop())
+    node.resume()
+    node.wait(3.0)
+
+
+def test_the_shard_learns_what_a_commit_without_an_answer_has_evicted() -> None:
+    node = filled(100, cold=2 * MiB)
+    node.hangs = (ColdCommit,)
+    node.set("new", noise(100) + noise(101) + noise(102))
+    lose_an_answer(node)
+    count = node.count("persistent_entries")
+    node.start()
+    assert node.count("persistent_entries") == count
+
+
+def test_a_row_that_a_repeated_commit_evicts_and_stores_again_can_be_deleted() -> None:
+    node = Node(cold=2 * MiB)
+    for number in range(100):
+        node.set(number, noise(number), is_costly=True)
+        node.wait(0.1 * (number % 2))
+    node.wait(0.5)
+    node.hangs = (ColdCommit,)
+    node.set("new", noise(100) + noise(101) + noise(102))
+    lose_an_answer(node)
+    node.call(Delete((key("new"),)))
+    node.start()
+    assert node.get("new") is None
+
+
+def test_the_ledger_and_the_log_share_the_disk() -> None:
+    node = filled(70, cold=2 * MiB)
+    for number in range(70, 250):
+        node.set(number, noise(number), flags=0)
+        node.wait(0.1 * (number % 2))
+    assert 0.8 * MiB < node.count("ledger_bytes") <= MiB
+    assert 0.8 * MiB < node.disk.size_bytes <= 2 * MiB - node.count("ledger_bytes")
+
+
+@pytest.mark.parametrize(("full_s", "is_whole"), [(3, True), (31, False)])
+def test_only_a_file_system_that_stays_full_costs_entries(full_s: int, is_whole: bool) -> None:
+    node = filled(30)
+    node.start()
+    assert node.get(0)
+    node.core.engine.store.ledger.read.clear()  # so it is in hot, but the first to be evicted
+    node.disk.failing = FailureKind.NO_SPACE
+    node.set("new", b"1")
+    for pause_s in (full_s, 0):
+        node.wait(0.5)
+        node.fail(Tier.COLD)
+        node.now, node.disk.failing = node.now + pause_s, node.disk.failing if pause_s else None
+        node.recover(Tier.COLD)
+    node.wait(0.5)
+    assert node.count("entries") == 31 if is_whole else 24 < node.count("entries") < 30
+    assert (node.get(0), node.count("entries") + node.count("dropped")) == (noise(0), 31)
+
+
+def test_writers_of_new_keys_wait_for_a_ledger_that_is_behind() -> None:
+    node = filled(1)
+    node.hangs = (ColdCommit,)
+    node.set("first", b"1")
+    node.wait(1.0)
+    assert node.status(rid := node.send(*store("second", b"1"))) is None
+    assert node.status(node.send(*store("volatile", b"1", flags=0))) is Status.OK
+    node.resume()
+    assert node.status(rid) is Status.OK
+
+
+def test_a_disk_on_which_only_syncs_hang_is_taken_out() -> None:
+    node = filled(1)
+    node.hangs = (ColdCommit,)
+    node.set("new", b"1")
+    node.wait(9.0)
+    assert [one.tier for one in node.reports if isinstance(one, TierTripped)] == [Tier.COLD]
+
+
+def test_entries_beyond_the_pending_ones_follow_later_or_are_counted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(table, "MAX_PENDING_BYTES", 1)
+    monkeypatch.setattr(table, "MAX_DISPLACED", 2)
+    node = filled(1)
+    node.hangs = (ColdCommit,)
+    for name in "abcd":
+        node.set(name, b"1")
+    node.resume()
+    node.wait(1.5)
+    assert (node.count("not_persisted"), node.get("d")) == (1, b"1")
+    node.start()
+    assert [*map(node.get, "abcd")] == [b"1", b"1", b"1", None]
+
+
+@pytest.mark.parametrize("limit", ["MAX_HELD", "MAX_HELD_BYTES", "deadline"])
+def test_an_answer_that_cannot_wait_is_never_a_success(
+    limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = filled(1)
+    node.hangs, node.has_quorum = (ColdCommit,), False
+    if limit != "deadline":
+        monkeypatch.setattr(writer, limit, 0)
+    sent = [*map(node.send, (Delete((key(0),)), Get((key(0),), False), Sync()))]
+    node.wait(5.2)
+    of_sync = Status.SHED if limit == "MAX_HELD" else Status.REFUSED
+    assert [*map(node.status, sent)] == [Status.UNKNOWN_OUTCOME, Status.RETRY, of_sync]
+
+
+def test_a_set_whose_answer_could_not_wait_is_not_stored_again_by_its_retry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    node = filled(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(writer, "MAX_HELD", 0)
+        first = node.send(*store(0, b"older"))
+    assert (node.status(first), node.get(0)) == (Status.UNKNOWN_OUTCOME, b"older")
+    node.set(0, b"newer")
+    retry = node.send(*store(0, b"older"), prior=first)
+    assert (node.get(0), node.status(retry)) == (b"newer", Status.OK)
+
+
+def test_too_many_deferred_changes_cost_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table, "MAX_DEFERRED", 1)
+    node = filled(3)
+    node.start(hangs=(ColdLoad,))
+    node.fail(Tier.COLD)
+    for number in range(2):
+        node.send(*store(number, b"new", flags=0))
+    assert node.count("unreadable") == 2
+    node.recover(Tier.COLD)
+    node.resume()
+    node.start()
+    assert [*map(node.get, range(3))] == [None, None, noise(2)]
+
+
+def test_the_slot_of_a_request_is_read_back_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ledger, "LOADED_ROWS", 1)
+    node = filled(20)
+    node.start(hangs=(ColdLoad,))
+    assert node.status(node.send(Get((key(7),), False))) is Status.RETRY
+    for _ in range(2):
+        node.step(node.disk.do(node.hanging.pop()))
+    assert (node.get(7), node.core.engine.store.is_loading) == (noise(7), True)
+
+
+@pytest.mark.parametrize("limit", ["REMOVED_ROWS", "REMOVED_BYTES"])
+def test_many_expired_rows_leave_in_several_commits(
+    limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ledger, limit, 1)
+    node = Node()
+    for name in "abc":
+        node.set(name, b"1", ttl=5.0)
+    node.wait(0.5)
+    before, node.now = node.count("ledger_commits"), node.now + 60
+    node.wait(1.5)
+    assert (node.count("persistent_entries"), node.count("ledger_commits")) == (0, before + 3)
+
+
+def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table, "MAX_READ", 2)
+    node = filled(4)
+    node.start()
+    assert all(map(node.get, range(4)))
+    assert len(node.core.engine.store.ledger.read) == 2
+
+
+def test_a_ledger_that_has_used_all_numbers_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writer, "LAST_ROW", 36)
+    node = filled(4)
+    node.start()
+    node.set("last", b"1")
+    node.wait(1.0)
+    assert node.count("tier_lost") == 4
+    node.start()
+    assert (node.get(0), node.get("last")) == (None, b"1")
+
+
+def test_keys_that_have_gone_do_not_wait_for_a_disk_that_is_out() -> None:
+    node = filled(1)
+    node.fail(Tier.COLD)
+    node.set("stays", b"1")
+    for number in range(1, 50):
+        node.set(number, b"1", ttl=0.5)
+    node.wait(2)
+    assert node.count("persistent_entries_waiting") == 1
+    node.recover(Tier.COLD)
+    node.wait(1)
+    node.start()
+    assert node.get("stays") == b"1"
+
+
+def test_a_local_node_goes_on_reading_while_a_commit_is_slow() -> None:
+    node = filled(1, waits_for_ledger=True)
+    node.start()
+    node.hangs = (ColdCommit,)
+    node.set("new", b"1")
+    node.wait(9.0)
+    assert node.get(0) == noise(0)
+
+
+def test_a_commit_takes_more_rows_than_a_statement() -> None:
+    node, names = filled(1), range(1, 2 * ledger.BULK_ROWS + 2)
+    for name in names:
+        node.set(name, b"1")
+    node.wait(0.5)
+    node.call(Delete(tuple(map(key, names[::2]))))
+    node.start()
+    assert [*filter(node.get, names)] == [*names[1::2]]
+
+
+def test_the_log_makes_way_for_the_last_commit_of_a_stop() -> None:
+    node = filled(1, cold=2 * MiB)
+    for number in range(1, 250):
+        node.set(number, noise(number), flags=0)
+    node.wait(0.5)
+    node.hangs = (ColdCommit,)
+    for number in range(250, 280):
+        node.set(number, noise(number))
+    held = node.count("entries")
+    node.commit(NodeStopping, node="n1", incarnation=node.core.view.incarnation)
+    node.step(StopServing(5.0))
+    node.wait(1.5)
+    node.resume()
+    node.wait(5.0)
+    assert node.disk.size_bytes + node.count("ledger_bytes") <= 2 * MiB
+    (closed,) = (one for one in node.reports if isinstance(one, StoreClosed))
+    node.start()
+    kept = sum(node.get(number) is not None for number in range(280))
+    assert (closed.entries, closed.lost) == (kept, held - kept)
+
+
+@pytest.mark.parametrize("is_out", [False, True], ids=["loading", "local-and-out"])
+def test_clients_wait_before_their_deferred_changes_cost_a_slot(
+    monkeypatch: pytest.MonkeyPatch, is_out: bool
+) -> None:
+    monkeypatch.setattr(table, "MAX_DEFERRED", 1)
+    node = filled(3, waits_for_ledger=is_out)
+    node.start(hangs=(ColdLoad,))
+    if is_out:
+        node.fail(Tier.COLD)
+    sent = node.send(*store(0, b"")), node.send(*store(1, b"")), node.send(Delete((key(2),)))
+    assert [*map(node.status, sent)] == [None, Status.RETRY, Status.RETRY]
+    assert not node.count("unreadable")
+
+
+def test_many_prefix_deletes_in_an_outage_cost_a_local_node_no_other_entries(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(sweep, "MAX_MARKS", 2)
+    node = filled(1, waits_for_ledger=True)
+    node.start()
+    node.fail(Tier.COLD)
+    node.send(DeletePrefix(key("other"), 0))
+    node.wait(0.5)
+    node.recover(Tier.COLD)
+    assert node.get(0) == noise(0)
+
+
+def test_damaged_entries_do_not_cost_a_local_node_its_disk() -> None:
+    node = filled(21, waits_for_ledger=True)
+    node.start()
+    node.disk.failing = FailureKind.CORRUPT
+    assert not any(map(node.get, range(20)))
+    node.disk.failing = None
+
+    assert node.get(20) == noise(20)
+
+
+def test_the_reads_of_a_process_that_writes_nothing_count_against_eviction() -> None:
+    node = filled(40, cold=2 * MiB)
+    node.start()
+    assert node.get(0)
+    node.stop()
+    node.start()
+    for number in range(40, 80):
+        node.set(number, noise(number))
+        node.wait(0.1 * (number % 2))
+    assert [*map(node.get, (0, 1))] == [noise(0), None]

@@ -1,0 +1,463 @@
+"""Parts get to the members that should have them, and leave the others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import pytest
+
+from tests.harness.memory_cluster import failed, joined
+from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_write, value
+from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.large.placement import Placement
+from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.settings import MiB
+from tiercluster.node.store.parts import collector, replicator
+from tiercluster.node.store.parts.files import ABANDONED_S
+from tiercluster.node.store.parts.service import ChannelOffer
+from tiercluster.tiermap import (
+    Drain,
+    NodeState,
+    NodeStopping,
+    ReportUnreachable,
+    Tier,
+    TierRecovered,
+    TierRecovering,
+    TierRef,
+)
+
+WIDE = value(1, 48 * PIECE)  # each node has some of its parts
+
+
+def commit(nodes: Nodes, kind: Any, by: str, **fields: Any) -> None:
+    version = nodes.cluster.map.version
+    nodes.cluster.commit(kind(id=f"test@{version}", by=by, **fields))
+    assert nodes.cluster.map.version > version
+
+
+def drain(nodes: Nodes, node: str, force: bool = False) -> None:
+    commit(nodes, Drain, node, node=node, tiers=(Tier.COLD,), force=force)
+
+
+def stop(nodes: Nodes, node: str) -> None:
+    commit(nodes, NodeStopping, node, node=node, incarnation=nodes.cluster.member(node).incarnation)
+
+
+def kill(nodes: Nodes, node: str) -> None:
+    nodes.cluster[node].is_running = False
+    incarnation = nodes.cluster.member(node).incarnation
+    for other in nodes.running:
+        nodes.cluster.commit(
+            ReportUnreachable(id=other.id, by=other.id, node=node, incarnation=incarnation)
+        )
+    assert nodes.cluster.member(node).state is NodeState.DOWN
+
+
+def disk_of(nodes: Nodes, node: str) -> dict[str, Any]:
+    generation = nodes.cluster.member(node).tier(Tier.COLD).generation
+    return {"ref": TierRef(node, Tier.COLD), "generation": generation}
+
+
+def fail(nodes: Nodes, node: str) -> None:
+    command = failed(f"{node}/cold", disk_of(nodes, node)["generation"])
+    nodes.cluster.commit(replace(command, id=f"test@{nodes.cluster.map.version}"))
+
+
+def recover(nodes: Nodes, node: str, keep: bool = False) -> None:
+    commit(nodes, TierRecovering, node, **disk_of(nodes, node))
+    commit(nodes, TierRecovered, node, **disk_of(nodes, node), keep=keep)
+
+
+def sole_parts(nodes: Nodes, node: str) -> int:
+    return nodes.cluster[node].core.engine.parts.sole_parts
+
+
+def assert_in_place(nodes: Nodes) -> None:
+    """Each part is on its holders, no other file is anywhere, and nothing is left to do."""
+    placement = Placement(nodes.cluster.map)
+    wanted = {part: sorted(placement.holders(part)) for part in nodes.sent_parts()}
+    assert {part: nodes.having(part) for part in wanted} == wanted
+    assert nodes.files() == sum(map(len, wanted.values()))
+    assert nodes.count("parts_to_copy") == nodes.count("parts_without_room") == 0
+
+
+# --- repair ---------------------------------------------------------------------------------------
+
+
+def test_a_lost_copy_is_made_again_and_no_other(three: Nodes) -> None:
+    three.set("k", value(1))
+    three.wait(0.8)
+    part = three.sent_parts()[0]
+    three.lose(part, three.having(part)[0])
+    three.wait(SOON_S)
+    assert_in_place(three)
+    assert three.count("parts_copied") == 1
+
+
+CHANGES = {
+    "a restart": lambda three: three.cluster.restart("n2"),
+    "a lost node": lambda three: kill(three, "n2"),
+    "a join": lambda three: three.cluster.commit(replace(joined("n4"), replicas=2, raft="")),
+    "a new disk": lambda three: (fail(three, "n2"), recover(three, "n2")),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", CHANGES)
+def test_all_parts_find_their_places_in_several_rounds_after(
+    three: Nodes, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    monkeypatch.setattr(replicator, "ROUND_PARTS", 3)
+    monkeypatch.setattr(replicator, "MAX_FOUND_PARTS", 1)
+    three.set("k", WIDE)
+    three.wait(SOON_S)
+    CHANGES[change](three)
+    three.wait(3)
+    assert_in_place(three)
+    assert three.count("parts_copied") > 0
+    assert three.get("k") == WIDE
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_stand_in_hands_its_parts_over_and_drops_them(make: Make, replicas: int) -> None:
+    three = make(replicas)
+    fail(three, "n1")
+    three.set("k", WIDE)
+    three.wait(SOON_S)
+    assert {len(three.having(part)) for part in three.sent_parts()} == {replicas}
+    recover(three, "n1")
+    three.wait(SOON_S)
+    assert_in_place(three)
+    assert three.get("k") == WIDE
+
+
+@pytest.mark.slow
+def test_a_stand_in_keeps_its_parts_while_their_holder_is_silent(make: Make) -> None:
+    three = make(1)
+    fail(three, "n1")
+    three.set(key := three.cluster.key_of("n2"), WIDE)
+    recover(three, "n1")
+    three.cluster["n1"].is_running = False
+    three.wait(3)
+    assert three.get(key) == WIDE
+    assert three.count("parts_to_copy") > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_disk_that_returns_with_its_files_is_sent_nothing(make: Make, replicas: int) -> None:
+    three = make(replicas)
+    three.set("k", WIDE)
+    fail(three, "n1")
+    three.wait(8)
+    assert three.count("parts_to_copy") == 0
+    recover(three, "n1", keep=True)
+    three.wait(SOON_S)
+    assert_in_place(three)
+    assert three.count("parts_copied") == 0
+
+
+@pytest.mark.slow
+def test_parts_are_copied_as_soon_as_their_node_is_no_longer_expected_back(
+    three: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(collector, "ROUND_VALUES", 0)  # among many values, a turn comes late
+    three.set("k", WIDE)
+    three.cluster["n2"].is_running = False
+    three.cluster.down("n2")
+    three.wait(3)
+    assert three.count("parts_copied") == 0
+    for node in three.running:
+        node.core.engine.receiver.temporary_replicas.expected = lambda tier_map, now: set()
+    three.wait(SOON_S)
+    assert_in_place(three)
+
+
+@pytest.mark.slow
+def test_a_copy_is_relayed_if_its_channel_cannot_be_opened(three: Nodes) -> None:
+    three.set("k", WIDE)
+    three.cluster.restart("n2")
+    three.cluster["n2"].core.engine.parts.use_offer(ChannelOffer(1, b"secret"))
+    three.wait(4)
+    assert_in_place(three)
+
+
+@pytest.mark.slow
+def test_a_damaged_copy_is_not_spread_but_replaced(three: Nodes) -> None:
+    three.set("k", WIDE)
+    three.wait(SOON_S)
+    part = three.sent_parts()[0]
+    del three.cluster[Placement(three.cluster.map).holders(part)[0]].cold.files[part.name]
+    assert three.get("k") == WIDE
+    three.wait(SOON_S)
+    assert_in_place(three)
+
+
+@pytest.mark.slow
+def test_all_holders_learn_how_often_a_value_was_read(three: Nodes) -> None:
+    three.set("k", value(1, 9 * PIECE))
+    for _ in range(3):
+        three.get("k")
+    three.wait(0.5)
+    assert {one.hits for n in three.cluster.nodes for one in three.table(n).values.values()} == {3}
+
+
+@pytest.mark.slow
+def test_a_second_copy_evicts_nothing_and_is_made_once_there_is_room(make: Make) -> None:
+    three, keys = make(cold_bytes=MiB), [f"k{number}" for number in range(6)]
+    for key in keys:
+        three.set(key, value(1))
+    kill(three, "n3")
+    three.wait(4)
+    assert all(map(three.has, keys))
+    for _ in range(20):
+        three.wait(0.1)
+        assert (three.count("parts_without_room"), three.count("parts_to_copy")) == (10, 0)
+    three.set(keys[0], 1)
+    three.wait(4)
+    assert (three.files(), three.count("parts_without_room")) == (2 * 5 * PARTS, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
+def test_no_sequence_of_outages_and_lost_messages_leaves_a_part_out_of_place(
+    make: Make, seed: int
+) -> None:
+    def lossy(send: Any) -> Any:
+        kinds = Kind.FIND_PARTS, Kind.MOVE_PART
+        return lambda node, kind, *rest: (
+            (kind in kinds and random.random() < loss) or send(node, kind, *rest)
+        )
+
+    three, random, loss = make(1 + seed % 2), Random(seed), 0.1
+    for node in three.running:
+        node.send_peer = lossy(node.send_peer)
+    for number in range(6):
+        fail(three, name := random.choice(three.running).id)
+        assert three.set(f"k{number}", value(number))
+        three.wait(random.random())
+        recover(three, name, keep=True)
+        three.wait(random.random())
+    loss = 0
+    three.wait(ABANDONED_S + SOON_S)
+    assert_in_place(three)
+    assert all(three.get(f"k{number}") == value(number) for number in range(6))
+
+
+# --- leaving --------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("leave", [drain, stop])
+def test_a_disk_may_leave_only_once_others_have_its_parts(
+    make: Make, leave: Any, replicas: int
+) -> None:
+    three = make(replicas)
+    three.set("k", WIDE)
+    for part in (mine := list(three.table().held)):
+        for other in three.having(part)[1:]:
+            three.lose(part, other)
+    assert sole_parts(three, "n1") == len(mine) > 0
+    leave(three, "n1")
+    drained = three.cluster["n1"].drained
+    while not drained if leave is drain else sole_parts(three, "n1"):
+        three.wait(0.1)
+        assert three.now < 105
+    assert all(set(three.having(part)) - {"n1"} for part in mine)
+    assert all((one.moved, one.left_behind) == (len(mine), 0) for one in drained)
+    assert three.get("k") == WIDE
+
+
+@pytest.mark.slow
+def test_two_holders_that_leave_together_do_not_count_on_each_other(three: Nodes) -> None:
+    three.set("k", WIDE)
+    stop(three, "n1")
+    stop(three, "n2")
+    three.wait(SOON_S)
+    assert sole_parts(three, "n1") == sole_parts(three, "n2") == 0
+    assert all("n3" in three.having(part) for part in three.sent_parts())
+
+
+@pytest.mark.slow
+def test_a_drain_in_the_middle_of_a_write_loses_nothing(make: Make) -> None:
+    three = make(1)
+    three.once_before(is_write, lambda: drain(three, "n1"), skip=12)
+    assert three.set("k", WIDE)
+    three.wait(ABANDONED_S + SOON_S)
+    assert [one.left_behind for one in three.cluster["n1"].drained] == [0]
+    assert three.get("k") == WIDE
+
+
+@pytest.mark.slow
+def test_the_last_copy_of_a_costly_value_evicts_cheap_ones_and_says_so(make: Make) -> None:
+    two = make(1, 2, MiB)
+    two.set("costly", value(0), cost=600)
+    for seed in range(12):
+        two.set(f"k{seed}", value(seed))
+    before = two.count("large_values_evicted")
+    drain(two, "n1")
+    two.wait(15)
+    assert (
+        two.cluster["n1"].drained[0].left_behind == two.count("large_values_evicted") - before > 0
+    )
+    assert two.get("costly") == value(0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way_out", ["room", "a delete", "force"])
+def test_a_drain_waits_with_parts_that_nobody_takes_until(make: Make, way_out: str) -> None:
+    three = make()
+    for node in three.running[1:]:
+        disk = node.core.engine.store.packed.disk
+        disk.log_share = lambda value_bytes=0: 64 * MiB
+    assert three.set("k", value(1))
+    drain(three, "n1")
+    three.wait(4)
+    assert (three.cluster["n1"].drained, sole_parts(three, "n1")) == ([], PARTS)
+    if way_out == "room":
+        del disk.log_share
+    elif way_out == "a delete":
+        three.set("k", 1)
+    else:
+        drain(three, "n1", force=True)
+    three.wait(3)
+    assert [one.left_behind for one in three.cluster["n1"].drained] == [
+        PARTS * (way_out == "force")
+    ]
+    assert three.get("k") == {"room": value(1), "a delete": 1, "force": None}[way_out]
+
+
+@pytest.mark.slow
+def test_the_drain_of_the_only_disk_ends_and_says_what_is_lost(make: Make) -> None:
+    one = make(1, 1)
+    one.set("k", value(1))
+    drain(one, "n1")
+    one.wait(SOON_S)
+    assert [done.left_behind for done in one.cluster["n1"].drained] == [PARTS]
+    assert one.get("k") is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [FailureKind.CORRUPT, FailureKind.IO_ERROR])
+def test_a_handover_does_not_wait_for_parts_that_cannot_be_read(
+    make: Make, kind: FailureKind
+) -> None:
+    three = make(1)
+    three.set("k", WIDE)
+    three.cluster["n1"].cold.failing = kind
+    stop(three, "n1")
+    three.wait(8)
+    assert sole_parts(three, "n1") == 0
+
+
+@pytest.mark.slow
+def test_a_drain_reports_the_parts_that_it_finds_damaged(make: Make) -> None:
+    three = make(1)
+    three.set("k", WIDE)
+    three.cluster["n1"].cold.files.popitem()
+    drain(three, "n1")
+    three.wait(3)
+    assert [done.left_behind for done in three.cluster["n1"].drained] == [1]
+
+
+# --- far more parts than one round takes ----------------------------------------------------------
+
+
+@pytest.fixture
+def short_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replicator, "ROUND_PARTS", 1)
+    monkeypatch.setattr(replicator.Replicator, "recheck", lambda self, value: None)  # it is rare
+
+
+def before_each(nodes: Nodes, meant: Kind, do: Callable[[], object]) -> None:
+    """Call ``do`` whenever n1 sends such a request."""
+
+    def send_peer(node: str, kind: Kind, *rest: Any) -> bool:
+        if kind is meant:
+            do()
+        return send(node, kind, *rest)
+
+    send, nodes.cluster["n1"].send_peer = nodes.cluster["n1"].send_peer, send_peer
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_rounds")
+def test_a_drain_to_a_full_disk_ends(make: Make) -> None:
+    two = make(1, 2, MiB)
+    for seed in range(12):
+        two.set(f"k{seed}", value(seed))
+    two.wait(7)
+    drain(two, "n1")
+    two.wait(20)
+    assert two.cluster["n1"].drained
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_rounds")
+def test_a_full_cluster_comes_to_rest_after_the_loss_of_a_node(make: Make) -> None:
+    three = make(cold_bytes=2 * MiB)
+    for seed in range(16):
+        three.set(f"k{seed}", value(seed))
+    kill(three, "n3")
+    three.wait(20)
+    assert three.count("parts_without_room") > three.count("parts_to_copy") == 0
+
+
+@pytest.mark.slow
+def test_each_copy_counts_as_progress_of_a_handover(make: Make) -> None:
+    two, counts = make(1, 2), list[int]()
+    two.set("k", WIDE)
+    two.wait(SOON_S)
+    before_each(two, Kind.MOVE_PART, lambda: counts.append(sole_parts(two, "n1")))
+    stop(two, "n1")
+    two.wait(0.5)
+    assert counts[0] > replicator.MAX_COPIES >= counts[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_rounds")
+def test_all_parts_get_their_turn_under_a_map_that_keeps_changing(make: Make) -> None:
+    def change_now_and_then() -> None:
+        sizes.append(len(two.table("n2")))
+        if len(sizes) % 5 == 0 and len(sizes) <= 100:
+            state = two.cluster.state
+            newer = replace(state.map, version=state.map.version + 1)
+            two.cluster.state = replace(state, map=newer)
+
+    two, sizes = make(1, 2), list[int]()
+    two.set("k", value(1, 160 * PIECE))
+    two.wait(SOON_S)
+    before_each(two, Kind.FIND_PARTS, change_now_and_then)
+    stop(two, "n1")
+    two.wait(10)
+    assert sizes[:100][-1] == len(two.sent_parts())
+
+
+@pytest.mark.slow
+def test_parts_that_wait_for_a_disk_in_service_are_reported(three: Nodes) -> None:
+    fail(three, "n2")
+    three.set("k", value(1))
+    stop(three, "n3")
+    stop(three, "n1")
+    three.wait(SOON_S)
+    assert three.count("parts_without_room") == 2 * PARTS
+
+
+def test_a_new_map_marks_a_few_parts_in_each_turn_and_a_handover_waits_for_all(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replicator, "MARKED_PARTS", 0)
+    (two := make(1, 2)).set("k", WIDE)
+    two.wait(SOON_S)
+    monkeypatch.setattr(replicator.Replicator, "recheck", lambda self, value: None)
+    stop(two, "n1")
+    two.wait(0.3)
+    assert sole_parts(two, "n1") == len(two.table()) > len(two.table().unverified) == 0
+    monkeypatch.setattr(replicator, "MARKED_PARTS", 1)
+    two.wait(SOON_S)
+    assert (sole_parts(two, "n1"), len(two.table("n2"))) == (0, len(two.sent_parts()))

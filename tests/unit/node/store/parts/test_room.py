@@ -1,0 +1,288 @@
+"""A full disk: what makes way for a large value, and what a large value makes way for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from math import inf, nan
+
+import pytest
+
+from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, value
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.common.messages import RunProbe
+from tiercluster.node.failover.recovery import SHRINK_QUIET_S
+from tiercluster.node.failover.recovery_table import SHRINK_LIMIT
+from tiercluster.node.settings import MiB, TierSettings
+from tiercluster.node.store.ledger.writer import LedgerWriter
+from tiercluster.node.store.parts.room import LOADING_S
+from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.tiermap import Tier
+from tiercluster.values.limits import MAX_COST_S
+from tiercluster.values.serialization import Metadata
+
+SIZE = 10 * PIECE  # ten of them fill a MiB
+
+
+def alone(make: Make, mib: int = 1) -> Nodes:
+    memory = TierSettings(MiB, 15)
+    return make(nodes=1, replicas=1, cold_bytes=mib * MiB, hot=memory, warm=memory)
+
+
+def fill(
+    nodes: Nodes, name: str, count: int, size: int = SIZE, cost: float | None = None
+) -> list[str]:
+    keys = [f"{name}{number}" for number in range(count)]
+    for number, key in enumerate(keys):
+        assert nodes.set(key, value(number, size), cost=cost)
+        nodes.now += 0.01
+    return keys
+
+
+def kept(nodes: Nodes, keys: list[str]) -> int:
+    return sum(map(nodes.has, keys))
+
+
+def delete(nodes: Nodes, *keys: str) -> None:
+    for key in keys:
+        nodes.run(nodes.api.delete(key, None))
+
+
+def used_bytes(one: Nodes) -> int:
+    cold = one.cluster["n1"].cold
+    return cold.size_bytes + cold.file_bytes
+
+
+# --- dead values go first -------------------------------------------------------------------------
+
+ENDS: dict[str, Callable[[Nodes], object]] = {
+    "a delete": lambda one: delete(one, "dead"),
+    "a small value": lambda one: one.set("dead", 1),
+    "its tag": lambda one: one.run(one.api.tags.invalidate("t")),
+    "a delete after a read": lambda one: (one.get("dead"), delete(one, "dead")),
+}
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("end", ENDS)
+def test_a_value_that_has_just_ended_goes_before_any_live_one(make: Make, end: str) -> None:
+    one = alone(make)
+    live = fill(one, "live", 9)
+    one.set("dead", value(0, SIZE), None, "t", cost=600)
+    one.wait(SOON_S)
+    ENDS[end](one)
+    assert kept(one, live + fill(one, "new", 1)) == 10
+
+
+@pytest.mark.slow
+def test_a_deleted_value_is_found_at_once_among_more_than_a_round_takes(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.node.store.parts.collector.ROUND_VALUES", 8)
+    one = alone(make, 8)
+    live = fill(one, "live", 80)  # all that fit beside the ledger
+    one.wait(SOON_S)
+    for at in (70, 10, 40, 55):
+        delete(one, live.pop(at))
+        live += fill(one, f"new{at}", 1)
+    assert kept(one, live) == 80
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "replicas", "others"), [(1, 1, 8), (3, 2, 8)])
+def test_overwrites_of_one_key_evict_no_other_if_two_of_its_values_fit(
+    make: Make, count: int, replicas: int, others: int
+) -> None:
+    nodes = make(replicas, count, MiB)
+    live = fill(nodes, "live", others)
+    for seed in range(20):
+        assert nodes.set("k", value(seed, SIZE), cost=600)
+        assert nodes.get("k") == value(seed, SIZE)
+    assert kept(nodes, live) == others
+
+
+@pytest.mark.slow
+def test_an_evicted_value_leaves_all_nodes_at_once(make: Make) -> None:
+    three = make(cold_bytes=MiB)
+    keys = fill(three, "k", 20)
+    three.wait(0.2)
+    assert 10 < kept(three, keys) < 16
+    assert three.files() == 2 * 3 * kept(three, keys)
+
+
+# --- the log and the files ------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_files_take_the_dead_bytes_of_the_log_and_no_live_entry(make: Make) -> None:
+    one = alone(make, 8)
+    small = fill(one, "small", 300, 3 * PIECE)
+    assert used_bytes(one) > 6 * MiB
+    delete(one, *(key for key in small if key not in small[::5]))
+    large = fill(one, "large", 10, 50 * PIECE)
+    assert (kept(one, small), kept(one, large)) == (60, 10)
+    assert used_bytes(one) <= 8 * MiB
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wait_s", [0, SOON_S])
+def test_the_log_takes_the_room_of_dead_files_and_of_no_live_one(make: Make, wait_s: float) -> None:
+    one = alone(make, 8)
+    live, dead = fill(one, "live", 4, 50 * PIECE), fill(one, "dead", 12, 50 * PIECE, cost=600)
+    small = fill(one, "first", 60, 3 * PIECE)
+    delete(one, *dead)
+    one.wait(wait_s)
+    small += fill(one, "small", 140, 3 * PIECE)
+    assert (kept(one, small), kept(one, live)) == (200, 4)
+
+
+@pytest.mark.slow
+def test_overwrites_of_small_values_do_not_push_out_files(make: Make) -> None:
+    one = alone(make, 8)
+    large = fill(one, "large", 10, 50 * PIECE)
+    for _ in range(6):
+        small = fill(one, "small", 100, 3 * PIECE)
+    assert (kept(one, small), kept(one, large)) == (100, 10)
+    assert used_bytes(one) <= 8 * MiB
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sizes", [(3, 50), (50, 3)], ids=["the log first", "the files first"])
+def test_each_gets_half_of_a_disk_that_the_other_has_filled(
+    make: Make, sizes: tuple[int, int]
+) -> None:
+    one = alone(make, 8)
+    for size in sizes:
+        fill(one, f"of{size}-", 1200 // size, size * PIECE)
+        assert 7 * MiB < used_bytes(one) <= 8 * MiB
+    cold = one.cluster["n1"].cold
+    assert min(cold.size_bytes, cold.file_bytes) > 3.3 * MiB
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [3, 50], ids=["entries", "files"])
+def test_a_value_may_take_four_fifths_of_a_disk_that_is_full_of(make: Make, size: int) -> None:
+    one, data = alone(make, 4), value(0, 4 * MiB * 4 // 5)
+    fill(one, "old", 700 // size, size * PIECE)
+    for _ in range(2):
+        assert one.set("huge", data)
+    fill(one, "small", 100, 3 * PIECE)
+    one.wait(SOON_S)
+    assert one.get("huge") == data
+    assert used_bytes(one) <= 4 * MiB
+
+
+# --- costs ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_a_value_with_a_cost_outlasts_those_without_on_all_nodes(make: Make) -> None:
+    three = make(cold_bytes=MiB)
+    costly, cheap = fill(three, "costly", 4, cost=60), fill(three, "cheap", 40)
+    assert (kept(three, costly), kept(three, cheap[:10])) == (4, 0)
+
+
+def test_a_cost_reaches_the_node_in_each_of_its_forms(make: Make) -> None:
+    one = alone(make)
+    forms = [(None, 0), (0, 0), (1.5, 1.5), (timedelta(minutes=1), 60), (inf, MAX_COST_S)]
+    for number, (cost, seconds) in enumerate(forms):
+        one.set("k", value(0, SIZE), None, *["t"][: number % 2], cost=cost)
+        assert one.table().values[one.sent_parts()[-1].id].cost == pytest.approx(seconds / SIZE)
+        assert (one.set("small", 1, cost=cost), one.get("small")) == (True, 1)
+
+
+def test_a_wrong_cost_is_refused_unsent(make: Make) -> None:
+    one = alone(make)
+    for error, costs in ((ValueError, [-1, nan, timedelta(-1)]), (TypeError, ["1", True])):
+        for cost in costs:
+            with pytest.raises(error, match="cost must be"):
+                one.set("k", 1, None, "t", cost=cost)
+    assert not one.steps
+
+
+@pytest.mark.slow
+def test_a_huge_cheap_result_does_not_empty_a_disk_of_costly_ones(make: Make) -> None:
+    one, optional = alone(make), Metadata(cost_s=0.1, is_optional=True)
+    costly = fill(one, "costly", 10, cost=60)
+    for _ in range(3):
+        assert not one.run(one.api.put("huge", value(0, 7 * SIZE), None, optional))
+    assert one.count("large_values_not_admitted") == 3
+    assert kept(one, costly) >= 9
+
+
+def test_blocks_that_were_given_up_leave_the_disk_even_if_only_files_follow(make: Make) -> None:
+    one = alone(make)
+    node = one.cluster["n1"]
+    while node.cold.size_bytes < SIZE:
+        fill(one, f"small{one.now}", 10, PIECE)
+    node.core.engine.store.abandon(COLD)
+    fill(one, "large", 1)
+    one.wait(0.5)
+    assert node.cold.size_bytes == 0
+
+
+# --- a file system that is full -------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_a_disk_that_is_smaller_than_its_limit_shrinks_once_and_grows_again(make: Make) -> None:
+    one = alone(make, 4)
+    one.cluster["n1"].cold.room_bytes = 20.5 * SIZE
+    assert kept(one, fill(one, "k", 30)) >= 14
+    assert one.count("reallocations") == 1
+    one.cluster["n1"].cold.room_bytes = inf
+    one.wait(SHRINK_QUIET_S + 1)
+    fill(one, "later", 20)
+    assert used_bytes(one) > 3 * MiB
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_disk_that_is_full_for_three_seconds_costs_few_values_and_none_with_replicas(
+    make: Make, count: int
+) -> None:
+    nodes = make(min(count, 2), count, 4 * MiB)
+    keys, node = fill(nodes, "k", 20), nodes.cluster["n1"]
+    before, node.cold.failing = node.cold.file_bytes, FailureKind.NO_SPACE
+    for seed in range(10):
+        assert nodes.set(f"new{seed}", value(seed, SIZE)) is (count > 1)
+        node.step(RunProbe(Tier.COLD))
+        nodes.wait(0.3)
+    if count == 1:
+        assert node.cold.file_bytes >= 0.8 * before
+    else:  # probes shrink it SHRINK_LIMIT times, unless the failure of a part trips it sooner
+        assert kept(nodes, keys) == 20
+        assert 0 < nodes.count("reallocations") <= SHRINK_LIMIT
+        assert node.core.engine.tier_health.tiers[COLD].is_barred
+
+
+@pytest.mark.slow
+def test_a_local_node_gives_up_files_slowly_and_only_if_its_disk_stays_full(make: Make) -> None:
+    one = make(nodes=1, replicas=1, waits_for_ledger=True)
+    fill(one, "k", 5)
+    node = one.cluster["n1"]
+    node.cold.failing = FailureKind.NO_SPACE
+    for seconds, evicted in (25, 0), (25, 1):
+        for _ in range(seconds):
+            node.step(RunProbe(Tier.COLD))
+            one.wait(1)
+        assert one.count("large_values_evicted") == evicted
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("loading_s", "evicted"), [(1, 0), (2 * LOADING_S, 1)])
+def test_an_eviction_waits_some_time_for_the_manifests_to_be_read_back(
+    make: Make, monkeypatch: pytest.MonkeyPatch, loading_s: float, evicted: int
+) -> None:
+    one = alone(make)
+    fill(one, "live", 9)
+    one.set("dead", value(0, SIZE), cost=600)
+    one.wait(SOON_S)
+    delete(one, "dead")
+    monkeypatch.setattr(LedgerWriter, "_load", lambda *_: None)
+    unloaded, until = one.cluster["n1"].core.engine.store.ledger.unloaded, one.now + loading_s
+    unloaded.add(slot_of(b"\0dead"))
+    one.before = lambda operation: one.now > until and unloaded.clear()
+    fill(one, "new", 1)
+    assert one.count("large_values_evicted") == evicted

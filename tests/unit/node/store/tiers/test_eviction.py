@@ -1,0 +1,140 @@
+"""The eviction policy of hot: its bookkeeping, and the entries that it keeps."""
+
+from __future__ import annotations
+
+import random
+import tracemalloc
+from functools import lru_cache
+from unittest.mock import Mock
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from tiercluster.node.store.tiers.eviction import GHOST_SHARE, MORE_ROWS, Ghosts, S3Fifo
+
+
+def evict(policy: S3Fifo) -> bytes:
+    row = policy.victim()
+    key = policy.keys[row]
+    policy.remove(row)
+    return key
+
+
+def misses_over_lru(names: list[int], capacity: int) -> float:
+    policy, lru, misses = S3Fifo(), lru_cache(capacity)(len), 0
+    rows: dict[bytes, int] = {}
+    for key in (b"%d" % name for name in names):
+        lru(key)
+        if key in rows:
+            policy.hit(rows[key])
+            continue
+        misses += 1
+        if policy.count >= capacity:
+            del rows[evict(policy)]
+        rows[key] = policy.add(key, 1)
+    return misses / lru.cache_info().misses
+
+
+@settings(max_examples=100)
+@given(steps=st.lists(st.tuples(st.sampled_from("aahrdv"), st.integers(0, 9)), max_size=80))
+def test_the_policy_holds_the_entries_that_were_added_and_not_removed(
+    steps: list[tuple[str, int]],
+) -> None:
+    policy = S3Fifo()
+    rows: dict[bytes, int] = {}
+    costs: dict[bytes, int] = {}
+    for verb, name in steps:
+        key = b"%d" % name
+        if verb == "a" and key not in rows:
+            rows[key], costs[key] = policy.add(key, name + 1, proven=name % 3 == 0), name + 1
+        elif verb == "h" and key in rows:
+            policy.hit(rows[key])
+        elif verb == "r" and key in rows:
+            policy.resize(rows[key], 5)
+            costs[key] += 5
+        elif verb == "d" and key in rows:
+            policy.remove(rows.pop(key))
+        elif verb == "v" and rows:
+            del rows[evict(policy)]
+        assert policy.count == len(rows)
+        assert policy.size_bytes == sum(costs[key] for key in rows)
+        assert sorted(policy.hottest_first()) == sorted(rows)
+        assert [policy.keys[row] for row in rows.values()] == list(rows)
+    assert sorted(evict(policy) for _ in rows) == sorted(rows)
+    # An error in this sum would show only as a worse hit ratio.
+    assert policy.victim() == policy._small_bytes == 0  # noqa: SLF001
+
+
+def test_entries_that_are_read_often_outlive_those_that_are_not() -> None:
+    policy = S3Fifo()
+    loved = [policy.add(b"loved %d" % n, 1) for n in range(5)]
+    for number in range(200):
+        policy.add(b"%d" % number, 1)
+        for row in loved:
+            policy.hit(row)
+        if policy.count > 20:
+            assert not evict(policy).startswith(b"loved")
+
+
+def test_a_scan_does_not_evict_entries_that_were_read() -> None:
+    working_set = [n % 50 for n in range(500)]
+    assert misses_over_lru(working_set + list(range(1000, 3000)) + working_set, 100) < 1
+
+
+def test_a_key_that_comes_back_soon_is_spared_probation() -> None:
+    policy = S3Fifo()
+    for number in range(20):
+        policy.add(b"%d" % number, 1)
+    again = evict(policy)
+    policy.add(again, 1)
+    policy.add(b"newer", 1)
+    assert evict(policy) != again
+    assert next(policy.hottest_first()) == again
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("pause", [30, 80, 120])
+def test_the_policy_keeps_up_with_lru_where_only_recency_counts(pause: int) -> None:
+    chance = random.Random(pause)
+    names: list[int] = []
+    for newest in range(10_000):
+        names.append(newest)
+        names.extend(max(0, newest - int(chance.expovariate(3 / pause))) for _ in range(2))
+    assert misses_over_lru(names, 100) < 1.05
+
+
+def test_ghosts_and_rows_are_no_more_than_the_entries() -> None:
+    policy = S3Fifo()
+    for number in range(2000):
+        policy.add(b"%d" % number, 1)
+        if policy.count > 100:
+            evict(policy)
+    assert policy._ghosts[0].count <= 100 * GHOST_SHARE  # noqa: SLF001 - only memory shows it
+    assert len(policy.keys) <= 100 + MORE_ROWS
+
+
+def test_ghosts_survive_the_growth_of_their_table_which_rehashes_none(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    ghosts, keys = Ghosts(), [b"%d" % number for number in range(100)]
+    for key in keys:
+        ghosts.remember(key, 500)
+    monkeypatch.setattr(Ghosts, "_put", put := Mock())
+    ghosts.remember(b"one more", 1000)
+    assert put.call_count == 1
+    assert all(map(ghosts.pop, keys))
+    assert not any(map(ghosts.pop, keys))
+
+
+def test_the_ghosts_of_many_entries_shrink_when_few_are_left() -> None:
+    tracemalloc.start()
+    try:
+        ghosts = Ghosts()
+        for most in (10_000, 100):
+            for number in range(20):
+                ghosts.remember(b"%d of %d" % (number, most), most)
+            assert (tracemalloc.get_traced_memory()[0] > 50_000) == (most > 100)
+    finally:
+        tracemalloc.stop()
+    assert ghosts.pop(b"19 of 100")

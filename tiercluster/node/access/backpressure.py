@@ -1,0 +1,506 @@
+"""The limits on what a client may cost this node: memory, and time in the shard's turn.
+
+Pure: the ports in `node/workers` report sizes and times, and hang up on the connections that they
+are told to.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Generic, Protocol, TypeVar
+
+from tiercluster.cluster.protocol.framing import LARGE_BYTES, Body
+from tiercluster.cluster.protocol.messages import TRUSTED
+
+from .shares import may_take
+
+SLOW_S = 30.0  # time for a client to read an answer, or to authenticate
+
+# --- TCP: the direct port and the Redis port ------------------------------------------------------
+
+PORT_TURN_S = 0.004  # after this much of a turn, a port begins no more work
+MAX_OUTPUT_BYTES = 2**20  # above it, no more requests of the connection begin
+MAX_JOINED_BYTES = 2 * LARGE_BYTES  # copying so much output costs less than a second send
+MAX_HELD_BYTES = 256 * 2**20  # of requests, batches and unsent answers, of all clients of a port
+FAIR_BYTES = 2**18  # a client that holds less causes no other to be dropped
+# Input that is read before its requests can begin; see `ConnectionLimits.may_read`.
+AHEAD_BYTES = 32 * 2**20  # while all clients of the port hold less
+MAX_AHEAD_BYTES = 192 * 2**20  # while one that does not read its answers holds less
+STUCK_S = 0.5  # a client that has accepted no output for so long does not read its answers
+
+# A stranger has connected with TLS, and has not identified itself yet.
+STRANGER_READ_BYTES = 2048  # at once
+MAX_STRANGERS = 256  # at the direct port, like all below; one more takes the place of the oldest
+MAX_STRANGER_READS = 16  # of one connection; a client needs two or three
+STRANGER_SHARE = 0.1  # of the shard's time, for all of them together
+ONLY_WAY_SHARE = 0.5  # the same at the Redis port, if it has a password
+MIN_STEP_S = 0.0002  # counted for any step, so that a flood cannot replace all strangers at once
+
+
+class TimeSlice:
+    """The time that a port may take in one turn of the shard."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._until = 0.0
+
+    def renew(self) -> None:
+        self._until = self._clock() + PORT_TURN_S
+
+    def has_time(self) -> bool:
+        """Whether more work may begin."""
+        return self._clock() < self._until
+
+
+class Output:
+    """A connection's unsent answers, in order. The pieces are not joined, so that a long answer is
+    never copied in one step."""
+
+    __slots__ = ("_pieces", "is_full", "size_bytes")
+
+    def __init__(self) -> None:
+        self._pieces: list[bytes | memoryview] = []
+        self.size_bytes = 0
+        self.is_full = False
+
+    def add(self, pieces: Sequence[bytes]) -> None:
+        self._pieces += pieces
+        for piece in pieces:
+            self.size_bytes += len(piece)
+        self.is_full = self.size_bytes > MAX_OUTPUT_BYTES
+
+    def take(self) -> bytes:
+        """The oldest bytes: at most MAX_OUTPUT_BYTES."""
+        if self.is_full:
+            return b"".join(self._take_some(MAX_OUTPUT_BYTES))
+        taken, self._pieces, self.size_bytes = b"".join(self._pieces), [], 0
+        return taken
+
+    def take_view(self) -> bytes | memoryview:
+        """Like `take`, but above MAX_JOINED_BYTES only a large piece's beginning is copied."""
+        if self.size_bytes <= MAX_JOINED_BYTES:
+            return self.take()
+        some = self._take_some(min(max(len(self._pieces[0]), LARGE_BYTES), MAX_OUTPUT_BYTES))
+        return some[0] if len(some) == 1 else b"".join(some)
+
+    def _take_some(self, size: int) -> list[bytes | memoryview]:
+        """The oldest ``size`` bytes, which must be there."""
+        pieces, room, count = self._pieces, size, 0
+        while len(pieces[count]) < room:
+            room -= len(pieces[count])
+            count += 1
+        cut = memoryview(pieces[count])
+        some, pieces[: count + 1] = pieces[:count], [cut[room:]] if len(cut) > room else []
+        self.size_bytes -= size
+        self.is_full = self.size_bytes > MAX_OUTPUT_BYTES
+        return [*some, cut[:room]]
+
+
+class ConnectionProtocol(Protocol):
+    """The node's side of one connection, without its socket; named after `asyncio.Protocol`."""
+
+    output: Output
+
+    @property
+    def body(self) -> Body | None:
+        """Where the next bytes belong, if anywhere; `data_received` gets only those beyond it."""
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory taken by requests and unfinished answers."""
+
+    @property
+    def wants_input(self) -> bool:
+        """No request waits, so more may be read."""
+
+    @property
+    def reads_ahead(self) -> bool:
+        """Whether the protocol accepts input even while earlier requests wait."""
+
+    @property
+    def is_paused(self) -> bool:
+        """A request waits for time, or for room in the output; `resume` starts it."""
+
+    @property
+    def is_finished(self) -> bool:
+        """Hang up when everything is sent."""
+
+    @property
+    def is_identified(self) -> bool:
+        """Whether the client has authenticated, and so may stay idle."""
+
+    def data_received(self, data: bytes) -> None:
+        """Start the requests that are complete now. Only called while it `wants_input` or
+        `reads_ahead`."""
+
+    def eof_received(self) -> None:
+        """The client will send no more. Only called while it `wants_input`."""
+
+    def resume(self) -> None:
+        """Start as many waiting requests as possible."""
+
+    def take_output(self) -> bytes | memoryview:
+        """The next bytes of the output."""
+
+    def connection_lost(self) -> None:
+        """Drop the input and the output. Writes in progress still run to completion; `held_bytes`
+        counts them, and is 0 after that."""
+
+
+class Connection:
+    """The state that `ConnectionLimits` keeps for one connection.
+
+    ``application``: the one whose credential the client has shown.
+    ``unsent``: bytes taken from the output that the socket has not accepted yet.
+    ``counted_bytes``: the connection's memory at the last count.
+    ``progress_at``: when the client connected or, once authenticated, last accepted output.
+    ``is_stuck``: the client has accepted no output for STUCK_S. Input then counts as progress.
+    """
+
+    __slots__ = ("application", "counted_bytes", "is_stuck", "progress_at", "protocol", "unsent")
+
+    protocol: ConnectionProtocol
+
+    def __init__(self, now: float) -> None:
+        self.application = TRUSTED
+        self.unsent: bytes | memoryview = b""
+        self.counted_bytes = 0
+        self.progress_at = now
+        self.is_stuck = False
+
+    @property
+    def unsent_bytes(self) -> int:
+        return len(self.unsent) + self.protocol.output.size_bytes
+
+    def sent(self, output: bytes | memoryview, count: int, now: float) -> None:
+        """The socket has accepted ``count`` bytes of this output. Refusals are output too, so they
+        do not extend the time to authenticate."""
+        if count < len(output):
+            self.unsent = memoryview(output)[count:]
+        else:
+            self.unsent, self.is_stuck = b"", False
+        if count and self.protocol.is_identified:
+            self.progress_at = now
+
+    def received(self, now: float) -> None:
+        """More has arrived. A pipeline may take any time to send before its answers are read."""
+        if self.is_stuck:
+            self.progress_at = now
+
+
+C = TypeVar("C", bound=Connection)
+
+
+class ConnectionLimits(Generic[C]):
+    """The open connections of one port. ``drop`` gets a connection and the reason; it must hang up,
+    and call `remove`. What a closed connection still holds counts against the limit, too."""
+
+    def __init__(self, drop: Callable[[C, str], None]) -> None:
+        self._drop = drop
+        self._open: dict[C, None] = {}  # oldest first
+        self._closed: list[C] = []  # those that held memory when they were last counted
+        self._held_bytes = 0
+
+    def __len__(self) -> int:
+        return len(self._open)
+
+    def __iter__(self) -> Iterator[C]:
+        return iter(tuple(self._open))
+
+    def add(self, connection: C) -> None:
+        self._open[connection] = None
+
+    def remove(self, connection: C) -> None:
+        del self._open[connection]
+        connection.unsent = b""
+        if self._recount(connection, connection.protocol.held_bytes):
+            self._closed.append(connection)
+
+    def _recount(self, connection: C, held_bytes: int) -> int:
+        self._held_bytes += held_bytes - connection.counted_bytes
+        connection.counted_bytes = held_bytes
+        return held_bytes
+
+    def _recount_closed(self) -> None:
+        self._closed = [one for one in self._closed if self._recount(one, one.protocol.held_bytes)]
+
+    def may_read(self, connection: C) -> bool:
+        """Whether to take more of its input, as of the last `count_memory`."""
+        protocol = connection.protocol
+        if protocol.wants_input and not protocol.output.is_full:
+            return True
+        if not (protocol.reads_ahead and protocol.is_identified):
+            return False
+        # To make a client wait whose answers are stuck would be a deadlock:
+        # 1. It sends a long pipeline, and reads nothing until all of that is sent.
+        # 2. The answers fill the socket's buffers, so no more requests begin.
+        # 3. The requests fill the buffers of the other direction, and both sides wait.
+        # One that reads can wait. Its input would take the room that its answers need.
+        if connection.is_stuck:
+            return connection.counted_bytes < MAX_AHEAD_BYTES
+        # What a client's system has not delivered when it hangs up is lost, so take it early.
+        return self._held_bytes < AHEAD_BYTES
+
+    def count_memory(self, connection: C) -> None:
+        """Update the connection's memory count. While the port is above MAX_HELD_BYTES, drop the
+        largest connections: unauthenticated ones, then those of the application that holds most."""
+        held = self._recount(connection, connection.protocol.held_bytes + connection.unsent_bytes)
+        if held <= FAIR_BYTES or self._held_bytes <= MAX_HELD_BYTES:
+            return
+        self._recount_closed()
+        for worst in self._worst_first():
+            if self._held_bytes <= MAX_HELD_BYTES or connection not in self._open:
+                return
+            if worst in self._open:
+                self._drop(worst, "memory")
+
+    def _worst_first(self) -> list[C]:
+        held = Counter[int]()
+        for one in self._open:
+            held[one.application] += one.counted_bytes
+
+        def blame(one: C) -> tuple[bool, int, int]:
+            is_large_stranger = not one.protocol.is_identified and one.counted_bytes > FAIR_BYTES
+            return is_large_stranger, held[one.application], one.counted_bytes
+
+        return sorted([one for one in self._open if one.counted_bytes], key=blame, reverse=True)
+
+    def mark_stuck(self, now: float) -> list[C]:
+        """The connections whose answers have got stuck since the last call."""
+        waiting = [one for one in self._open if one.unsent and one.protocol.is_identified]
+        stuck = [one for one in waiting if not one.is_stuck and now > one.progress_at + STUCK_S]
+        for connection in stuck:
+            connection.is_stuck = True
+        return stuck
+
+    def drop_slow(self, now: float) -> None:
+        """Drop the clients that do not read their answers, or do not authenticate."""
+        self._recount_closed()
+        for connection in self:
+            is_identified = connection.protocol.is_identified
+            if is_identified and not connection.unsent_bytes:
+                connection.progress_at = now
+            elif now > connection.progress_at + SLOW_S:
+                self._drop(connection, "not_reading" if is_identified else "unknown")
+
+
+class Strangers(Generic[C]):
+    """Limits the time spent on a port's unauthenticated connections, so that a flood of handshakes
+    cannot starve the shard.
+
+    ``due``: before this time the port neither accepts nor serves such a connection.
+    ``is_only_way``: the port's clients have no other port to fall back on, so they get more time,
+        and neither their number nor their reads are limited.
+    """
+
+    def __init__(self, *, is_only_way: bool = False) -> None:
+        self._is_only_way = is_only_way
+        self._reads: dict[C, int] = {}  # oldest first
+        self.due = 0.0
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._reads) >= MAX_STRANGERS and not self._is_only_way
+
+    @property
+    def oldest(self) -> C | None:
+        while (first := next(iter(self._reads), None)) and first.protocol.is_identified:
+            self.remove(first)  # a request that had to wait has identified it
+        return first
+
+    def add(self, connection: C) -> None:
+        self._reads[connection] = 0
+
+    def remove(self, connection: C) -> None:
+        self._reads.pop(connection, None)
+
+    def may_read(self, connection: C) -> bool:
+        """Count a read from an unauthenticated connection; False above MAX_STRANGER_READS."""
+        reads = self._reads[connection] = self._reads.get(connection, 0) + 1  # also after a RESET
+        return reads <= MAX_STRANGER_READS or self._is_only_way
+
+    def spend(self, seconds: float, now: float) -> None:
+        """Charge one step to the time budget. Unused budget is saved, up to one turn's worth."""
+        share = ONLY_WAY_SHARE if self._is_only_way else STRANGER_SHARE
+        self.due = max(self.due, now - PORT_TURN_S / share) + max(seconds, MIN_STEP_S) / share
+
+
+# --- ZeroMQ: the client port ----------------------------------------------------------------------
+# ZeroMQ limits a connection's queues by the number of messages, whatever their size, and does not
+# say how full they are. So their bytes are counted from outside.
+
+SMALL_BYTES = 2**10  # smaller answers are not counted: a connection's queue holds 256 KiB of them
+RECEIPT_BYTES = 2**19  # of answers between two receipts
+CLOGGED_BYTES = 16 * 2**20  # of answers to one connection; above it, its reads wait
+CROWDED_BYTES = 256 * 2**20  # of all answers; above its share, an application's reads wait
+CROWDED_SLOW_S = 2.0  # in place of SLOW_S then
+# Above it, large answers to reads that had already begun are dropped.
+MAX_UNREAD_ANSWER_BYTES = 2 * CROWDED_BYTES
+
+MAX_UNREAD_REQUEST_BYTES = 2**30  # of all connections; above it, the one with the most is closed
+COUNTED_AT_ONCE = 128  # connections
+FRAME_BYTES = 48  # on the wire around a frame, with encryption, at most
+HEARTBEAT_BYTES_PER_S = 1024  # at most; they never reach the shard
+
+HangUp = Callable[[int, str, int], None]  # a connection's descriptor, the reason, what it holds
+
+
+class Receipt(Protocol):
+    @property
+    def done(self) -> bool:
+        """Its answer has left the node."""
+
+
+@dataclass(slots=True)
+class _Answers:
+    """One connection's receipts with the bytes that each stands for, oldest first.
+    ``progress_at``: when the last one was done."""
+
+    progress_at: float
+    application: int
+    receipts: deque[tuple[Receipt, int]] = field(default_factory=deque)
+    size_bytes: int = 0
+
+
+class UnreadAnswers:
+    """The answers that have not left the node yet. ``identities``: of the connections that have
+    sent requests, by descriptor. ``application_of`` takes such an identity.
+
+    ZeroMQ says when it is done with a buffer that it was lent. That receipt costs as much as a
+    request, so only one answer in RECEIPT_BYTES gets one: when it has left, so have those before.
+    """
+
+    def __init__(
+        self,
+        identities: dict[int, bytes],
+        hang_up: HangUp,
+        application_of: Callable[[bytes], int] = lambda _: TRUSTED,
+    ) -> None:
+        self._application_of = application_of
+        self._held = Counter[int]()  # bytes, by application
+        self._identities = identities
+        self._hang_up = hang_up
+        self._queues: dict[bytes, _Answers] = {}
+        self._uncounted: dict[bytes, int] = {}  # bytes since the last receipt
+        self.size_bytes = 0
+
+    def has_room_for(self, identity: bytes, size: int) -> bool:
+        return size < RECEIPT_BYTES or self._is_within(identity, MAX_UNREAD_ANSWER_BYTES)
+
+    def _is_within(self, identity: bytes, limit: int) -> bool:
+        """Whether the connection's application is within its share of this limit."""
+        return may_take(self._held, self._application_of(identity), limit, 0)
+
+    def needs_receipt(self, identity: bytes, size: int) -> bool:
+        return size + self._uncounted.get(identity, 0) >= RECEIPT_BYTES
+
+    def sent(self, identity: bytes, size: int, receipt: Receipt | None, now: float) -> None:
+        size += self._uncounted.pop(identity, 0)
+        if receipt is not None:
+            queue = self._queues.setdefault(identity, _Answers(now, self._application_of(identity)))
+            queue.receipts.append((receipt, size))
+            queue.size_bytes += size
+            self.size_bytes += size
+            self._held[queue.application] += size
+            return
+        self._uncounted[identity] = size
+        if len(self._uncounted) > 2 * len(self._identities):  # most are of closed connections
+            known = self._identities.values()
+            self._uncounted = {one: self._uncounted.get(one, 0) for one in known}
+
+    def is_clogged(self, identity: bytes) -> bool:
+        """Whether this connection's reads must wait, as of the last `recount`."""
+        queue = self._queues.get(identity)
+        return not self._is_within(identity, CROWDED_BYTES) or (
+            queue is not None and queue.size_bytes > CLOGGED_BYTES
+        )
+
+    def recount(self, now: float) -> None:
+        """Forget the answers that have left, and hang up on clients that do not read."""
+        crowded = [one for one in self._held if not may_take(self._held, one, CROWDED_BYTES, 0)]
+        for identity, queue in tuple(self._queues.items()):
+            slow_s = CROWDED_SLOW_S if queue.application in crowded else SLOW_S
+            while queue.receipts and queue.receipts[0][0].done:
+                _, size = queue.receipts.popleft()
+                queue.size_bytes, queue.progress_at = queue.size_bytes - size, now
+                self.size_bytes -= size
+                self._held[queue.application] -= size
+            if not queue.receipts:
+                del self._queues[identity]
+            elif now > queue.progress_at + slow_s:
+                queue.progress_at = now
+                self._drop(identity, queue.size_bytes)
+        self._held = +self._held  # without the zeros
+
+    def _drop(self, identity: bytes, held_bytes: int) -> None:
+        for descriptor in [fd for fd, known in self._identities.items() if known == identity]:
+            del self._identities[descriptor]
+            self._hang_up(descriptor, "not_reading", held_bytes)
+
+
+@dataclass(slots=True)
+class _Requests:
+    """The estimated unread bytes of one connection. ``received``: the operating system's count of
+    received bytes at ``counted_at``."""
+
+    counted_at: float
+    received: int = 0
+    size_bytes: int = 0
+
+
+class UnreadRequests:
+    """The bytes that ZeroMQ has received, and the shard has not read yet.
+
+    ZeroMQ cannot be told to stop reading, and its queue must be long (`workers/peer_links.py`). But
+    the system says how much a connection has ``received``, and a connection can be closed.
+    ``open_``: the descriptors of all connections. ``dropped``: the identities of those closed here,
+    whose requests are to be thrown away.
+    """
+
+    def __init__(
+        self,
+        open_: Iterable[int],
+        identities: Mapping[int, bytes],
+        received: Callable[[int], int],
+        hang_up: HangUp,
+    ) -> None:
+        self._open = open_
+        self._identities = identities
+        self._received = received
+        self._hang_up = hang_up
+        self._queues: dict[int, _Requests] = {}
+        self._round: list[int] = []  # yet to be counted
+        self._read = defaultdict[int, int](int)  # bytes since the last count
+        self.dropped: set[bytes] = set()
+
+    def read(self, descriptor: int, frames: list[bytes]) -> None:
+        self._read[descriptor] += sum(map(len, frames)) + FRAME_BYTES * len(frames)
+
+    def recount(self, now: float) -> None:
+        """Count anew for the next few connections. After the last, apply the limit."""
+        if not self._round:
+            self._round = list(self._open)
+            self._queues = {fd: self._queues.get(fd) or _Requests(now) for fd in self._round}
+        for _ in range(min(COUNTED_AT_ONCE, len(self._round))):
+            self._count(self._round.pop(), now)
+        if self._round:
+            return
+        queues = self._queues
+        if sum([one.size_bytes for one in queues.values()]) > MAX_UNREAD_REQUEST_BYTES:
+            self._drop(max(queues, key=lambda fd: queues[fd].size_bytes))
+
+    def _count(self, descriptor: int, now: float) -> None:
+        queue, received = self._queues[descriptor], self._received(descriptor)
+        if received < queue.received:  # another connection has the descriptor now
+            queue = self._queues[descriptor] = _Requests(now)
+        gone = self._read.pop(descriptor, 0) + int(HEARTBEAT_BYTES_PER_S * (now - queue.counted_at))
+        queue.size_bytes = max(0, queue.size_bytes + received - queue.received - gone)
+        queue.received, queue.counted_at = received, now
+
+    def _drop(self, descriptor: int) -> None:
+        queue = self._queues[descriptor]
+        self.dropped.add(self._identities.get(descriptor, b""))
+        self._hang_up(descriptor, "memory", queue.size_bytes)
+        queue.size_bytes = 0

@@ -1,0 +1,389 @@
+"""The messages between the shard and the control worker of one node. All are frozen.
+
+    shard -> control  ShardReport          control -> shard  ShardOrder
+
+An inbox is `node/workers/inbox.py`: bounded, many writers, one reader, with a descriptor to poll.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tiercluster.cluster.protocol.messages import ClusterInfo, Request, Result, Status
+from tiercluster.cluster.protocol.usage import NodeUsage
+from tiercluster.node.access.admitted import Admitted
+from tiercluster.node.access.security import NodeKeys, RedisSecrets
+from tiercluster.tiermap import TierMap
+from tiercluster.tiermap.types import TIERS, Evidence, MapState, Tier
+
+from .failures import Failure, FailureKind
+from .latency import IDLE, Pace
+
+# --- shard -> control ---------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class TierTripped:
+    """The breaker opened. The shard has already stopped using the tier."""
+
+    tier: Tier
+    generation: int
+    kind: FailureKind
+    evidence: Evidence
+    first_error_at: float  # monotonic seconds
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveryAttempted:
+    """The result of a strategy (`recovery_table`) that keeps the tier in use, or of an emergency.
+    ``ok`` only if it was carried out and seen to help."""
+
+    tier: Tier
+    strategy: str
+    kind: str  # the failure kind; "map": no failure on this node
+    ok: bool
+    evidence: Evidence
+
+
+@dataclass(frozen=True, slots=True)
+class Probed:
+    tier: Tier
+    failure: Failure | None  # None: it succeeded
+    took_s: float
+    is_emptied: bool = False  # the entries that the tier had are gone
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeDenied:
+    """No probe now: the tier's breaker stays open for another ``wait_s``."""
+
+    tier: Tier
+    wait_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class PingReceived:
+    """A member's ping arrived at ``at`` (monotonic seconds). Our answer lets the member serve until
+    ``leased_until``. ``lacking``: its incomplete slots. ``sole_parts``: as in `ShardTurn`."""
+
+    node: str
+    incarnation: str
+    at: float
+    map_version: int
+    digest: str
+    leaving: bool
+    fully_synced: bool = False
+    leased_until: float = 0.0
+    lacking: int = 0
+    sole_parts: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class SplitBrainDetected:
+    """The history that we recovered in map ``since`` must win a split brain against a history that
+    has reached ``version``."""
+
+    since: int
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
+class SplitBrainLost:
+    """This node is on the losing side of a split brain: the voters were recovered in map
+    ``version``, which it lacks. The member at ``address`` has that map."""
+
+    address: str
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterHeard:
+    """Another node belongs to another cluster, or has a newer map of ours. ``member``: the member
+    at whose address it has answered; empty if it has called this node."""
+
+    info: ClusterInfo
+    member: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class PeerLatency:
+    """The read and write latency of a peer's tier, as measured by the peer."""
+
+    node: str
+    incarnation: str
+    tier: Tier
+    paces: tuple[Pace, Pace]
+
+
+@dataclass(frozen=True, slots=True)
+class ShardTurn:
+    """The shard's sign of life, sent with every heartbeat and after each Withhold.
+
+    ``at``: the time of this turn of the shard's loop, in monotonic seconds.
+    ``withheld``: members that get no grant from now on, and hold only grants already reported.
+    ``fully_synced``: this node has all entries that map ``version`` assigns to it.
+    ``unreachable``: members that have stopped answering our pings or confirming our writes.
+    ``is_news``: this report differs from the last.
+    ``is_full``: the node is not fully synced, but has all entries that it has room for.
+    ``timeout_multiplier``: the shard's; a node that is no grantor takes it from the grantors.
+    ``sole_parts``: the parts of large values here that may be on no member that stays.
+    ``has_ledger``: this node keeps persistent entries.
+    ``ledger_to_void``: the version for a `VoidLedger` that the shard waits for; 0 for none.
+    """
+
+    at: float
+    withheld: frozenset[str]
+    version: int = 0
+    fully_synced: bool = False
+    unreachable: frozenset[str] = frozenset()
+    is_news: bool = True
+    is_full: bool = False
+    timeout_multiplier: float = 1.0
+    sole_parts: int = 0
+    has_ledger: bool = False
+    ledger_to_void: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class AdminRequested:
+    """A client's PROPOSE or PROBE request, to be answered through AdminAnswer."""
+
+    token: int
+    request: Request
+
+
+@dataclass(frozen=True, slots=True)
+class DrainDone:
+    """These tiers are no longer read or written; the cold store is closed."""
+
+    tiers: tuple[Tier, ...]
+    moved: int
+    left_behind: int
+
+
+@dataclass(frozen=True, slots=True)
+class ColdAwaited:
+    """The cold process is starting, or opening its store, and has time for that ``until``."""
+
+    until: float
+
+
+@dataclass(frozen=True, slots=True)
+class ColdReady:
+    """The cold store was opened at start. ``keepable``: it holds the data of a clean stop, of
+    ``generation`` and written by ``incarnation``. Otherwise it may hold a ledger that was complete
+    under ``ledger_map``, and has been in the hands of ``processes`` since."""
+
+    keepable: bool
+    incarnation: str
+    generation: int
+    failure: Failure | None
+    ledger_map: TierMap | None = None
+    processes: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ServingChanged:
+    """Whether the shard answers for its slots now, and if not, why. ``is_in_minority``: it has no
+    lease, because too few grantors answer."""
+
+    serving: bool
+    reason: str
+    map_version: int
+    is_in_minority: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class TierStats:
+    entries: int
+    bytes: int
+    capacity_bytes: int  # the limit in force now
+    hits: int
+    misses: int
+    note: str = ""  # read-only, shrunk
+
+
+@dataclass(frozen=True, slots=True)
+class ShardStats:
+    """Counters since the start, reported about once a second."""
+
+    tiers: tuple[TierStats, ...]  # in the order of TIERS
+    counters: tuple[tuple[str, int], ...]
+    breakers: tuple[str, ...]  # closed, open, half_open in the order of TIERS
+    paces: tuple[tuple[Pace, Pace], ...] = (IDLE,) * len(TIERS)  # reads, writes
+    usage: NodeUsage | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class StoreClosed:
+    """A stop has saved so many ``entries`` for the next process, and could not save ``lost``.
+    The fields are those of `NodeSaved`."""
+
+    entries: int
+    lost: int
+    complete_in: int = 0
+    is_replicated: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ShardStopped:
+    """The shard's last message."""
+
+    reason: str
+
+
+ShardReport = (
+    TierTripped
+    | RecoveryAttempted
+    | Probed
+    | ProbeDenied
+    | PingReceived
+    | SplitBrainLost
+    | SplitBrainDetected
+    | ClusterHeard
+    | PeerLatency
+    | ShardTurn
+    | AdminRequested
+    | DrainDone
+    | ColdAwaited
+    | ColdReady
+    | ServingChanged
+    | ShardStats
+    | StoreClosed
+    | ShardStopped
+)
+
+
+def may_wait(report: ShardReport) -> bool:
+    """Whether the report is routine, and need not wake the control worker."""
+    match report:
+        case PeerLatency() | ShardStats() | PingReceived(leaving=False) | ShardTurn(is_news=False):
+            return True
+        case _:
+            return False
+
+
+# --- control -> shard ---------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class UseMap:
+    """The newest applied state; the shard routes by its map from now on."""
+
+    state: MapState
+
+
+@dataclass(frozen=True, slots=True)
+class Withhold:
+    """Members whose pings get no grant: those that this node has reported (until its withdrawal is
+    applied), or all while it is not caught up (``ready`` False). ``timeout_multiplier``: how many
+    times longer than usual a grant holds (`membership.timeout_multiplier`)."""
+
+    nodes: frozenset[str]
+    ready: bool
+    timeout_multiplier: float = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class RunProbe:
+    """Probe the tier through its real path; answered by Probed (perhaps the result of a probe
+    already running) or ProbeDenied."""
+
+    tier: Tier
+
+
+@dataclass(frozen=True, slots=True)
+class AdminAnswer:
+    token: int
+    status: Status
+    fields: Result
+
+
+@dataclass(frozen=True, slots=True)
+class ConsensusReport:
+    """The consensus as this node sees it, for `status`. ``digest_mismatches``: how often another
+    member computed a different state from the same commands. ``latched``: this node's tiers that
+    relapsed too often and are no longer probed. ``is_first_hand``: its own Raft worker reports the
+    quorum, not a member that it subscribes to. ``failed_frames``: committed commands that
+    its Raft worker could not apply. ``other_voters``, ``strangers``: as in NodeStatus."""
+
+    leader: str | None
+    quorum: bool
+    voting: bool
+    note: str
+    digest_mismatches: int = 0
+    latched: tuple[Tier, ...] = ()
+    is_first_hand: bool = False
+    failed_frames: int = 0
+    other_voters: str = ""
+    strangers: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class LendDisk:
+    """The cold tier may grow beyond its size, up to ``max_bytes``, while keys move between the
+    shards of a machine. 0 ends that: it shrinks again, and dead entries go first."""
+
+    max_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class HandOver:
+    """Tell the other members that this node waits to stop until they have its entries."""
+
+
+@dataclass(frozen=True, slots=True)
+class StopServing:
+    """Answer no more data requests, say goodbye to the peers, move what fits to cold within
+    ``grace_s``, close the cold store with a clean marker, and end with ShardStopped.
+    The grace begins anew whenever entries have moved."""
+
+    grace_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Dismiss:
+    """The other members of a stopped cluster no longer need this one."""
+
+
+@dataclass(frozen=True, slots=True)
+class UseKeys:
+    """The keys were reloaded; sent to both shard and control."""
+
+    keys: NodeKeys
+
+
+@dataclass(frozen=True, slots=True)
+class UseCredentials:
+    """What the core needs to know of `UseKeys`, to end what revoked credentials hold."""
+
+    admitted: Admitted
+
+
+@dataclass(frozen=True, slots=True)
+class KeysNotRenewed:
+    """A reload was refused, so the keys in use are not those in the directory."""
+
+
+@dataclass(frozen=True, slots=True)
+class UseRedisSecrets:
+    """For new connections to the Redis port."""
+
+    secrets: RedisSecrets
+
+
+ShardOrder = (
+    UseKeys
+    | UseCredentials
+    | KeysNotRenewed
+    | UseRedisSecrets
+    | UseMap
+    | Withhold
+    | RunProbe
+    | AdminAnswer
+    | ConsensusReport
+    | LendDisk
+    | HandOver
+    | StopServing
+    | Dismiss
+)

@@ -1,0 +1,748 @@
+"""What is wrong with the cluster: one function from a view to findings.
+
+Nothing else judges health. `status`, `doctor`, `check`, `--wait`, `/readyz`, the page and the
+alerts choose among these findings by their kind or level (decision 0028).
+
+The map says what was decided, and a node's status what is so. They differ while a decision is under
+way, when the guard refuses it, and for as long as there is no quorum. So both are read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from enum import IntEnum, StrEnum, auto
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
+from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.common.units import short_size, short_time
+from tiercluster.node.monitoring.unknown_commands import TOOLS
+from tiercluster.tiermap import (
+    ON_ETCD,
+    AdminState,
+    Member,
+    NodeState,
+    Tier,
+    TierMap,
+    TierRecord,
+    TierRef,
+    TierState,
+    listed,
+)
+
+from . import domains
+from .machines import Machine, machines
+from .view import BackfillStatus, View
+
+
+class Level(IntEnum):
+    NOTE = 0  # as an operator wants it, or past
+    WARNING = 1  # it passes by itself, or it can wait
+    FAILURE = 2  # something does not work
+    CRITICAL = 3  # the cluster cannot look after itself
+
+
+class FindingKind(StrEnum):
+    """Alert rules and the page use these names."""
+
+    NO_QUORUM = auto()
+    STOPPED = auto()
+    OUTAGE = auto()
+    DISAGREE = auto()
+    OTHER_VOTERS = auto()
+    STRANGER = auto()
+    NODE_DOWN = auto()
+    SILENT = auto()
+    NO_VOTE = auto()
+    TIER_DOWN = auto()
+    TIER_FAILING = auto()
+    CUT_OFF = auto()
+    NOT_JOINED = auto()
+    NOT_SERVING = auto()
+    NO_TIER = auto()
+    SYNCING = auto()
+    OTHER_VERSION = auto()
+    TIER_RECOVERING = auto()
+    TIER_LIMITED = auto()
+    LACKS_COPIES = auto()
+    NO_ROOM = auto()
+    OUT_OF_SYNC = auto()
+    MOVING = auto()
+    VOTERS_CHANGING = auto()
+    INDEX_TOO_LARGE = auto()
+    OLD_CREDENTIALS = auto()
+    DRAINING = auto()
+    NODE_DRAINED = auto()
+    TIER_DRAINED = auto()
+    DROPPED = auto()
+    TOO_LARGE = auto()
+    LOST = auto()
+    COPIES_TOGETHER = auto()
+    VOTERS_TOGETHER = auto()
+    UNEVEN_DOMAINS = auto()
+    UNKNOWN_COMMANDS = auto()
+
+
+class Runbook(StrEnum):
+    """Where docs/operations.md says more. These headings never change."""
+
+    TIER_DOWN = "a-tier-is-down"
+    DRAIN = "a-drain-does-not-finish"
+    NODE_SILENT = "a-node-does-not-answer"
+    NOT_SERVING = "a-node-serves-no-keys"
+    COPIES = "missing-replicas"
+    VOTER = "a-dead-voter"
+    NO_QUORUM = "no-quorum"
+    DISK_FULL = "disk-full"
+    SLOW_DISK = "a-slow-disk"
+    SIZES = "the-index-does-not-fit-in-memory"
+    DOMAINS = "replicas-or-voters-share-a-host-or-zone"
+    CREDENTIALS = "credentials-and-certificates"
+    CLOCK = "a-clock-is-wrong"
+    DIGESTS = "members-disagree"
+    TWO_CLUSTERS = "two-clusters-share-an-address"
+    STOP = "the-cluster-is-stopped"
+
+
+class Rule(NamedTuple):
+    """``topic``: what was examined, with a place for the subject. ``is_awaited``: no other node may
+    be stopped meanwhile, so `status --wait` waits for it."""
+
+    level: Level
+    topic: str
+    see: Runbook | None
+    is_awaited: bool = True
+
+
+RULES: Mapping[FindingKind, Rule] = {
+    FindingKind.NO_QUORUM: Rule(Level.CRITICAL, "quorum", Runbook.NO_QUORUM),
+    # It is counted until the node restarts, so waiting would forbid the restart that ends it.
+    FindingKind.DISAGREE: Rule(Level.CRITICAL, "agreement", Runbook.DIGESTS, is_awaited=False),
+    FindingKind.OTHER_VOTERS: Rule(Level.CRITICAL, "voters of {}", Runbook.DIGESTS),
+    FindingKind.STRANGER: Rule(Level.CRITICAL, "address of {}", Runbook.TWO_CLUSTERS),
+    # Each node has a finding that says why it does not serve, and those are awaited.
+    FindingKind.OUTAGE: Rule(Level.CRITICAL, "service", Runbook.NOT_SERVING, is_awaited=False),
+    FindingKind.STOPPED: Rule(Level.FAILURE, "start", Runbook.STOP),
+    FindingKind.NODE_DOWN: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
+    FindingKind.SILENT: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
+    FindingKind.NO_VOTE: Rule(Level.FAILURE, "vote of {}", Runbook.VOTER),
+    FindingKind.TIER_DOWN: Rule(Level.FAILURE, "tier {}", Runbook.TIER_DOWN),
+    FindingKind.TIER_FAILING: Rule(Level.FAILURE, "tier {}", Runbook.TIER_DOWN),
+    FindingKind.CUT_OFF: Rule(Level.WARNING, "quorum at {}", Runbook.NO_QUORUM),
+    FindingKind.NOT_JOINED: Rule(Level.WARNING, "node {}", None),
+    FindingKind.NOT_SERVING: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
+    FindingKind.NO_TIER: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
+    FindingKind.SYNCING: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
+    FindingKind.OTHER_VERSION: Rule(Level.WARNING, "map version", None),
+    FindingKind.TIER_RECOVERING: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN),
+    FindingKind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN, is_awaited=False),
+    FindingKind.LACKS_COPIES: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
+    FindingKind.NO_ROOM: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
+    FindingKind.OUT_OF_SYNC: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
+    FindingKind.MOVING: Rule(Level.WARNING, "owners", None),
+    FindingKind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}", Runbook.VOTER),
+    FindingKind.INDEX_TOO_LARGE: Rule(
+        Level.WARNING, "memory of {}", Runbook.SIZES, is_awaited=False
+    ),
+    # A rolling restart is one way to reload them.
+    FindingKind.OLD_CREDENTIALS: Rule(
+        Level.WARNING, "credentials of {}", Runbook.CREDENTIALS, is_awaited=False
+    ),
+    FindingKind.DRAINING: Rule(Level.NOTE, "drain of {}", Runbook.DRAIN),
+    FindingKind.NODE_DRAINED: Rule(Level.NOTE, "node {}", Runbook.NOT_SERVING),
+    FindingKind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", None, is_awaited=False),
+    FindingKind.DROPPED: Rule(Level.NOTE, "disk of {}", Runbook.SLOW_DISK, is_awaited=False),
+    FindingKind.TOO_LARGE: Rule(Level.NOTE, "sizes of {}", Runbook.COPIES, is_awaited=False),
+    FindingKind.LOST: Rule(Level.NOTE, "losses at {}", Runbook.COPIES, is_awaited=False),
+    FindingKind.COPIES_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
+    FindingKind.VOTERS_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
+    FindingKind.UNEVEN_DOMAINS: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
+    FindingKind.UNKNOWN_COMMANDS: Rule(Level.NOTE, "Redis clients", None, is_awaited=False),
+}
+# They follow from where the nodes were started, and hold for every cluster on one machine.
+OF_LAYOUT = (FindingKind.COPIES_TOGETHER, FindingKind.VOTERS_TOGETHER, FindingKind.UNEVEN_DOMAINS)
+# The node answers for no keys.
+IDLE = frozenset(
+    {FindingKind.NOT_SERVING, FindingKind.NO_TIER, FindingKind.SYNCING, FindingKind.NODE_DRAINED}
+)
+# The tier holds nothing that can be read, and no operator wants it so.
+TIER_OUT = frozenset({FindingKind.TIER_DOWN, FindingKind.TIER_FAILING, FindingKind.TIER_RECOVERING})
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """``subject``: a node or a tier's ref; empty for the whole cluster. ``text`` is a sentence that
+    names it. ``runbook``: in place of that of its kind.
+
+    If several members of a machine have the same finding, it is one. Its subject has the machine's
+    name, ``of`` has theirs, and ``share`` says how many they are, unless they are all."""
+
+    kind: FindingKind
+    subject: str
+    text: str
+    advice: str
+    runbook: Runbook | None = None
+    of: tuple[str, ...] = ()
+    share: str = ""
+
+    @property
+    def subjects(self) -> tuple[str, ...]:
+        """The members or tiers that it is about."""
+        return self.of or (self.subject,)
+
+    @property
+    def nodes(self) -> set[str]:
+        return {subject.partition("/")[0] for subject in self.subjects if subject}
+
+    @property
+    def who(self) -> str:
+        """The subject, in a way that a part of a machine is not taken for all of it."""
+        return f"{self.subject} ({self.share})" if self.share else self.subject
+
+    @property
+    def level(self) -> Level:
+        return RULES[self.kind].level
+
+    @property
+    def see(self) -> Runbook | None:
+        return self.runbook or RULES[self.kind].see
+
+
+def findings(view: View) -> list[Finding]:
+    """All that keeps the cluster from being entirely well, the worst first."""
+    found = [*_of_cluster(view), *_of_votes(view), *_of_raft_members(view), *_of_digests(view)]
+    found += _of_strangers(view)
+    found += _of_domains(view.map)
+    found += _of_unknown_commands(view)
+    for member in view.map.present:
+        found += _of_member(view, member)
+    members = {member.id: member for member in view.map.members}
+    for node, status in view.statuses.items():
+        found += _of_status(view, members.get(node), node, status)
+    return sorted(_by_machine(view, found), key=lambda one: -one.level)
+
+
+def awaited(view: View) -> list[Finding]:
+    """The reasons why the next node cannot be stopped yet."""
+    return [one for one in findings(view) if RULES[one.kind].is_awaited]
+
+
+def causes(found: list[Finding]) -> list[Finding]:
+    """For a summary: in a stopped cluster, it goes without saying that no node serves."""
+    implied = (FindingKind.NO_QUORUM, FindingKind.NODE_DOWN, FindingKind.NOT_SERVING)
+    is_stopped = any(one.kind is FindingKind.STOPPED for one in found)
+    return [one for one in found if not (is_stopped and one.kind in implied)]
+
+
+def new_voter_for(tier_map: TierMap, node: str) -> str:
+    """Advice for a voter that will not come back."""
+    best = domains.best_new_voter(tier_map, node)
+    first, new = ("", best.id) if best else ("add a node and ", "NODE")
+    return (
+        f"{first}run `tiercluster node replace {node} {new}`, "
+        f"or give up the vote with `voter remove {node}`"
+    )
+
+
+# --- one finding for a machine --------------------------------------------------------------------
+
+
+def _by_machine(view: View, found: list[Finding]) -> Iterator[Finding]:
+    places = {m.id: (one, at) for one in machines(view.map) for at, m in enumerate(one.members)}
+    groups: dict[object, list[tuple[int, Finding]]] = {}
+    for number, one in enumerate(found):
+        node, _, tier = one.subject.partition("/")
+        machine, at = places.get(node, (None, 0))
+        key = (one.kind, machine.members[0].id, tier, one.see) if machine else number
+        groups.setdefault(key, []).append((at, one))
+    for group in groups.values():
+        alike = [one for _, one in sorted(group, key=lambda placed: placed[0])]
+        node = alike[0].subject.partition("/")[0]
+        machine, _ = places.get(node, (None, 0))
+        if machine and len({one.subject for one in alike}) > 1:
+            yield _merged(machine, alike)
+        elif machine and machine.name == node and machine.members[1:]:
+            # "n1 is drained", said of its first member alone, would be taken for the machine.
+            yield from (_merged(machine, [one]) for one in alike)
+        else:
+            yield from alike
+
+
+def _merged(machine: Machine, alike: list[Finding]) -> Finding:
+    """The words are those of the first. Where the others have their own figures, it is named as an
+    example."""
+    first, subjects = alike[0], tuple(dict.fromkeys(one.subject for one in alike))
+    _, slash, tier = first.subject.partition("/")
+    subject = machine.name + slash + tier
+    count = f"{len(machine.members)} {machine.member_noun}"
+    share = "" if len(subjects) == len(machine.members) else f"{len(subjects)} of {count}"
+    which = listed(one.partition("/")[0] for one in subjects)
+    who = f"{subject} ({share}: {which})" if share else f"{subject} (all {count})"
+    claims = {one.text.replace(one.subject, "").partition(":")[0] for one in alike}
+    is_same = len(claims) == 1
+    text = (
+        first.text.replace(first.subject, who, 1)
+        if is_same
+        else f"{who}, for example: {first.text}"
+    )
+    advice = first.advice
+    if first.kind is FindingKind.NODE_DRAINED and not share:
+        advice = advice.replace(f"restore {first.subject}", f"restore {subject}")
+    elif alike[1:] and all(one.subject in one.advice for one in alike):
+        advice += "; likewise for the others"
+    return replace(first, subject=subject, text=text, advice=advice, of=subjects, share=share)
+
+
+# --- the cluster --------------------------------------------------------------------------------
+
+_NEVER = "this should never happen: keep the data directories and report a bug"
+_HOLD_ON = "wait before you stop or drain anything else"
+
+
+def _of_cluster(view: View) -> Iterator[Finding]:
+    if not view.has_quorum:
+        yield Finding(FindingKind.NO_QUORUM, "", "there is no quorum", _way_to_a_quorum(view))
+    if view.map.is_stopped:
+        advice = (
+            "start all nodes. Once half of those with data are back, the cluster starts without "
+            "the rest after start_wait_s"
+        )
+        needs = "" if view.has_quorum else "; it needs a quorum to start"
+        yield Finding(FindingKind.STOPPED, "", view.map.why_stopped + needs, advice)
+    elif view.has_quorum and _is_none_serving(view):
+        advice = "if this persists, check the reason that each node gives, and the voters' logs"
+        yield Finding(FindingKind.OUTAGE, "", "no node is serving keys", advice)
+    for node in view.absent:
+        yield Finding(FindingKind.NOT_JOINED, node, f"{node} has not joined yet", "start it")
+    if view.map.old_ring:
+        yield Finding(FindingKind.MOVING, "", "keys are moving to other owners", _HOLD_ON)
+
+
+def _is_none_serving(view: View) -> bool:
+    """Whether every member that is UP says that it does not serve. A silent one may be serving."""
+    statuses = [view.statuses.get(member.id) for member in view.map.up]
+    return bool(statuses) and all(one is not None and not one.serving for one in statuses)
+
+
+def _way_to_a_quorum(view: View) -> str:
+    if view.map.is_on_etcd:
+        return "bring etcd back, or fix the network to it"
+    if silent := [m.id for m in view.map.present if m.votes and m.id not in view.statuses]:
+        advice = f"start {', '.join(silent)}, or fix the network to them"
+    else:
+        advice = "all voters are running: fix the network between them"
+    return (
+        f"{advice}; if most voters or their --data are permanently lost, run `tiercluster voter "
+        "recover NODE`"
+    )
+
+
+def _of_votes(view: View) -> Iterator[Finding]:
+    if (change := view.map.voter_change).since:
+        verb, undo = ("get", "remove") if change.raft else ("lose", "add")
+        text = f"{change.node} will {verb} its vote once the resulting voters are ready"
+        advice = f"if this persists, cancel it with `tiercluster voter {undo} {change.node}`"
+        yield Finding(FindingKind.VOTERS_CHANGING, change.node, text, advice)
+    for member in view.map.members:
+        node, status = member.id, view.statuses.get(member.id)
+        if member.votes and member.state is NodeState.LEFT:
+            text = f"{node} was removed but is still a voter: the cluster is one vote short"
+            yield Finding(FindingKind.NO_VOTE, node, text, new_voter_for(view.map, node))
+        elif status is None or status.voting:
+            continue
+        elif member.raft == ON_ETCD:
+            advice = "fix the cause; until then it learns of changes only from other members"
+            yield Finding(
+                FindingKind.NO_VOTE, node, f"{node}: {status.note}", advice, Runbook.NO_QUORUM
+            )
+        elif member.votes:
+            advice = "fix the cause; until then the cluster is one vote short"
+            yield Finding(FindingKind.NO_VOTE, node, f"{node} is not voting: {status.note}", advice)
+
+
+def _of_domains(tier_map: TierMap) -> Iterator[Finding]:
+    if crowded := domains.slots_in_one_domain(tier_map):
+        (domain, slots), more = crowded[0], sum(slots for _, slots in crowded[1:])
+        text = f"all replicas of {slots:,} slots are {domains.where(domain)}"
+        text += (
+            f", and {more:,} more slots are each confined to another failure domain" if more else ""
+        )
+        advice = "losing it loses their values: also run nodes elsewhere (--host, --zone)"
+        yield Finding(FindingKind.COPIES_TOGETHER, "", text, advice)
+    yield from of_voters_together(tier_map)
+    if burden := domains.overloaded(tier_map):
+        text = (
+            f"{burden[0]} holds {burden[1]:.1f} times its share of the replicas, so it will fill "
+            "up first"
+        )
+        advice = "give the zones, or the hosts, about the same weight"
+        yield Finding(FindingKind.UNEVEN_DOMAINS, "", text, advice)
+
+
+def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
+    """A finding if the quorum depends on one host or zone that has several votes."""
+    shared = domains.shared_votes(tier_map)
+    if shared and tier_map.is_on_etcd:
+        share = f"{len(shared.voters)} of {len(tier_map.grantors)} lease grantors"
+        text = f"{share} are {domains.where(shared.domain)}: without it there is no quorum"
+        advice = "run nodes in at least three zones, or on three hosts"
+        yield Finding(FindingKind.VOTERS_TOGETHER, "", text, advice)
+    elif shared:
+        share = f"{len(shared.voters)} of {len(tier_map.raft_voters or tier_map.voters)} voters"
+        text = f"{share} are {domains.where(shared.domain)}: without it there is no quorum"
+        advice = "spread three or five voters over at least three zones, or hosts"
+        if shared.instead is not None:
+            advice = f"`tiercluster voter replace {shared.voters[-1].id} {shared.instead.id}`"
+        yield Finding(FindingKind.VOTERS_TOGETHER, "", text, advice)
+
+
+def _of_unknown_commands(view: View) -> Iterator[Finding]:
+    advice = (
+        "find the application: it may be hiding the errors and caching nothing, or keeping stale "
+        "values. See docs/redis.md for the supported commands"
+    )
+    for feature, calls in view.unknown_commands.items():
+        if feature != TOOLS:
+            text = (
+                f"Redis clients tried to use {feature}, which this cache does not support (calls: "
+                f"{calls})"
+            )
+            yield Finding(FindingKind.UNKNOWN_COMMANDS, "", text, advice)
+
+
+def _of_raft_members(view: View) -> Iterator[Finding]:
+    """The map and Raft must agree on who votes, and where."""
+    for node, status in view.statuses.items():
+        if status.other_voters:
+            text = (
+                f"the voters in the Raft log of {node} differ from those in its map: "
+                f"{status.other_voters}"
+            )
+            advice = f"stop {node}, remove its DATA/raft*, and start it again"
+            yield Finding(FindingKind.OTHER_VOTERS, node, text, advice)
+    for member in view.map.voters:
+        status = view.statuses.get(member.id, NodeStatus())
+        if status.raft and status.incarnation == member.process and status.raft != member.raft:
+            text = f"{member.id} has the Raft address {status.raft}, but the map says {member.raft}"
+            advice = f"restart {member.id}: it announces its address when it joins"
+            yield Finding(FindingKind.OTHER_VOTERS, member.id, text, advice)
+
+
+def _of_strangers(view: View) -> Iterator[Finding]:
+    reported = {node for status in view.statuses.values() for node in status.strangers}
+    for member in view.map.present:
+        if (node := member.id) in reported:
+            text = f"a node of another cluster has answered at {member.address}, in place of {node}"
+            advice = (
+                f"if that is {node}, empty its --data and start it with --join; otherwise run "
+                f"`tiercluster node remove {node}`, or start {node} at another address"
+            )
+            yield Finding(FindingKind.STRANGER, node, text, advice)
+
+
+def _of_digests(view: View) -> Iterator[Finding]:
+    seen: dict[int, dict[str, list[str]]] = {}
+    for node, status in sorted(view.statuses.items()):
+        seen.setdefault(status.version, {}).setdefault(status.digest, []).append(node)
+    for version, digests in seen.items():
+        if len(digests) > 1:
+            parties = " against ".join(listed(nodes, 7) for nodes in digests.values())
+            text = f"the map digest differs at version {version}: {parties}"
+            yield Finding(FindingKind.DISAGREE, "", text, _NEVER)
+
+
+# --- a member, by the map -----------------------------------------------------------------------
+
+
+def _of_member(view: View, member: Member) -> Iterator[Finding]:
+    node = member.id
+    if member.state is NodeState.DOWN:
+        advice = "check its log, and start it again with the same --id"
+        if member.votes:
+            advice += f"; if it will not come back: {new_voter_for(view.map, node)}"
+        yield Finding(
+            FindingKind.NODE_DOWN, node, f"{node} is DOWN{_because(member.reason)}", advice
+        )
+        return
+    if node not in view.statuses and node not in view.unasked:
+        text = f"{node} is not responding at {member.address}, although it is UP in the map"
+        yield Finding(FindingKind.SILENT, node, text, _advice_on_silence(view, member))
+    yield from _of_role(view, member)
+    yield from _of_drains(member)
+    for record in member.tiers:
+        yield from _of_tier(str(TierRef(node, record.tier)), record, view.tier(node, record.tier))
+    if member.has_tier:
+        yield from _of_copies(view, member)
+
+
+def _advice_on_silence(view: View, member: Member) -> str:
+    advice = "check its process, its log and the network path to it"
+    if not member.unreachable_by:
+        return advice
+    grantors = view.map.grantors
+    if 2 * sum(node in view.statuses for node in grantors) < len(grantors) and view.has_quorum:
+        way_out = f"`tiercluster node remove {member.id} --force`"
+        return f"{advice}; too few nodes are left to mark it DOWN, so if it is dead, run {way_out}"
+    return advice
+
+
+def _of_role(view: View, member: Member) -> Iterator[Finding]:
+    """Why the map gives this member no keys."""
+    node = member.id
+    if member.is_backfilling:
+        text = f"{node} is syncing{_progress(view, node)} and is not serving keys yet"
+        yield Finding(FindingKind.SYNCING, node, text, _HOLD_ON)
+    elif not member.has_tier and _is_drained_whole(member):
+        text = f"{node} is drained and is not serving keys"
+        advice = f"run `tiercluster node restore {node}` to return it to service"
+        yield Finding(FindingKind.NODE_DRAINED, node, text, advice)
+    elif not member.has_tier:
+        why = "it has handed them over" if member.handed_over else "none of its tiers is in service"
+        advice = "wait a moment; if this persists, check the state of its tiers"
+        yield Finding(FindingKind.NO_TIER, node, f"{node} is not serving keys: {why}", advice)
+
+
+def _is_drained_whole(member: Member) -> bool:
+    return all(record.admin is not AdminState.IN for record in member.tiers)
+
+
+def _of_drains(member: Member) -> Iterator[Finding]:
+    """A node that is drained as a whole is one finding, not three."""
+    wait = "wait until the other nodes have all their replicas"
+    if _is_drained_whole(member):
+        if any(record.admin is AdminState.DRAINING for record in member.tiers):
+            yield Finding(FindingKind.DRAINING, member.id, f"{member.id} is DRAINING", wait)
+        return
+    for record in member.tiers:
+        ref = str(TierRef(member.id, record.tier))
+        if record.admin is AdminState.DRAINING:
+            yield Finding(FindingKind.DRAINING, ref, f"{ref} is DRAINING", wait)
+        elif record.admin is AdminState.OUT:
+            advice = (
+                f"run `tiercluster tier restore {ref}` to return it to service; `tier why` shows "
+                "who drained it"
+            )
+            yield Finding(FindingKind.TIER_DRAINED, ref, f"{ref} is DRAINED", advice)
+
+
+def _of_copies(view: View, member: Member) -> Iterator[Finding]:
+    node, backfill = member.id, view.backfill(member.id)
+    if backfill.waits_for == "room" and not _has_disk(view, member):
+        advice = "bring its disk back before you stop or drain anything else"
+        yield Finding(FindingKind.NO_ROOM, node, f"{node} {backfill.text}", advice)
+    elif backfill.slots:
+        progress = "" if backfill.waits_for or member.backfilling else _progress(view, node)
+        yield Finding(FindingKind.LACKS_COPIES, node, f"{node} {backfill.text}{progress}", _HOLD_ON)
+    elif (status := view.statuses.get(node)) and (parts := status.count("parts_to_copy")):
+        text = f"{node} is checking or making the replicas of {parts:,} parts of large values"
+        yield Finding(FindingKind.LACKS_COPIES, node, text, _HOLD_ON)
+    if member.out_of_sync:
+        text = f"{node} is not replicating the keys of {listed(member.out_of_sync)} yet"
+        yield Finding(
+            FindingKind.OUT_OF_SYNC, node, text, "it retries automatically within a minute"
+        )
+
+
+def _has_disk(view: View, member: Member) -> bool:
+    return member.tier(Tier.COLD).is_usable and not view.tier(member.id, Tier.COLD).is_tripped
+
+
+def _progress(view: View, node: str) -> str:
+    status = view.statuses.get(node)
+    if status is None:
+        return ""
+    to_come = BackfillStatus.of(status.counters).slots
+    kept = max(status.counters.get("slots_kept", SLOTS), to_come, 1)
+    return f" ({min(100 * (kept - to_come) // kept, 99)}% done)"  # the last step is the map's
+
+
+def _because(reason: str) -> str:
+    return f": {reason}" if reason else ""
+
+
+# --- a tier -------------------------------------------------------------------------------------
+
+
+class _Cause(NamedTuple):
+    text: str
+    advice: str
+    see: Runbook = Runbook.TIER_DOWN
+
+
+_BUSY_DISK = "check what else is using the disk (`iostat -x 1`)"
+# The meaning of each kind of failure that a node reports.
+_CAUSES = {
+    "io_error": _Cause("I/O errors", "check `dmesg`, and replace the disk if it has failed"),
+    "no_space": _Cause(
+        "its disk is full",
+        "free up space in DATA/cold, or reduce --cold",
+        Runbook.DISK_FULL,
+    ),
+    "read_only": _Cause("its disk is read-only", "check `dmesg` and the owner of DATA/cold"),
+    "gone": _Cause(
+        "DATA/cold is missing",
+        "remount its disk, or create the directory and remove DATA/cold.mounted",
+    ),
+    "corrupt": _Cause("it returns corrupt data", "replace the faulty disk or memory"),
+    "timeout": _Cause("its operations time out", _BUSY_DISK, Runbook.SLOW_DISK),
+    "dead": _Cause("its process died", "search the node's log for cold_process_died"),
+    "slow": _Cause("it is much slower than its peers", _BUSY_DISK, Runbook.SLOW_DISK),
+}
+
+
+def _of_tier(ref: str, record: TierRecord, report: TierReport) -> Iterator[Finding]:
+    cause, advice, see = _cause(record)
+    match record.state:
+        case TierState.DRAINED:
+            pass
+        case TierState.DOWN if report.latched:
+            text = f"{ref} is DOWN: {cause}; it failed so often that it is no longer probed"
+            advice = f"{advice}, then run `tiercluster tier restore {ref}`"
+            yield Finding(FindingKind.TIER_DOWN, ref, text, advice, see)
+        case TierState.DOWN:
+            text = f"{ref} is DOWN: {cause}; it returns to service automatically once it works"
+            yield Finding(FindingKind.TIER_DOWN, ref, text, advice, see)
+        case TierState.RECOVERING:
+            text = f"{ref} is RECOVERING: it is being probed"
+            yield Finding(FindingKind.TIER_RECOVERING, ref, text, "wait a few seconds")
+        case _ if record.suspect:
+            text = (
+                f"{ref} is suspect: it is failing ({cause}), but too many tiers are out of "
+                "service to mark it DOWN"
+            )
+            yield Finding(
+                FindingKind.TIER_FAILING, ref, text, f"{advice}; bring the other tiers back", see
+            )
+        case _ if report.is_tripped:
+            text = (
+                f"{ref} is failing: its node has stopped using it, although the map says "
+                f"{record.state}"
+            )
+            advice = f"run `tiercluster tier probe {ref}` to see the error"
+            yield Finding(FindingKind.TIER_FAILING, ref, text, advice)
+        case _ if report.note == "shrunk":
+            size = short_size(report.capacity_bytes)
+            text = f"{ref} is UP, but has shrunk to {size}: there is no space for more"
+            yield Finding(FindingKind.TIER_LIMITED, ref, text, *_CAUSES["no_space"][1:])
+        case _ if report.note == "read-only":
+            text = f"{ref} is UP, but its disk is read-only"
+            yield Finding(FindingKind.TIER_LIMITED, ref, text, *_CAUSES["read_only"][1:])
+
+
+def _cause(record: TierRecord) -> _Cause:
+    """A breaker's evidence has the kind of failure; a failed probe and slowness begin with it."""
+    evidence = dict(record.evidence)
+    kind = str(evidence.get("kind") or evidence.get("probe") or record.reason).partition(":")[0]
+    cause = _CAUSES.get(kind, _Cause(record.reason or "no reason given", "check its log"))
+    detail = evidence.get("detail")
+    return cause._replace(text=f"{cause.text}, {detail}") if detail else cause
+
+
+# --- a node, by its own word --------------------------------------------------------------------
+
+
+def _of_status(
+    view: View, member: Member | None, node: str, status: NodeStatus
+) -> Iterator[Finding]:
+    yield from _of_serving(member, node, status)
+    if not status.hears_quorum or status.is_in_minority:
+        advice = "fix the network between it and the other members"
+        yield Finding(FindingKind.CUT_OFF, node, _cut_off(node, status), advice)
+    if status.version != view.map.version and node not in view.unasked:
+        has, ours = f"has version {status.version} of the map", f"version {view.map.version}"
+        if status.version < view.map.version:
+            text = f"{node} {has} and has not caught up with {ours}"
+        else:
+            text = f"{node} already {has}, while this report uses {ours}"
+        advice = (
+            "this is normal just after a change; if it persists, a member is partitioned from the "
+            "others"
+        )
+        yield Finding(FindingKind.OTHER_VERSION, node, text, advice)
+    yield from _of_credentials(node, status)
+    yield from _of_counts(node, status)
+
+
+def _of_serving(member: Member | None, node: str, status: NodeStatus) -> Iterator[Finding]:
+    if member is not None and member.state is NodeState.UP and not member.serves:
+        return  # `_of_role` says why
+    if not status.serving:
+        why = status.serving_reason
+        advice = "wait a moment; if this persists, check its log"
+        yield Finding(
+            FindingKind.NOT_SERVING, node, f"{node} is not serving keys{_because(why)}", advice
+        )
+
+
+def _cut_off(node: str, status: NodeStatus) -> str:
+    clauses = [f"{node} {'can reach too few members' if status.hears_quorum else 'sees no quorum'}"]
+    if status.map_age_s:
+        clauses.append(f"its map is {short_time(status.map_age_s)} old")
+    if status.is_in_minority:
+        clauses.append("it refuses all requests until quorum is restored")
+    elif status.serving:
+        clauses.append("it keeps serving, because it still holds its serving lease")
+    return "; ".join(clauses)
+
+
+def _of_credentials(node: str, status: NodeStatus) -> Iterator[Finding]:
+    if status.count("credentials_not_reloaded"):
+        text = f"{node} could not reload its credentials, and still uses the previous ones"
+        advice = "search its log for keys_not_renewed, fix the cause, and send it SIGHUP"
+        yield Finding(FindingKind.OLD_CREDENTIALS, node, text, advice)
+    elif status.count("old_credentials"):
+        text = f"{node} still accepts the old credentials of a rotation"
+        advice = (
+            "finish the rotation, replace its directory so that no old/ folder is left, and send "
+            "it SIGHUP"
+        )
+        yield Finding(FindingKind.OLD_CREDENTIALS, node, text, advice)
+
+
+def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
+    if times := status.digest_mismatches:
+        text = f"{node} found {times} mismatches with another member's state"
+        yield Finding(FindingKind.DISAGREE, node, text, _NEVER)
+    if frames := status.failed_frames:
+        yield Finding(
+            FindingKind.DISAGREE, node, f"{node} could not apply {frames} decisions", _NEVER
+        )
+    if stale := status.count("copies_stale"):
+        text = f"{node} found {stale} replicas older than the owner's entry; this is a bug"
+        yield Finding(FindingKind.DISAGREE, node, text, _NEVER)
+    if excess := status.count("index_excess_bytes"):
+        text = (
+            f"the disk index of {node} needs {short_size(excess)} more memory than hot and warm "
+            "provide"
+        )
+        yield Finding(FindingKind.INDEX_TOO_LARGE, node, text, "increase --warm, or reduce --cold")
+    if dropped := status.count("dropped_disk_too_slow"):
+        text = (
+            f"{node} has dropped {dropped:,} entries since it started, because its disk was too "
+            "slow"
+        )
+        advice = "if the number grows, check `df` and `iostat -x 1` on that machine"
+        yield Finding(FindingKind.DROPPED, node, text, advice)
+    if dropped := status.count("dropped_too_large"):
+        text = (
+            f"{node} has dropped {dropped:,} entries since it started, because they were too large "
+            "for its tiers"
+        )
+        advice = "they are lost unless another node has them; increase --cold, or reduce --shards"
+        yield Finding(FindingKind.TOO_LARGE, node, text, advice)
+    if parts := status.count("parts_without_room"):
+        text = f"{parts:,} parts of large values on {node} lack a replica, as no disk has room"
+        advice = "they may be lost with this node; bring absent nodes back, or increase --cold"
+        yield Finding(FindingKind.TOO_LARGE, node, text, advice)
+    if lost := status.count("slots_lost"):
+        text = f"{lost:,} slots have lost their last complete replica since {node} started"
+        advice = (
+            "nothing needs repair, but their keys miss until they are written again; "
+            "`tiercluster events` shows the cause"
+        )
+        yield Finding(FindingKind.LOST, node, text, advice)
+    if lost := status.count("large_values_lost"):
+        text = f"{lost:,} large values have lost all replicas of a part since {node} started"
+        advice = "their keys miss until they are written again; see `tiercluster events` for why"
+        yield Finding(FindingKind.LOST, node, text, advice)

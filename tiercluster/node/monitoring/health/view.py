@@ -1,0 +1,153 @@
+"""What health is judged from: the status that each node gives of itself, beside the tier map."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
+from tiercluster.node.common.latency import Pace
+from tiercluster.node.common.messages import ConsensusReport, ServingChanged, ShardStats
+from tiercluster.node.monitoring.unknown_commands import by_feature, tried
+from tiercluster.node.settings import NodeSettings
+from tiercluster.tiermap import TIERS, Tier, TierMap
+
+_SILENCE = NodeStatus()
+# Why a backfill waits, by the end of its counter's name; the first that applies is reported.
+WAITS = {
+    "room": "has no room until its disk is back",
+    "restart": "is waiting up to 90 s for a stopped node to return",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """The cluster at one moment. ``statuses``: by node, of those that answered. The map includes
+    the members that have LEFT. ``unasked``: members that were not asked just now. They are not
+    called silent, and a status of theirs is an earlier one."""
+
+    map: TierMap
+    statuses: Mapping[str, NodeStatus] = field(default_factory=dict)
+    unasked: frozenset[str] = frozenset()
+
+    @property
+    def version(self) -> int:
+        """The newest version of the map that anybody has."""
+        return max([self.map.version, *(status.version for status in self.statuses.values())])
+
+    @property
+    def has_quorum(self) -> bool:
+        return bool(self._witnesses())
+
+    @property
+    def leader(self) -> str | None:
+        """None without a quorum, although a member that is cut off remembers the last leader."""
+        knowing = [status for status in self._witnesses() if status.leader]
+        return max(knowing, key=lambda status: status.version).leader if knowing else None
+
+    def _witnesses(self) -> list[NodeStatus]:
+        """The nodes whose word counts that there is a quorum. A non-voter only knows what it was
+        told a moment ago, so it counts only in place of a member that did not answer."""
+        is_any_unheard = any(m.raft and m.id not in self.statuses for m in self.map.present)
+        statuses = self.statuses.values()
+        return [one for one in statuses if one.quorum or (one.hears_quorum and is_any_unheard)]
+
+    @property
+    def absent(self) -> list[str]:
+        """The first voters that have never joined."""
+        return [node for node, _ in self.map.raft_voters if self.map.member(node) is None]
+
+    @property
+    def unknown_commands(self) -> dict[str, str]:
+        """By feature, in words: what Redis clients have tried since the nodes started."""
+        return by_feature(tried(status.counters for status in self.statuses.values()))
+
+    def tier(self, node: str, tier: Tier) -> TierReport:
+        """What the node says about this tier; all zeros if it did not answer."""
+        return self.statuses.get(node, _SILENCE).tier(tier)
+
+    def backfill(self, node: str) -> BackfillStatus:
+        return BackfillStatus.of(self.statuses.get(node, _SILENCE).counters)
+
+
+class BackfillStatus(NamedTuple):
+    """A node's incomplete slots. ``slots``: how many, owned or replicated. ``waits_for``: a key of
+    WAITS; empty while the node copies, or has nothing to copy."""
+
+    slots: int
+    waits_for: str
+
+    @classmethod
+    def of(cls, counters: Mapping[str, int]) -> BackfillStatus:
+        slots = counters.get("slots_to_backfill", 0)
+        reasons = (reason for reason in WAITS if counters.get(f"backfill_waits_for_{reason}"))
+        return cls(slots, next(reasons, "") if slots else "")
+
+    @property
+    def text(self) -> str:
+        """The words after the node's name; empty if it is complete."""
+        if not self.slots:
+            return ""
+        slots = "1 slot" if self.slots == 1 else f"{self.slots} slots"
+        return f"is missing replicas of {slots}, and {WAITS.get(self.waits_for, 'is copying them')}"
+
+
+def node_status(
+    settings: NodeSettings,
+    tier_map: TierMap,
+    consensus: ConsensusReport,
+    serving: ServingChanged,
+    stats: ShardStats | None,
+) -> NodeStatus:
+    """A node's status from what its shard and its control worker know: all but the facts of the
+    process. ``stats`` is None until the shard has reported any."""
+    return NodeStatus(
+        id=settings.id,
+        cluster=tier_map.cluster,
+        version=tier_map.version,
+        ring_version=tier_map.ring_version,
+        digest=tier_map.digest,
+        replicas=tier_map.replicas,
+        raft=settings.raft_address,
+        leader=consensus.leader,
+        quorum=consensus.quorum and consensus.is_first_hand,
+        hears_quorum=consensus.quorum,
+        voting=consensus.voting,
+        note=consensus.note,
+        other_voters=consensus.other_voters,
+        strangers=consensus.strangers,
+        digest_mismatches=consensus.digest_mismatches,
+        failed_frames=consensus.failed_frames,
+        serving=serving.serving,
+        serving_reason=serving.reason,
+        is_in_minority=serving.is_in_minority,
+        tiers=_tiers(stats, consensus.latched) if stats else (),
+        counters=dict(stats.counters) if stats else {},
+        allows_faults=settings.allow_faults,
+    )
+
+
+def _tiers(stats: ShardStats, latched: tuple[Tier, ...]) -> tuple[TierReport, ...]:
+    return tuple(
+        TierReport(
+            tier=str(tier),
+            entries=figures.entries,
+            bytes=figures.bytes,
+            capacity_bytes=figures.capacity_bytes,
+            hits=figures.hits,
+            misses=figures.misses,
+            breaker=breaker,
+            note=figures.note,
+            latched=tier in latched,
+            reads_p95_s=_p95(reads),
+            writes_p95_s=_p95(writes),
+        )
+        for tier, figures, breaker, (reads, writes) in zip(
+            TIERS, stats.tiers, stats.breakers, stats.paces, strict=True
+        )
+    )
+
+
+def _p95(pace: Pace) -> float | None:
+    return pace.p95_s if pace.operations else None

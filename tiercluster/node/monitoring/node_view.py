@@ -1,0 +1,46 @@
+"""The state that a node shows over HTTP, as one frozen value published by the control worker."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from tiercluster.cluster.protocol.node_status import NodeStatus
+from tiercluster.node.common.messages import ConsensusReport, ServingChanged, ShardStats
+from tiercluster.node.monitoring.health.findings import Finding, findings
+from tiercluster.node.monitoring.health.view import View, node_status
+from tiercluster.node.settings import NodeSettings
+from tiercluster.tiermap import Event, TierMap
+
+
+@dataclass(frozen=True, slots=True)
+class NodeView:
+    """A snapshot of this node's state, which other threads can read without a lock."""
+
+    node: str
+    ready: bool  # a barrier succeeded and this incarnation is in the map
+    serving: bool
+    serving_reason: str
+    map: TierMap
+    leader_status: ConsensusReport
+    stats: ShardStats | None
+    counters: tuple[tuple[str, int], ...] = ()  # of the control worker
+    events: tuple[Event, ...] = ()  # the last committed changes, oldest first
+    is_in_minority: bool = False
+    settings: NodeSettings = field(default_factory=NodeSettings)
+
+    def beside(
+        self, others: Mapping[str, NodeStatus], unasked: frozenset[str] = frozenset()
+    ) -> View:
+        """Combine this node's status with those of ``others`` into a view for the health checks.
+        ``unasked`` names the members whose status is missing only because it was not requested."""
+        reason = "starting" if self.serving and not self.ready else self.serving_reason
+        serves = self.serving and self.ready
+        serving = ServingChanged(serves, reason, self.map.version, self.is_in_minority)
+        own = node_status(self.settings, self.map, self.leader_status, serving, self.stats)
+        return View(self.map, {**others, self.node: own}, unasked)
+
+    def findings(self) -> list[Finding]:
+        """The health problems that this node can detect without asking other members."""
+        others = frozenset(m.id for m in self.map.members if m.id != self.node)
+        return findings(self.beside({}, others))

@@ -1,0 +1,160 @@
+"""The page's data as one JSON document: the map, every member's figures, committed changes.
+
+Its shape is in docs/dashboard.md. The changes are encoded once and not for each reader.
+"""
+
+from __future__ import annotations
+
+import json
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tiercluster import __version__
+from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
+from tiercluster.cluster.protocol.usage import NodeUsage
+from tiercluster.node.monitoring.health.findings import Finding, findings
+from tiercluster.node.monitoring.health.machines import Machine, is_grouped, machines
+from tiercluster.node.monitoring.health.view import View
+from tiercluster.node.monitoring.node_view import NodeView
+from tiercluster.node.monitoring.usage import namespaces_document, summarize
+from tiercluster.tiermap import MAX_EVENTS, Event, Member, TierRecord, event_to_json
+
+FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses", "reads_p95_s", "writes_p95_s")
+MAX_VERSION_CHARS = 18
+MAX_NAMESPACES = 20  # that the page names
+
+
+@dataclass(frozen=True, slots=True)
+class Changes:
+    """The committed changes from the map's state, oldest first, with their JSON encodings."""
+
+    events: tuple[Event, ...] = ()
+    encoded: tuple[str, ...] = ()
+
+    def use(self, events: tuple[Event, ...]) -> Changes:
+        """These events; the same object if they are unchanged."""
+        if events is self.events:
+            return self
+        known = {id(event): text for event, text in zip(self.events, self.encoded, strict=True)}
+        encoded = (known.get(id(event)) or _json(event_to_json(event)) for event in events)
+        return Changes(events, tuple(encoded))
+
+    def after(self, version: int) -> Sequence[str]:
+        """The changes of later versions, encoded."""
+        return self.encoded[bisect_right(self.events, version, key=lambda e: e.version) :]
+
+
+@dataclass(frozen=True, slots=True)
+class PageState:
+    """The document at one moment; `body` adds the events."""
+
+    head: str = "{}"
+    changes: Changes = Changes()
+
+    def body(self, since: int) -> bytes:
+        """The document with the events after version ``since``."""
+        events = ",".join(self.changes.after(since))
+        return f'{self.head[:-1]},"events":[{events}]}}'.encode()
+
+
+def since_version(query: str) -> int:
+    """The version in ``since=VERSION``; 0 for anything else."""
+    version = query.removeprefix("since=")[:MAX_VERSION_CHARS]
+    return int(version) if version.isascii() and version.isdigit() else 0
+
+
+def snapshot(
+    view: NodeView,
+    others: Mapping[str, NodeStatus],
+    changes: Changes,
+    wall: float,
+    has_keys: bool,
+    unasked: frozenset[str] = frozenset(),
+) -> PageState:
+    """``others``: the STATUS of the other members that answered; ``wall``: seconds since 1970;
+    ``unasked``: as in `View`."""
+    head = _head(view, view.beside(others, unasked), wall, has_keys)
+    return PageState(_json(head), changes.use(view.events))
+
+
+def usage_document(
+    view: NodeView,
+    others: Mapping[str, NodeUsage],
+    unasked: frozenset[str] = frozenset(),
+    hides_names: bool = False,
+) -> bytes:
+    """The body of /usage.json. ``others``: the USAGE of the other members that answered."""
+    own = {view.node: view.stats.usage} if view.stats and view.stats.usage else {}
+    reports = {**others, **own}
+    if hides_names:
+        reports = {node: usage.without_names() for node, usage in reports.items()}
+    document = namespaces_document(summarize(view.map, reports, MAX_NAMESPACES, unasked))
+    if hides_names:
+        document["names_hidden"] = True
+    return json.dumps(document).encode()  # in ASCII: a name may not be UTF-8
+
+
+def _head(own: NodeView, view: View, wall: float, has_keys: bool) -> dict[str, Any]:
+    found = machines(view.map)
+    return {
+        "node": own.node,
+        "time": wall,
+        "program": __version__,
+        "cluster": view.map.cluster,
+        "founded": view.map.founded,
+        "version": view.map.version,
+        "leader": view.leader,
+        "quorum": view.has_quorum,
+        "note": own.leader_status.note,
+        "has_keys": has_keys,
+        "max_events": MAX_EVENTS,
+        "findings": [_finding(one) for one in findings(view)],
+        "machines": list(map(_machine, found)) if is_grouped(found) else [],
+        "nodes": [_node(view, member) for member in view.map.present],
+    }
+
+
+def _finding(one: Finding) -> dict[str, Any]:
+    about = {"subject": one.subject, "subjects": one.subjects, "who": one.who}
+    return {"kind": one.kind, "level": one.level.name.lower(), **about, "text": one.text}
+
+
+def _machine(machine: Machine) -> dict[str, Any]:
+    nodes = [member.id for member in machine.members]
+    return {"name": machine.name, "host": machine.host, "zone": machine.zone, "nodes": nodes}
+
+
+def _node(view: View, member: Member) -> dict[str, Any]:
+    status, backfill = view.statuses.get(member.id), view.backfill(member.id)
+    return {
+        "id": member.id,
+        "address": member.address,
+        "host": member.host,
+        "zone": member.zone,
+        "state": str(member.state),
+        "reason": member.reason,
+        "answers": None if status is None and member.id in view.unasked else status is not None,
+        "serving": status is not None and status.serving,
+        "serving_reason": status.serving_reason if status else "",
+        "slots_to_backfill": backfill.slots if status else None,
+        "backfill": backfill.text,
+        "tiers": [_tier(record, view.tier(member.id, record.tier)) for record in member.tiers],
+    }
+
+
+def _tier(record: TierRecord, report: TierReport) -> dict[str, Any]:
+    return {
+        "tier": str(record.tier),
+        "state": str(record.state),
+        "generation": record.generation,
+        "suspect": record.suspect,
+        "reason": record.reason,
+        "note": report.note,
+        **{name: getattr(report, name) if report.tier else None for name in FIGURES},
+    }
+
+
+def _json(document: object) -> str:
+    return json.dumps(document, ensure_ascii=False, separators=(",", ":"))

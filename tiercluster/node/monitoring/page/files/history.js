@@ -1,0 +1,171 @@
+// Pure computations: states over time, rates and texts. No element is touched here.
+
+// The word for each kind of finding (node/monitoring/health/findings.py) that the headline puts in a list.
+const WORDS = {
+  silent: "not responding",
+  node_down: "down",
+  tier_down: "down",
+  tier_failing: "failing",
+  cut_off: "cut off",
+  not_serving: "not serving",
+  no_tier: "not serving",
+  syncing: "syncing",
+  tier_recovering: "recovering",
+  lacks_copies: "missing replicas",
+  no_room: "missing replicas",
+  out_of_sync: "missing replicas",
+  draining: "draining",
+  node_drained: "drained",
+  tier_drained: "drained",
+};
+const MAX_WORDS = 5; // clauses of the headline
+const ROLES = ["VOTER", "NON_VOTER"]; // their events say nothing about a node's health
+
+/** A tier's state for readers: DOWN with its node, unless an operator took it out. */
+export function effective(node, tier) {
+  if (node === "LEFT") return null;
+  return node === "UP" || tier === "DRAINED" ? tier : "DOWN";
+}
+
+/**
+ * The states of one tier from the first event to `now`: [{from, to, state, causes}], oldest first;
+ * state is null while its node was not a member. `events` are the cluster's, oldest first, `current`
+ * has the states of node and tier now, which hold where no event says otherwise.
+ */
+export function spans(events, node, tier, current, now) {
+  const ref = `${node}/${tier}`;
+  const mine = events.filter((e) => (e.ref === node && !ROLES.includes(e.to)) || e.ref === ref);
+  const first = (name, fallback) => mine.find((e) => e.ref === name)?.from ?? fallback;
+  const state = { node: first(node, current.node), tier: first(ref, current.tier) };
+  const found = [
+    { from: events[0]?.time ?? now, state: effective(state.node, state.tier), causes: [] },
+  ];
+  for (const event of mine) {
+    state[event.ref === ref ? "tier" : "node"] = event.to;
+    const last = found.at(-1);
+    const next = effective(state.node, state.tier);
+    if (next === last.state) {
+      last.causes.push(event);
+      continue;
+    }
+    // These times come from different machines: keep them monotonic.
+    const from = Math.min(Math.max(event.time, last.from), now);
+    found.push({ from, state: next, causes: [event] });
+  }
+  found.at(-1).state = effective(current.node, current.tier); // its event may be on its way
+  found.forEach((span, i) => (span.to = found[i + 1]?.from ?? now));
+  return found.filter((span) => span.to > span.from || span === found.at(-1));
+}
+
+const STEPS = [5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200, 86400, 172800, 604800];
+
+/** Round local times between two moments, at most `most` of them. */
+export function ticks(from, to, most) {
+  const step = STEPS.find((s) => (to - from) / s <= most) ?? STEPS.at(-1);
+  const zone = new Date(from * 1000).getTimezoneOffset() * 60;
+  const found = [];
+  for (let t = Math.ceil((from - zone) / step) * step + zone; t < to; t += step) found.push(t);
+  return found;
+}
+
+/** Hits and lookups per second between the first and the last of these samples of one tier. */
+export function recent(samples) {
+  const [first, last] = [samples[0], samples.at(-1)];
+  if (!first || last.time <= first.time) return null;
+  const hits = last.hits - first.hits;
+  const lookups = hits + last.misses - first.misses;
+  return { hits, lookups, perSecond: lookups / (last.time - first.time) };
+}
+
+/** The samples of the last `seconds`, with this one; starts over if the counters were reset. */
+export function sampled(samples, sample, seconds) {
+  const last = samples.at(-1);
+  if (last && (sample.hits < last.hits || sample.misses < last.misses)) return [sample];
+  const kept = samples.filter((s) => s.time >= sample.time - seconds && s.time < sample.time);
+  return [...kept, sample];
+}
+
+/** "drained" or "draining" if an operator takes a whole node out of service, else undefined. */
+export function aside(tiers) {
+  const states = ["DRAINED", "DRAINING"];
+  if (!tiers.every((tier) => states.includes(tier.state))) return undefined;
+  return states.findLast((state) => tiers.some((tier) => tier.state === state)).toLowerCase();
+}
+
+/** The findings about a node and its tiers, but for mere notes that have no word. */
+export function troubles(findings, node) {
+  return findings.filter((one) => isTold(one) && subjects(one).some((s) => nodeOf(s) === node));
+}
+
+/** The nodes or tiers that a finding is about: several, if they are of one machine. */
+export const subjects = (one) => one.subjects ?? [one.subject];
+export const nodeOf = (subject) => subject.split("/")[0];
+
+export const isTold = (one) => one.kind in WORDS || one.level !== "note";
+
+/** The cluster in one sentence. `findings` come with the worst first. */
+export function headline(findings, tiers) {
+  const groups = new Map(); // the subjects by word; a finding without one stands for itself
+  const has_quorum = !findings.some((one) => one.kind === "no_quorum");
+  for (const one of findings.filter(isTold)) {
+    if (one.kind === "cut_off" && !has_quorum) continue; // all of them are
+    const word = WORDS[one.kind];
+    if (word) groups.set(word, new Set(groups.get(word)).add(one.who ?? one.subject));
+    else groups.set(one.text.replace(/^there/, "There"), null);
+  }
+  const words = [...groups].map(([word, names]) => {
+    if (!names) return word;
+    const named = names.size > 3 ? `${names.size} nodes or tiers` : listed([...names]);
+    return `${named} ${names.size > 1 ? "are" : "is"} ${word}`;
+  });
+  const more = words.length > MAX_WORDS ? [`${words.length - MAX_WORDS} more`] : [];
+  if (words.length) return [...words.slice(0, MAX_WORDS), ...more].join(", ");
+  return tiers === 0 ? "No node has joined yet" : `All ${tiers} tiers are up`;
+}
+
+function listed(words) {
+  return words.length < 2 ? words.join("") : `${words.slice(0, -1).join(", ")} and ${words.at(-1)}`;
+}
+
+export const percent = (some, whole) => (whole ? `${((100 * some) / whole).toFixed(1)} %` : "–");
+export const count = (n) => (n == null ? "–" : Math.round(n).toLocaleString("en"));
+
+export function size(bytes) {
+  if (bytes == null) return "–";
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  let at = 0;
+  for (; bytes >= 1000 && at < units.length - 1; at++) bytes /= 1024;
+  return `${at && bytes < 10 ? bytes.toFixed(1) : Math.round(bytes)} ${units[at]}`;
+}
+
+export function milliseconds(seconds) {
+  if (seconds == null) return "–";
+  const ms = seconds * 1000;
+  return `${ms < 10 ? ms.toFixed(1) : Math.round(ms)} ms`;
+}
+
+export function duration(seconds) {
+  const amounts = [
+    ["d", 86400],
+    ["h", 3600],
+    ["min", 60],
+    ["s", 1],
+  ];
+  const at = amounts.findIndex(([, unit]) => seconds >= unit);
+  if (at < 0) return "under 1 s";
+  const [name, unit] = amounts[at];
+  const whole = `${Math.floor(seconds / unit)} ${name}`;
+  const [small, smaller] = amounts[at + 1] ?? ["", Infinity];
+  const rest = Math.floor((seconds % unit) / smaller);
+  return rest && seconds < 10 * unit ? `${whole} ${rest} ${small}` : whole;
+}
+
+/** The commands for one tier, as they work from any machine that reaches this address. */
+export function commands(ref, address) {
+  const where = address === "127.0.0.1:7701" ? "" : ` --cluster ${address}`;
+  return [
+    ["Explain", `tiercluster tier why ${ref}${where}`],
+    ["Drain", `tiercluster tier drain ${ref} --wait${where}`],
+    ["Restore", `tiercluster tier restore ${ref} --wait${where}`],
+  ];
+}

@@ -1,0 +1,31 @@
+"""Whether a node's workers still run, for /healthz and systemd."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tiercluster.node.monitoring.node_view import NodeView
+
+HUNG_S = 15.0  # a worker that is stuck for this long will not recover
+
+
+@dataclass(frozen=True, slots=True)
+class Life:
+    """``turned_at``: a monotonic time since which every worker has done a turn. ``status``: one
+    line for `systemctl status`."""
+
+    turned_at: float
+    status: str
+
+    @classmethod
+    def of(cls, view: NodeView, control_at: float, shard_at: float, is_stopping: bool) -> Life:
+        """From the control worker's last turn and the shard's last report. The shard reports with
+        every heartbeat, but stops first."""
+        state = "serving" if view.serving else f"not serving keys: {view.serving_reason}"
+        status = f"{state} (map version {view.map.version})"
+        if is_stopping:
+            return cls(control_at, f"stopping: {status}")
+        return cls(min(control_at, shard_at), status)
+
+    def is_alive(self, now: float) -> bool:
+        return now - self.turned_at < HUNG_S

@@ -1,0 +1,258 @@
+"""What a node tells monitors: whether it is alive and ready, and its metrics for Prometheus."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from prometheus_client import generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from tiercluster import __version__
+from tiercluster.cluster.protocol.usage import NodeUsage
+from tiercluster.node.failover.slow_tiers import WORK
+from tiercluster.node.monitoring import unknown_commands
+from tiercluster.node.monitoring.health.findings import IDLE, FindingKind
+from tiercluster.node.monitoring.health.view import WAITS, BackfillStatus
+from tiercluster.node.monitoring.node_view import NodeView
+from tiercluster.tiermap import TIERS, NodeState, TierRef, TierState
+from tiercluster.values.labels import label_of
+
+OWN_ONLY = "own"  # the query of /metrics that leaves out the states of all members and tiers
+
+# --- /healthz and /readyz -------------------------------------------------------------------------
+
+
+def liveness(is_alive: bool) -> tuple[int, bytes]:
+    """The status and body of /healthz."""
+    return (200, b"alive\n") if is_alive else (503, b"a worker hangs\n")
+
+
+def readiness(view: NodeView) -> tuple[int, bytes]:
+    """The status and body of /readyz: only whether this node answers for keys. A sick tier must not
+    take the others with it."""
+    for one in view.findings():
+        if view.node in one.subjects and (one.kind in IDLE or one.kind is FindingKind.NODE_DOWN):
+            return 503, f"{one.text}\n".encode()
+    return 200, f"{view.serving_reason}\n".encode()
+
+
+# --- /metrics -------------------------------------------------------------------------------------
+
+
+def metrics_text(view: NodeView, own: Counter[str], with_states: bool = True) -> bytes:
+    """The body of /metrics. ``own``: the counters of the HTTP port. ``with_states``: of all members
+    and their tiers."""
+    return generate_latest(_Scrape(view, own, with_states))
+
+
+@dataclass(frozen=True)
+class _Scrape(Collector):
+    view: NodeView
+    own: Counter[str]
+    with_states: bool
+
+    def collect(self) -> Iterator[Metric]:
+        view = self.view
+        yield _findings(view)
+        yield from _map_metrics(view)
+        if self.with_states:
+            yield from _states(view)
+        if view.stats is not None:
+            yield from _tier_metrics(view)
+            yield from _levels(dict(view.stats.counters))
+            yield from _counters(view, self.own)
+            yield from _namespace_metrics(view.stats.usage or NodeUsage())
+
+
+def _gauge(name: str, text: str, value: float) -> Metric:
+    return GaugeMetricFamily(f"tiercluster_{name}", text, value=value)
+
+
+def _findings(view: NodeView) -> Metric:
+    found = GaugeMetricFamily(
+        "tiercluster_finding",
+        "1 for each health problem that this node knows of",
+        labels=("kind", "subject", "level"),
+    )
+    for labels in dict.fromkeys((f.kind, f.subject, f.level.name.lower()) for f in view.findings()):
+        found.add_metric(labels, 1)
+    return found
+
+
+def _map_metrics(view: NodeView) -> Iterator[Metric]:
+    info = GaugeMetricFamily(
+        "tiercluster_info",
+        "Node ID, cluster and software version, as labels; always 1",
+        labels=("node", "cluster", "program"),
+    )
+    info.add_metric((view.node, view.map.cluster, __version__), 1)
+    yield info
+    yield _gauge("map_version", "Version of the tier map this node has applied", view.map.version)
+    yield _gauge("quorum", "Whether this node sees a quorum of voters", view.leader_status.quorum)
+    yield _gauge(
+        "leader", "Whether this node is the leader", view.leader_status.leader == view.node
+    )
+    yield _gauge("serving", "Whether this node is serving data requests", view.serving)
+
+
+def _states(view: NodeView) -> Iterator[Metric]:
+    state = GaugeMetricFamily(
+        "tiercluster_tier_state",
+        "1 for the current state of each tier, otherwise 0",
+        labels=("ref", "state"),
+    )
+    for member, record in ((m, record) for m in view.map.present for record in m.tiers):
+        for tier_state in TierState:
+            ref = str(TierRef(member.id, record.tier))
+            state.add_metric((ref, str(tier_state)), record.state is tier_state)
+    yield state
+    nodes = GaugeMetricFamily(
+        "tiercluster_node_state",
+        "1 for the current state of each node, otherwise 0",
+        labels=("node", "state"),
+    )
+    for member in view.map.present:
+        for node_state in NodeState:
+            nodes.add_metric((member.id, str(node_state)), member.state is node_state)
+    yield nodes
+
+
+_TIER_GAUGES = (
+    ("entries", "Number of entries in the tier"),
+    ("bytes", "Bytes used by the tier, including overhead"),
+    ("capacity_bytes", "Capacity of the tier in bytes"),
+)
+_TIER_COUNTERS = (
+    ("hits", "Reads served by this tier"),
+    ("misses", "Reads that missed this tier"),
+)
+
+
+def _tier_metrics(view: NodeView) -> Iterator[Metric]:
+    assert view.stats is not None
+    rows = list(zip(TIERS, view.stats.tiers, strict=True))
+    for name, text in _TIER_GAUGES:
+        gauge = GaugeMetricFamily(f"tiercluster_tier_{name}", text, labels=("tier",))
+        for tier, stats in rows:
+            gauge.add_metric((str(tier),), getattr(stats, name))
+        yield gauge
+    for name, text in _TIER_COUNTERS:
+        counter = CounterMetricFamily(f"tiercluster_tier_{name}", text, labels=("tier",))
+        for tier, stats in rows:
+            counter.add_metric((str(tier),), getattr(stats, name))
+        yield counter
+    pace = GaugeMetricFamily(
+        "tiercluster_tier_p95_seconds",
+        "Recent 95th percentile latency of the tier's store operations",
+        labels=("tier", "work"),
+    )
+    for tier, paces in zip(TIERS, view.stats.paces, strict=True):
+        for work, measured in zip(WORK, paces, strict=True):
+            if measured.operations:
+                pace.add_metric((str(tier), work), measured.p95_s)
+    yield pace
+    note = GaugeMetricFamily(
+        "tiercluster_tier_remedied",
+        "1 while a tier is read-only or shrunk",
+        labels=("tier", "note"),
+    )
+    for tier, stats in rows:
+        if stats.note:
+            note.add_metric((str(tier), stats.note), 1)
+    yield note
+    breaker = GaugeMetricFamily(
+        "tiercluster_breaker",
+        "1 for the current state of each tier's circuit breaker",
+        labels=("tier", "state"),
+    )
+    for tier, state in zip(TIERS, view.stats.breakers, strict=True):
+        breaker.add_metric((str(tier), state), 1)
+    yield breaker
+
+
+def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
+    """The label is not `namespace`, which Prometheus sets itself on Kubernetes."""
+    limited = usage.limited
+    for kind, name, field, usages, text in (
+        (GaugeMetricFamily, "entries", "entries", usage.held, "Entries that this node owns"),
+        (
+            GaugeMetricFamily,
+            "bytes",
+            "size_bytes",
+            usage.held,
+            "Uncompressed size of the keys and values that this node owns",
+        ),
+        (CounterMetricFamily, "hits", "hits", usage.read, "Reads that found an entry"),
+        (CounterMetricFamily, "misses", "misses", usage.read, "Reads that found no entry"),
+        (CounterMetricFamily, "denied", "denied", usage.denied, "Requests that lacked the right"),
+        (GaugeMetricFamily, "limit_bytes", "limit_bytes", limited, "The quota in the cluster"),
+        (GaugeMetricFamily, "charged_bytes", "charged_bytes", limited, "Use of the quota here"),
+        (CounterMetricFamily, "quota_evictions", "evicted", limited, "Evictions by the quota"),
+        (CounterMetricFamily, "quota_refusals", "refused", limited, "Writes refused by the quota"),
+    ):
+        family = kind(f"tiercluster_namespace_{name}", text, labels=("name",))
+        for one in usages:
+            family.add_metric((label_of(one.namespace),), getattr(one, field))
+        yield family
+    largest = max((one.largest_bytes for one in usage.held), default=0)
+    yield _gauge(
+        "largest_entry_bytes", "Size of the largest entry, including all its parts", largest
+    )
+    hottest = max((one.hottest_per_s for one in usage.read), default=0.0)
+    yield _gauge(
+        "hottest_key_reads_per_second", "Recent reads per second of the hottest key", hottest
+    )
+
+
+# Among a shard's counters, but they fall as well as rise.
+_DISK_LEVELS = {
+    "parts_held": "Parts of large values stored on this node",
+    "parts_to_copy": "Parts whose other copies this node has yet to find or make",
+    "parts_without_room": "Parts that lack a copy because its node is full",
+    "persistent_entries": "Entries in this node's ledger",
+    "persistent_entries_waiting": "Persistent entries that have not reached the ledger yet",
+    "ledger_bytes": "Size of the ledger",
+    "ledger_void": "1 while a crash of all nodes would lose the persistent entries of this one",
+}
+_LEVELS = {"slots_to_backfill", "prefix_marks", *_DISK_LEVELS}
+_LEVELS |= {"old_credentials", "credentials_not_reloaded"}  # shown as findings
+_LEVELS |= {f"backfill_waits_for_{reason}" for reason in WAITS}
+
+
+def _levels(counters: dict[str, int]) -> Iterator[Metric]:
+    backfill = BackfillStatus.of(counters)
+    yield _gauge("slots_to_backfill", "Slots that are missing entries on this node", backfill.slots)
+    waits = GaugeMetricFamily(
+        "tiercluster_backfill_waits",
+        "1 for the reason why copying replicas is waiting, otherwise 0",
+        labels=("reason",),
+    )
+    for reason in WAITS:
+        waits.add_metric((reason,), backfill.waits_for == reason)
+    yield waits
+    marks = counters.get("prefix_marks", 0)
+    yield _gauge("prefix_marks", "Deleted prefixes whose entries are not yet removed", marks)
+    for name, text in _DISK_LEVELS.items():
+        yield _gauge(name, text, counters.get(name, 0))
+
+
+def _counters(view: NodeView, own: Counter[str]) -> Iterator[Metric]:
+    assert view.stats is not None
+    events = CounterMetricFamily(
+        "tiercluster_node_events", "Events on this node, by kind", labels=("kind",)
+    )
+    for name, value in (*view.stats.counters, *view.counters, *own.items()):
+        if name not in _LEVELS and not name.startswith(unknown_commands.COUNTER):
+            events.add_metric((name,), value)
+    yield events
+    unknown = CounterMetricFamily(
+        "tiercluster_redis_unknown_commands",
+        "Calls of unsupported Redis commands",
+        labels=("command",),
+    )
+    for name, value in unknown_commands.tried([dict(view.stats.counters)]).items():
+        unknown.add_metric((name,), value)
+    yield unknown

@@ -1,0 +1,727 @@
+"""The locks of this node's slots, and how they move to the next owner (decision 0029).
+
+They are in no tier: nothing evicts them, and a failed tier loses none. A gained slot is opened by
+the first request for one of its locks:
+
+    gained --a record has all its locks (`Records`)---------------------------> open
+           --a member that runs has not reported: it is asked, requests wait--> as above or below
+           --a crash has taken them--> in doubt: nothing is granted, and holders put their locks
+                                       back --it has been served for LOCK_GRACE_S--> open
+
+That is enough for any TTL, because a holder renews a lock that would last longer than
+LOCK_GRACE_S (`calls/holds.py`). Versions grow across owners, and so does `fence`.
+
+A lock counts against the share of the application that took it, and ends with that application's
+right to take it (decision 0074).
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from math import inf
+from typing import NamedTuple, TypeGuard
+
+import cbor2
+
+from tiercluster.cluster.protocol.messages import (
+    CLAIM,
+    EVER,
+    IN_DOUBT,
+    LOCK_GRACE_S,
+    TRUSTED,
+    Delete,
+    Fields,
+    Flags,
+    Kind,
+    Locks,
+    LocksQuery,
+    Mode,
+    Peek,
+    Peeked,
+    Refusal,
+    Reply,
+    Request,
+    Status,
+    Store,
+    Stored,
+)
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
+from tiercluster.node.access.admitted import Admitted
+from tiercluster.node.access.shares import may_take
+from tiercluster.node.common.effects import Answer, Origin
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.common.wall_clock import Stamp, WallClock
+from tiercluster.node.peers.membership.slots import SlotOwnership, SlotState
+from tiercluster.node.store.entries.store import Directory
+from tiercluster.tiermap import Member, NodeState, process_of
+from tiercluster.values.keys import LOCKS_MARK
+from tiercluster.values.limits import MAX_TTL_S
+
+_VERBS = Store, Delete, Peek
+_MALFORMED = Status.BAD_REQUEST, Refusal("not a way to take, extend or renew a lock"), b""
+_MIXED = Status.BAD_REQUEST, Refusal("locks and other keys in one request"), b""
+_ASKING = Status.RETRY, Refusal("asking the other members for the locks they granted"), b""
+_FULL = Status.SHED, Refusal("this node, or this application on it, holds too many locks"), b""
+
+MAX_LOCKS = 100_000  # held at one time; more are refused
+ASK_S = 0.25  # between two questions to a member that does not answer
+TIMEOUT_S = 2.0  # after asking for this long, go on as if it had crashed
+SWEEP_S = 0.25  # between two sweeps for expired locks
+SWEEP_SLOTS = 64  # in one sweep
+REVIEWED_LOCKS = 5000  # after so many, a sweep reviews no further slot
+
+REFUSED = 0  # in place of a version
+
+MAX_REPORTED = 5000  # locks in one message, and so in one slot
+MAX_KEPT = 200_000  # locks in all records; a report that would exceed it is not taken
+
+
+def is_lock(key: bytes) -> bool:
+    """Whether this encoded key belongs to a lock, of `lock` or of `get_or_set`. The mark must be
+    in its namespace: the rest is a client's to choose."""
+    return key.startswith(LOCKS_MARK, 1) and key[0] >= len(LOCKS_MARK)
+
+
+def is_about_locks(args: Fields) -> TypeGuard[Store | Delete | Peek]:
+    """Decided by the first key: no client asks for locks and data in one request."""
+    return isinstance(args, _VERBS) and len(args.keys) > 0 and is_lock(args.keys[0])
+
+
+class LockRequests:
+    """Answers requests about locks; ``node`` is this node's id.
+
+    ADD takes a lock and CAS extends it. REPLACE renews locks, or releases those whose TTL is 0. The
+    value of each key is a CLAIM; an ADD may do without one, and then nobody can renew its lock."""
+
+    def __init__(self, node: str, view: MapView, directory: Directory, peers: PeerRequests) -> None:
+        self._peers = peers
+        self.table = LockTable(node, view, directory.next_version, self._query)
+
+    # --- requests of clients --------------------------------------------------------------------
+
+    def handle(self, request: Request, slots: Sequence[int], origin: Origin, now: float) -> Answer:
+        """As `Verbs.handle`, for a request that `is_about_locks`."""
+        args, body = request.fields, request.body
+        application = request.sender.application
+        assert is_about_locks(args)
+        if not all(map(is_lock, args.keys)):
+            return _MIXED
+        if isinstance(args, Store) and not _is_well_formed(args):
+            return _MALFORMED
+        if not all(self.table.prepare(slot, now) for slot in slots):
+            return _ASKING
+        match args:
+            case Store(mode=Mode.REPLACE):
+                return self._renew(args, slots, body, application, now)
+            case Store():
+                return self._grant(args, slots[0], body, application, now)
+            case Delete():
+                return self._delete(args, slots, now)
+            case Peek():
+                return self._peek(args, slots, now)
+
+    def _grant(self, args: Store, slot: int, body: bytes, application: int, now: float) -> Answer:
+        key, ttl = args.keys[0], args.ttls[0] or 0.0
+        if args.mode == Mode.CAS:
+            version: int | None = self.table.extend(
+                key, slot, args.versions[0], ttl, now, application
+            )
+        else:
+            holder = CLAIM.unpack(body)[0] if body else 0
+            version = self.table.add(key, slot, holder, ttl, now, application)
+        return _FULL if version is None else (Status.OK, Stored((version,)), b"")
+
+    def _renew(
+        self, args: Store, slots: Sequence[int], body: bytes, application: int, now: float
+    ) -> Answer:
+        rows = zip(args.keys, slots, args.ttls, CLAIM.iter_unpack(body), strict=True)
+        versions = [self._renew_one(*row, application, now) for row in rows]
+        return Status.OK, Stored(tuple(versions)), b""
+
+    def _renew_one(
+        self,
+        key: bytes,
+        slot: int,
+        ttl: float | None,
+        claim: tuple[int, int, bool],
+        application: int,
+        now: float,
+    ) -> int:
+        holder, version, may_put_back = claim
+        if ttl is None or ttl <= 0:
+            return self.table.release(key, slot, lambda held: held.holder == holder, now)
+        own = Held(version, holder, now + ttl, application)
+        return self.table.renew(key, slot, own, may_put_back, now)
+
+    def _delete(self, args: Delete, slots: Sequence[int], now: float) -> Answer:
+        def matches(held: Held) -> bool:
+            return args.version in (None, held.version)
+
+        pairs = zip(args.keys, slots, strict=True)
+        found = tuple([self.table.release(key, slot, matches, now) != 0 for key, slot in pairs])
+        return Status.OK, Flags(found), b""
+
+    def _peek(self, args: Peek, slots: Sequence[int], now: float) -> Answer:
+        seen = [self.table.peek(*pair, now) for pair in zip(args.keys, slots, strict=True)]
+        versions, left = zip(*seen, strict=True)
+        return Status.OK, Peeked(versions, left, bytes(len(versions))), b""
+
+    # --- other nodes, and other processes of this one -------------------------------------------
+
+    def _query(self, node: str, slot: int, now: float) -> None:
+        def finish(reply: Reply | None, now: float) -> None:
+            if reply is not None and isinstance(reply.fields, Locks):
+                self.table.receive(reply.fields, now)
+
+        self._peers.send(node, Kind.LOCKS_QUERY, LocksQuery(slot), b"", finish, now)
+
+    def saved(self, now: float, wall: WallClock) -> bytes:
+        """The encoded lock records, which a clean stop leaves for this node's next process."""
+        report, at = self.table.for_successor(now)
+        return cbor2.dumps([wall.stamp(at), *(getattr(report, f.name) for f in fields(report))])
+
+    def restore(self, saved: bytes, now: float, wall: WallClock) -> None:
+        plain_stamp, *plain_report = cbor2.loads(saved)
+        stamp, report = Stamp(*plain_stamp), Locks(*plain_report)
+        if not wall.is_same_boot(stamp, now):
+            report = _with_doubt(report)
+        self.table.succeed(report, stamp.monotonic + wall.shift_s(stamp, now), now)
+
+
+def _with_doubt(report: Locks) -> Locks:
+    """The report with each slot that has a lock in doubt, as after a crash. A wrong wall clock may
+    have ended those locks early, so their holders get the time to put them back."""
+    locked = set(map(slot_of, report.keys))
+    rows = zip(report.slots, report.clear_ms, strict=True)
+    return replace(report, clear_ms=tuple([0 if slot in locked else ms for slot, ms in rows]))
+
+
+def _is_well_formed(args: Store) -> bool:
+    if args.mode == Mode.REPLACE:
+        return len(args.ttls) == len(args.keys) and set(args.sizes) == {CLAIM.size}
+    is_one = args.sizes in ((0,), (CLAIM.size,))
+    return args.mode != Mode.SET and is_one and (args.ttls[0] or 0.0) > 0
+
+
+class LockTable:
+    """The locks of this node's slots. After a slot has moved here, the table grants no lock that an
+    earlier owner may have granted to another client.
+
+    ``next_version`` returns growing versions. ``query`` asks a member for a lock report that
+    includes a given slot; the answer goes to `receive`. Times are monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        view: MapView,
+        next_version: Callable[[], int],
+        query: Callable[[str, int, float], object],
+    ) -> None:
+        self._view, self._next_version, self._query = view, next_version, query
+        self._me = Member(node, "")  # with the incarnation of this process, once it has one
+        self._shown = ""  # this node's incarnation in the map, of whichever process
+        self._records = Records()
+        self._gained: dict[int, int] = {}  # this node's slots, each with that ring version
+        self._unserved: set[int] = set()
+        self._held_up_s, self._held_up_at = 0.0, -inf  # in all, and when last; see `held_up`
+        # These two are times of `_serving_time`.
+        self._served = [inf] * SLOTS  # since when
+        self._since = [inf] * SLOTS  # since when no change of a lock is unknown; see `prepare`
+        self._open: dict[int, dict[bytes, Held]] = {}
+        self._counts = Counter[int]()  # of the locks in open slots, by application
+        self._slot_counts = defaultdict[int, Counter[int]](Counter)
+        self._admitted: Admitted | None = None  # None: there are no credentials
+        self._unreviewed: dict[int, frozenset[int]] = {}  # slots, each with `Admitted.replaced`
+        self._queries: dict[str, tuple[int, float, float]] = {}  # slot, first and last time
+        self._inherited: tuple[Locks, float] | None = None  # from an earlier process, and its time
+        self._is_stopped = False
+        self._last_reports: dict[str, Locks] = {}  # of the members that are stopping
+        self._sweep_at, self._swept = -inf, 0
+        self.refused = 0  # locks that an unknown client may have held
+
+    @property
+    def count(self) -> int:
+        return self._counts.total()
+
+    def keys(self, slot: int, now: float) -> list[bytes]:
+        """The locks that are held in a slot, as far as this node has been asked about them."""
+        return list(alive(self._open[slot], now)) if slot in self._open else []
+
+    # --- requests, each after `prepare` ---------------------------------------------------------
+
+    def add(
+        self, key: bytes, slot: int, holder: int, ttl: float, now: float, application: int = TRUSTED
+    ) -> int | None:
+        """Take a lock and return its version, also if ``holder`` already has the lock. REFUSED if
+        another client holds it or the slot is in doubt; None if there is no room for it."""
+        if (held := self._find(key, slot, now)) is not None:
+            return held.version if holder and held.holder == holder else REFUSED
+        if self._is_in_doubt(slot, now):
+            self.refused += 1
+            return REFUSED
+        if not self._has_room(slot, application):
+            return None
+        return self._put(key, slot, Held(self._next_version(), holder, now + ttl, application))
+
+    def extend(
+        self,
+        key: bytes,
+        slot: int,
+        version: int,
+        ttl: float,
+        now: float,
+        application: int = TRUSTED,
+    ) -> int:
+        """The new version; REFUSED unless the lock is known here with that version."""
+        held = self._find(key, slot, now)
+        if held is None or held.version != version:
+            return REFUSED
+        return self._put(key, slot, Held(self._next_version(), held.holder, now + ttl, application))
+
+    def renew(self, key: bytes, slot: int, own: Held, may_put_back: bool, now: float) -> int:
+        """Renew the lock ``own``, as its holder knows it, and return the version, or REFUSED.
+
+        While the slot is in doubt, a holder may put back a lock that this node does not know. If
+        two holders do so, the higher version wins.
+        """
+        held = self._find(key, slot, now)
+        if held is not None and held.holder == own.holder:
+            if own.version < held.version:  # extended since this renewal was sent
+                return held.version
+            return self._put(key, slot, own if own.expires > held.expires else held)
+        has_place = held.version < own.version if held else self._has_room(slot, own.application)
+        is_taken = may_put_back and has_place and self._is_in_doubt(slot, now)
+        return self._put(key, slot, own) if is_taken else REFUSED
+
+    def release(self, key: bytes, slot: int, matches: Callable[[Held], bool], now: float) -> int:
+        """The version of the lock that was released, else REFUSED."""
+        # This opens a slot that is in doubt:
+        # 1. The last owner is frozen and voted out, so its report is missing.
+        # 2. The holder releases its lock here, where it is not known.
+        # 3. The last owner wakes up and reports. Opened from that record, the slot would have the
+        #    lock again, for its whole TTL.
+        locks, held = self._open.setdefault(slot, {}), self._find(key, slot, now)
+        if held is None or not matches(held):
+            return REFUSED
+        self._count(slot, locks.pop(key), -1)
+        return held.version
+
+    def peek(self, key: bytes, slot: int, now: float) -> tuple[int, float]:
+        """Version and seconds left; IN_DOUBT while it may have a holder; (0, 0.0) if it is free."""
+        if (held := self._find(key, slot, now)) is not None:
+            return held.version, held.expires - now
+        if self._is_in_doubt(slot, now):
+            return IN_DOUBT, self._since[slot] + LOCK_GRACE_S - self._serving_time(now)
+        return 0, 0.0
+
+    def _find(self, key: bytes, slot: int, now: float) -> Held | None:
+        held = self._open.get(slot, {}).get(key)
+        return held if held is not None and held.expires > now else None
+
+    def _put(self, key: bytes, slot: int, held: Held) -> int:
+        locks = self._open.setdefault(slot, {})
+        if key in locks:
+            self._count(slot, locks[key], -1)
+        locks[key] = held
+        self._count(slot, held, 1)
+        return held.version
+
+    def _count(self, slot: int, held: Held, change: int) -> None:
+        for counts in self._counts, self._slot_counts[slot]:
+            counts[held.application] += change
+            if not counts[held.application]:
+                del counts[held.application]
+
+    def _set_locks(self, slot: int, locks: dict[bytes, Held]) -> None:
+        """Open a slot with these locks, in place of any that it has."""
+        self._open[slot] = locks
+        self._counts -= self._slot_counts[slot]
+        self._slot_counts[slot] = Counter([held.application for held in locks.values()])
+        self._counts += self._slot_counts[slot]
+
+    def _is_in_doubt(self, slot: int, now: float) -> bool:
+        return self._serving_time(now) - self._since[slot] < LOCK_GRACE_S
+
+    def _has_room(self, slot: int, application: int) -> bool:
+        is_free_here = may_take(self._slot_counts[slot], application, MAX_REPORTED)
+        return is_free_here and may_take(self._counts, application, MAX_LOCKS)
+
+    # --- revocation -----------------------------------------------------------------------------
+
+    def keep_only(self, admitted: Admitted) -> None:
+        """End the locks that these credentials could not take. All at once would stall the shard,
+        so a slot is reviewed by a sweep, or before its next request."""
+        self._admitted = admitted
+        for slot in range(SLOTS):
+            self._unreviewed[slot] = admitted.replaced.union(self._unreviewed.get(slot, ()))
+
+    def _review(self, slot: int, now: float) -> int:
+        """Apply `keep_only` to a slot and its record. Returns how many locks they have."""
+        replaced = self._unreviewed.pop(slot)
+        record = self._records.of[slot]
+        self._records.of[slot] = record._replace(locks=self._reviewed(record.locks, replaced, now))
+        if locks := self._open.get(slot, {}):
+            self._set_locks(slot, self._reviewed(locks, replaced, now))
+        return len(record.locks) + len(locks)
+
+    def _reviewed(
+        self, locks: Mapping[bytes, Held], replaced: Container[int], now: float
+    ) -> dict[bytes, Held]:
+        """The locks, of which those of revoked credentials can no longer be renewed, and last for
+        at most LOCK_GRACE_S."""
+        # They must not end at once:
+        # 1. A holder renews its lock. It may now rely on it for LOCK_GRACE_S (`Hold.safe_until`).
+        # 2. Its credential is revoked. Its connections are closed, so nobody can tell it.
+        # 3. Another client would get the lock while the first is still sure that it has it.
+        reviewed = dict(locks)
+        if (admitted := self._admitted) is None:
+            return reviewed
+        for key, held in locks.items():
+            if held.application in replaced or not admitted.may_write(held.application, key):
+                expires = min(held.expires, now + LOCK_GRACE_S)
+                reviewed[key] = Held(held.version, 0, expires, held.application)
+        return reviewed
+
+    # --- what earlier owners granted ------------------------------------------------------------
+
+    def prepare(self, slot: int, now: float) -> bool:
+        """Load the locks that earlier owners granted in a slot, before a request uses the slot.
+        Returns False while members are still being asked.
+
+        If the locks cannot be known, the slot is in doubt. It then stays unopened until a lock
+        changes, because a member that was only frozen may still send its report.
+        """
+        if slot in self._unreviewed:
+            self._review(slot, now)
+        if slot in self._open:
+            return True
+        self._served[slot] = min(self._served[slot], self._serving_time(now))
+        record, needed = self._records.of[slot], self._needed(slot, now)
+        if needed is None:
+            return False
+        clear_s = record.clear_s if record.through >= needed else 0.0
+        self._since[slot] = self._served[slot] - clear_s
+        if record.exact >= needed:
+            self._set_locks(slot, self._reviewed(record.locks, (), now))
+        return True
+
+    def _needed(self, slot: int, now: float) -> int | None:
+        """The map version up to which a record must reach to have all locks of the slot. Asks the
+        members that have not reported, and returns None while waiting for them."""
+        gained, records = self._gained.get(slot, EVER), self._records
+        if records.of[slot].exact >= gained:
+            return gained
+        others = [member for member in self._view.map.members if member.id != self._me.id]
+        forgotten = {member.id: records.forgotten_by(member, slot, gained) for member in others}
+        silent = [node for node, version in forgotten.items() if version is None]
+        for node in silent:
+            self._queries.setdefault(node, (slot, now, -inf))
+        self._query_due(now)
+        if any(now - self._queries[node][1] < TIMEOUT_S for node in silent):
+            return None
+        versions = [gained if version is None else version for version in forgotten.values()]
+        return min(gained, max([records.forgot, *versions]))
+
+    def _query_due(self, now: float) -> None:
+        for node, (slot, first, last) in list(self._queries.items()):
+            if node not in self._view.others_up:
+                del self._queries[node]
+            elif now - last >= ASK_S:
+                self._queries[node] = slot, first, now
+                self._query(node, slot, now)
+
+    def receive(self, report: Locks, now: float) -> None:
+        """Merge a report. A process that the map does not show may be of another cluster."""
+        member = self._view.map.member(report.node)
+        if member is None or not member.process or member.process != process_of(report.incarnation):
+            return
+        self._records.receive(report, now)
+        if report.version == EVER and member.state is NodeState.UP:
+            self._last_reports[member.id] = report
+        if (query := self._queries.get(member.id)) is not None:
+            gained = self._gained.get(query[0])
+            if gained is None or self._records.forgotten_by(member, query[0], gained) is not None:
+                del self._queries[member.id]
+
+    def to_pass_on(self) -> list[tuple[str, Locks]]:
+        """The last reports of members that have left, each with a member that it did not reach."""
+        # 1. A stops, and reports to the members in its map.
+        # 2. B joins a moment later, in a map that A never applies.
+        # 3. A's stop is committed and B gains its slots, but can no longer ask A. It would have to
+        #    doubt their locks as after a crash.
+        up = [member for member in self._view.map.members if member.id in self._view.others_up]
+        left = sorted(self._last_reports.keys() - set(self._view.others_up))
+        return [
+            (member.id, report)
+            for report in map(self._last_reports.pop, left)
+            for member in up
+            if member.since_version >= max(report.exact, default=0)
+        ]
+
+    def report(self, now: float, wanted: int | None = None) -> Locks:
+        """The records that fit into a message, with that of the slot ``wanted``."""
+        slots = self._records.page([s for s in range(SLOTS) if s not in self._open], wanted)
+        version = EVER if self._is_stopped else self._view.version
+        return self._records.report(self._me, version, slots, now)
+
+    def stop(self, now: float) -> None:
+        """Turn the locks of all owned slots into records: this process changes no more locks."""
+        self._is_stopped = True
+        for slot, gained in self._gained.items():
+            self._close(slot, gained, self._view.version + 1, now)
+
+    def for_successor(self, now: float) -> tuple[Locks, float]:
+        """All records after `stop`, and their time, for this node's next process. A process that
+        never joined passes on the records that it inherited."""
+        return self._inherited or (self._records.report(self._me, EVER, range(SLOTS), now), now)
+
+    def succeed(self, report: Locks, reported_at: float, now: float) -> None:
+        """Take the records that an earlier process saved. They are used only after this process has
+        joined, because only the map can tell whether another process ran in between."""
+        self._inherited = report, min(reported_at, now)
+        if self._me.incarnation:
+            self._inherit()
+
+    def _inherit(self) -> None:
+        left, self._inherited = self._inherited, None
+        if left is not None and process_of(left[0].incarnation) == self._view.predecessor != "":
+            self._records.merge(*left)
+            self._records.forgot = left[0].forgot
+
+    # --- the map and time -----------------------------------------------------------------------
+
+    def use_map(self, ownership: SlotOwnership, now: float) -> bool:
+        """Take a map in which slots may have moved. True if the other members need a `report`: a
+        slot was lost, or this node has rejoined and may have reached nobody when it lost its
+        slots."""
+        me, before, shown = self._view.me, self._gained, self._shown
+        self._shown = me.incarnation if me is not None else ""
+        if me is not None and me.incarnation == ownership.incarnation != "":
+            self._joined(me)
+        self._gained = _gained(ownership.slots, ownership.gained)
+        for slot, gained in before.items() - self._gained.items():
+            # Not the new version: maps may have been skipped, in which another served the slot.
+            self._close(slot, gained, self._view.previous.version + 1, now)
+        for slot, _ in self._gained.items() - before.items():
+            self._served[slot] = inf
+            self._unserved.add(slot)
+        self._records.keep_reports_of(self._view.map.members)
+        self._queries.clear()
+        return bool(before.keys() - self._gained.keys()) or shown not in ("", self._shown)
+
+    def _joined(self, me: Member) -> None:
+        is_first, self._me = not self._me.incarnation, me
+        if not is_first:
+            return
+        old, new = self._view.previous, self._view.map
+        is_newcomer = new.follows(old) and old.member(me.id) is None
+        self._records.forgot = 0 if is_newcomer else me.since_version
+        if new.founded == me.incarnation:
+            self._records.of = [SlotRecord(me.since_version, {}, me.since_version, inf)] * SLOTS
+        self._inherit()
+
+    def _close(self, slot: int, gained: int, version: int, now: float) -> None:
+        """Make the record of a slot that this node gives up, for the next owner. From map version
+        ``gained`` up to ``version``, only this node can have changed the slot's locks."""
+        record, at = self._records.of[slot], self._serving_time(now)
+        served_s, self._served[slot] = max(at - self._served[slot], 0.0), inf
+        if slot in self._open:
+            record = SlotRecord(version, self._open.pop(slot), version, at - self._since[slot])
+            self._counts -= self._slot_counts.pop(slot, Counter())
+        if gained <= record.exact < version:
+            record = record._replace(exact=version)
+        if gained <= record.through < version:
+            record = record._replace(through=version, clear_s=record.clear_s + served_s)
+        elif record.through < gained and served_s >= LOCK_GRACE_S:
+            record = record._replace(through=version, clear_s=served_s)
+        self._records.of[slot] = record
+
+    def handoff_completed(self, now: float) -> None:
+        """Start the grace period of the gained slots: no other node changes their locks now."""
+        while self._unserved:
+            slot = self._unserved.pop()
+            self._served[slot] = min(self._served[slot], self._serving_time(now))
+
+    def held_up(self, since: float, now: float) -> None:
+        """This node was frozen, or refused writes. No holder could put its lock back meanwhile, so
+        that time does not count towards the end of a doubt."""
+        self._held_up_s += now - max(since, self._held_up_at)
+        self._held_up_at = now
+
+    def _serving_time(self, now: float) -> float:
+        """A clock that stands still while this node is `held_up`."""
+        return now - self._held_up_s
+
+    def tick(self, now: float) -> None:
+        self._query_due(now)
+        if now < self._sweep_at:
+            return
+        self._sweep_at = now + SWEEP_S
+        for _ in range(SWEEP_SLOTS):
+            self._swept = slot = (self._swept + 1) % SLOTS
+            self._records.sweep(slot, now)
+            if self._open.get(slot):
+                self._set_locks(slot, alive(self._open[slot], now))
+        reviewed = 0
+        while self._unreviewed and reviewed < REVIEWED_LOCKS:
+            reviewed += self._review(next(iter(self._unreviewed)), now)
+
+
+def _gained(slots: Sequence[int], gained: Sequence[int]) -> dict[int, int]:
+    return {slot: gained[slot] for slot in range(SLOTS) if slots[slot] != SlotState.NOT_MINE}
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """A granted lock. ``holder``: a number that the client chose before it asked; 0: none."""
+
+    version: int
+    holder: int
+    expires: float
+    application: int = TRUSTED
+
+
+class SlotRecord(NamedTuple):
+    """What is known of one slot's locks.
+
+    ``exact``: ``locks`` reflects every change made under maps before this version.
+    ``through``, ``clear_s``: under maps before version ``through``, no change is unknown from the
+        last ``clear_s`` seconds in which the slot was served.
+    The two versions differ once an owner without a record has served for a whole grace period.
+    """
+
+    exact: int
+    locks: Mapping[bytes, Held]
+    through: int
+    clear_s: float
+
+
+class _Report(NamedTuple):
+    process: str
+    version: int
+    forgot: int
+    slots: frozenset[int]
+
+
+class Records:
+    """What a node knows of the locks of slots that it does not serve, and when that is all.
+
+    Each node keeps the newest `SlotRecord` of each slot that it has made or received. A record is
+    dated by a map version, and is the truth for a later owner if no change of a lock can lie in
+    between:
+
+        it reaches up to the version at which that owner gained the slot (the usual move), or
+        all members have reported, and none has forgotten anything after it (a whole restart)
+
+    Members report when they lose slots, when they stop, and when they are asked. A process that
+    stops cleanly leaves its report to the next one, so only a crash makes a node forget.
+
+    ``forgot``: under maps before this version, this node may have changed locks that it does not
+    remember. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self.of = [SlotRecord(0, {}, 0, 0.0)] * SLOTS
+        self.forgot = EVER
+        self._reports: dict[str, _Report] = {}
+
+    def forgotten_by(self, member: Member, slot: int, gained: int) -> int | None:
+        """The version before which this member may have made changes in the slot that no record
+        here has; None: it runs, and has not reported since version ``gained``."""
+        report = self._reports.get(member.id)
+        is_current = report is not None and report.process == member.process
+        if report and is_current and slot in report.slots and report.version >= gained:
+            return report.forgot
+        return None if member.state is NodeState.UP else member.since_version
+
+    def keep_reports_of(self, members: Iterable[Member]) -> None:
+        self._reports = {m.id: self._reports[m.id] for m in members if m.id in self._reports}
+
+    def receive(self, report: Locks, now: float) -> None:
+        """Merge a member's report, if there is room for it."""
+        kept = sum([len(record.locks) for record in self.of])
+        if kept + len(report.keys) <= MAX_KEPT and _is_consistent(report):
+            self.merge(report, now)
+            process, slots = process_of(report.incarnation), frozenset(report.slots)
+            known = self._reports.get(report.node)
+            if known is not None and (known.process, known.version) == (process, report.version):
+                slots |= known.slots  # another page: one request may need several at once
+            self._reports[report.node] = _Report(process, report.version, report.forgot, slots)
+
+    def merge(self, report: Locks, reported_at: float) -> None:
+        """Keep the newer records. The time since ``reported_at`` counts against the locks."""
+        locks = _by_slot(report, reported_at)
+        rows = zip(report.slots, report.exact, report.through, report.clear_ms, strict=True)
+        for slot, exact, through, clear_ms in rows:
+            if exact > self.of[slot].exact:
+                self.of[slot] = self.of[slot]._replace(exact=exact, locks=locks.get(slot, {}))
+            if through > self.of[slot].through:
+                clear_s = inf if clear_ms >= EVER else clear_ms / 1000
+                self.of[slot] = self.of[slot]._replace(through=through, clear_s=clear_s)
+
+    def page(self, slots: Sequence[int], wanted: int | None) -> list[int]:
+        """The slots to put into one report: the page that has ``wanted``, or else the page with the
+        newest record. Pages share no locks, so few queries fetch them all."""
+        pages: list[list[int]] = [[]]
+        room = MAX_REPORTED
+        for slot in sorted(slots, key=lambda slot: -self.of[slot].exact):
+            if (count := len(self.of[slot].locks)) > room:
+                pages.append([])
+                room = MAX_REPORTED
+            pages[-1].append(slot)
+            room -= count
+        chosen = set(next((page for page in pages if wanted in page), pages[0]))
+        return [slot for slot in slots if slot in chosen or not self.of[slot].locks]
+
+    def report(self, me: Member, version: int, slots: Iterable[int], now: float) -> Locks:
+        slots = tuple(slots)
+        records = [self.of[slot] for slot in slots]
+        locks = [pair for record in records for pair in record.locks.items()]
+        return Locks(
+            node=me.id,
+            incarnation=me.incarnation,
+            version=version,
+            forgot=self.forgot,
+            slots=slots,
+            exact=tuple([record.exact for record in records]),
+            through=tuple([record.through for record in records]),
+            clear_ms=tuple([_ms(record.clear_s) for record in records]),
+            keys=tuple([key for key, _ in locks]),
+            versions=tuple([held.version for _, held in locks]),
+            holders=tuple([held.holder for _, held in locks]),
+            # Rounded up: the next owner must not treat a held lock as expired.
+            left_ms=tuple([_ms(held.expires - now + 0.001) for _, held in locks]),
+            applications=tuple([held.application for _, held in locks]),
+        )
+
+    def sweep(self, slot: int, now: float) -> None:
+        if self.of[slot].locks:
+            self.of[slot] = self.of[slot]._replace(locks=alive(self.of[slot].locks, now))
+
+
+def alive(locks: Mapping[bytes, Held], now: float) -> dict[bytes, Held]:
+    return {key: held for key, held in locks.items() if held.expires > now}
+
+
+def _ms(seconds: float) -> int:
+    return EVER if seconds > 2 * MAX_TTL_S else int(seconds * 1000) if seconds > 0 else 0
+
+
+def _is_consistent(report: Locks) -> bool:
+    of_slots = {*map(len, (report.slots, report.exact, report.through, report.clear_ms))}
+    of_locks = {*map(len, (report.keys, report.versions, report.holders, report.left_ms))}
+    of_locks.add(len(report.applications or report.keys))
+    return len(of_slots) == len(of_locks) == 1 and all(0 <= slot < SLOTS for slot in report.slots)
+
+
+def _by_slot(report: Locks, reported_at: float) -> dict[int, dict[bytes, Held]]:
+    slots: dict[int, dict[bytes, Held]] = {}
+    applications = report.applications or [TRUSTED] * len(report.keys)
+    columns = report.keys, report.versions, report.holders, report.left_ms, applications
+    for key, version, holder, left_ms, application in zip(*columns, strict=True):
+        expires = reported_at + min(left_ms / 1000, MAX_TTL_S)
+        slots.setdefault(slot_of(key), {})[key] = Held(version, holder, expires, application)
+    return slots

@@ -1,0 +1,102 @@
+"""The stale-read auditor: compares replicas with their owners, a few keys at a time, for ever.
+
+    copies of a slot   --Peek--> owner: its versions --older here, still?--> counted as stale
+
+An owner answers for a key only when all replicas have confirmed the value in that answer. So a
+replica that is older when the answer arrives, under the same map, is a broken promise and not a
+race: the count must stay 0. A key that the owner does not have proves nothing, because it may have
+been evicted there. Deleted values that survive in a replica are therefore not found here; the
+simulation looks for those.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from tiercluster.cluster.protocol.messages import Kind, Peek, Peeked, Reply, Status
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.tiers.entry import Entry
+
+from .replica_state import ReplicaState
+
+PERIOD_S = 1.0
+KEYS = 64  # checked per period
+
+
+class Auditor:
+    """Checks in production that this node's replicas are not stale (invariant I4). ``checked``
+    counts the entries compared, and ``stale`` those older than the owner's, which must be none."""
+
+    def __init__(
+        self, view: MapView, store: EntryStore, replica_state: ReplicaState, peers: PeerRequests
+    ) -> None:
+        self._store = store
+        self._replica_state = replica_state
+        self._peers = peers
+        self._view = view
+        self._slot = 0
+        self._due = 0.0
+        self.checked = self.stale = 0
+
+    def tick(self, now: float) -> None:
+        """Audit a few more entries, once in each PERIOD_S."""
+        if now < self._due:
+            return
+        self._due = now + PERIOD_S
+        if not self._view.map.is_replicating:
+            return
+        for owner, entries in self._next_entries(now).items():
+            self._audit(owner, entries, now)
+
+    def _next_entries(self, now: float) -> dict[str, list[Entry]]:
+        """Choose the next sample to audit, grouped by the owner to ask: up to KEYS visible entries
+        in hot, from the next replicated slot that has any."""
+        owner_of, directory = self._replica_state.owner_of, self._store.directory
+        found: defaultdict[str, list[Entry]] = defaultdict(list)
+        count = 0
+        for _ in range(SLOTS):
+            self._slot = (self._slot + 1) % SLOTS
+            slot = self._slot
+            for entry in () if directory.owned[slot] else directory.entries(slot):
+                if self._store.is_visible(entry.key, slot, now):
+                    found[owner_of(slot)].append(entry)
+                    count += 1
+                    if count >= KEYS:
+                        return found
+            if count:
+                return found
+        return found
+
+    def _audit(self, owner: str, entries: list[Entry], now: float) -> None:
+        """Ask the owner for its versions of these entries. The answer counts only if both nodes had
+        the same map throughout, because otherwise this node may have ceased to be a replica."""
+        if not owner:
+            return
+        under = self._view.version
+
+        def finish(reply: Reply | None, now: float) -> None:
+            if reply is None or reply.status is not Status.OK or self._view.version != under:
+                return
+            if reply.map_version == under and isinstance(reply.fields, Peeked):
+                self._compare(entries, reply.fields.versions, now)
+
+        keys = tuple(entry.key for entry in entries)
+        self._peers.send(owner, Kind.PEEK, Peek(keys), b"", finish, now)
+
+    def _compare(self, asked: list[Entry], versions: tuple[int, ...], now: float) -> None:
+        """Count the entries that are older than the owner's. One that has changed or become
+        invisible since the question proves nothing."""
+        for entry, owners in zip(asked, versions, strict=False):
+            slot = slot_of(entry.key)
+            if self._store.directory.get(entry.key, slot) != entry:
+                continue
+            if not self._store.is_visible(entry.key, slot, now):
+                continue
+            self.checked += 1
+            self.stale += entry.version < owners
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return ("copies_audited", self.checked), ("copies_stale", self.stale)

@@ -1,0 +1,282 @@
+"""Backfill: a slot's owner copies entries to a holder that lacks them (`Completeness`).
+
+    for a replica that asks:  what it has (`check`) --> a page of the other keys --> into its stream
+    for itself:               a page of the replicas' keys --> those that it lacks --> stored
+
+Keys and entries are looked up as for a client, so an owner that is incomplete itself passes on what
+its other replicas have. Writes made meanwhile reach a replica through the same stream. The receiver
+sets the pace: a page waits while too much is unconfirmed, or the receiver's disk is busy.
+
+A *position* is a key's place in an order that all nodes share (`entries.walk`), and a *page* is the
+keys between two positions.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+
+from tiercluster.cluster.protocol.messages import Pressure
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.common.blocks import Record
+from tiercluster.node.failover.tier_health import NOT_LIVE
+from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
+from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.store.entries.key_hashes import WORD_BITS
+from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
+from tiercluster.node.store.entries.store import OUT, EntryStore, Fetched, Found, Keys, Unknown
+from tiercluster.node.store.entries.tiering import Tiering
+from tiercluster.node.store.entries.walk import END, Listing, Walk
+from tiercluster.node.store.tiers.entry import GONE, REMOTE
+
+from .check import Check, Checks, Same
+from .replica_reads import ReplicaReads
+from .sender import ReplicationSender
+
+MAX_AHEAD_BYTES = 4 * 2**20  # unconfirmed in the stream, so that writes do not wait long
+OUTAGE_S = 30.0  # a tier that is out may have the only copies, and is waited for this long
+PAUSE_S = 0.05  # after a page that could not be read
+
+_SELF = ""  # the node of the job in which the owner backfills itself
+
+
+@dataclass(slots=True, eq=False)
+class _BackfillJob:
+    """The progress of one node's backfill, which goes through the slots page by page.
+
+    - ``tickets``: the slots still to do, each with the ticket of its request.
+    - ``page``: the slots of the current page, which ends at ``position``.
+    - ``keys``: the keys of that page that are still to be copied.
+    - ``seen``: records that the listing has read from disk, so that the lookup need not read them
+      again.
+    - ``check``: what the replica already has of this page, and perhaps of the next ones.
+    """
+
+    node: str
+    epoch: int  # of the stream
+    tickets: dict[int, int] = field(default_factory=dict)
+    page: list[int] = field(default_factory=list)
+    position: int = 0
+    keys: Keys = field(default_factory=list)
+    seen: Fetched = field(default_factory=dict)
+    check: Check | None = None
+    is_busy: bool = False
+    due: float = 0.0
+
+
+class Backfill:
+    """Runs the backfills of the slots that this node owns, at most one for each node. ``entries``
+    and ``bytes`` count what was copied, in either direction."""
+
+    def __init__(
+        self,
+        store: EntryStore,
+        tiering: Tiering,
+        lookup: Lookup,
+        walk: Walk,
+        replicas: ReplicaReads,
+        sender: ReplicationSender,
+        checks: Checks,
+    ) -> None:
+        self._store = store
+        self._completeness = store.completeness
+        self._tiering = tiering
+        self._lookup = lookup
+        self._walk = walk
+        self._replicas = replicas
+        self._sender = sender
+        self._checks = checks
+        self._jobs: dict[str, _BackfillJob] = {}
+        self._no_outage_at = 0.0  # when no tier with entries was out
+        self.entries = self.bytes = 0
+
+    def begin(self, node: str, slots: tuple[int, ...], ticket: int) -> None:
+        """Schedule the copying of these slots to ``node``; `tick` does the work. Slots that are
+        partly sent keep their older ticket."""
+        epoch = self._sender.epoch(node)
+        job = self._jobs.get(node)
+        if job is None or job.epoch != epoch:
+            job = self._jobs[node] = _BackfillJob(node, epoch)
+        # A ticket says which losses a backfill makes up for:
+        # 1. A node asks for a slot, and gets the first half of its entries.
+        # 2. It loses a tier, with some of them, and asks again with a newer ticket.
+        # 3. The second half arrives. With the newer ticket the slot would count as complete.
+        begun = job.page, job.check.offered if job.check else ()
+        job.tickets.update(dict.fromkeys(set(slots).difference(*begun), ticket))
+        self._sender.note_room(node)
+
+    def stop(self) -> None:
+        """Abandon all backfills, as when the holders have changed. Those who still lack entries
+        will ask again."""
+        self._jobs.clear()
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._jobs
+
+    def is_ready(self, now: float) -> bool:
+        """Whether a backfill can take a step now, so that the shard should not sleep."""
+        return any(self._is_due(job, now) for job in self._jobs.values())
+
+    def gives_up(self, now: float) -> bool:
+        """Whether to go on without the entries in this node's failed tiers, because backfills have
+        waited long enough for those tiers."""
+        return now > self._no_outage_at + OUTAGE_S
+
+    def _pressure(self, job: _BackfillJob) -> int:
+        """The `Pressure` flags of the node that receives the copies: a replica, or this node."""
+        return self._sender.pressure_of(job.node) if job.node else self._tiering.pressure
+
+    def _is_due(self, job: _BackfillJob, now: float) -> bool:
+        """Whether the job may take a step: its last one has ended, and the receiver keeps up."""
+        is_waiting = job.is_busy or now < job.due or self._pressure(job) & Pressure.BUSY
+        return not is_waiting and self._sender.backlog(job.node) < MAX_AHEAD_BYTES
+
+    def tick(self, now: float) -> None:
+        """Take one step of each backfill. Drop those that are done, whose stream has ended, or
+        whose receiver has no room."""
+        live = self._store.tier_health.live
+        if not any(self._store.count(place) for place, one in enumerate(live) if one == NOT_LIVE):
+            self._no_outage_at = now
+        if self._completeness.incomplete and _SELF not in self._jobs:
+            self._begin_own(now)
+        for node, job in list(self._jobs.items()):
+            is_cut = node and not 0 < job.epoch == self._sender.epoch(node)
+            if is_cut or not job.tickets or self._pressure(job) & Pressure.NO_ROOM:
+                del self._jobs[node]
+            elif self._is_due(job, now):
+                job.is_busy = True
+                (self._fetch if job.keys else self._list)(job, now)
+
+    def _begin_own(self, now: float) -> None:
+        """Start to fetch from the replicas what this node lacks in the slots that it owns."""
+        owned = [
+            slot for slot in self._completeness.incomplete if self._store.directory.owned[slot]
+        ]
+        if not owned:
+            return
+        # Where this node is the only holder, nobody has more than it has.
+        self._completeness.complete([slot for slot in owned if not self._replicas.exist(slot)])
+        if due := set(owned).intersection(self._completeness.due(now)):
+            self.begin(_SELF, tuple(due), self._completeness.ticket)
+
+    def _list(self, job: _BackfillJob, now: float) -> None:
+        """Take the next step in finding out which keys to copy.
+
+        To backfill this node, ask the replicas for a page of their keys. To backfill a replica, ask
+        which versions the replica has, compare those with our disk, and then list the remaining
+        keys."""
+        if not any(slot >= job.position >> WORD_BITS for slot in job.tickets):
+            job.position, job.check = 0, None
+        job.page = sorted(slot for slot in job.tickets if slot >= job.position >> WORD_BITS)
+        check = job.check
+        if not job.node:
+            self._replicas.keys(b"", job.page, job.position, partial(self._listed, job, {}), now)
+        elif check is None or not check.slots.issuperset(job.page):
+            self._checks.ask(job.node, job.page, job.position, partial(self._offered, job), now)
+        elif check.position < check.end:
+            self._checks.compare(check, partial(self._compared, job, check), now)
+        else:
+            listing = Listing(b"", job.page, job.position, False, PORTION, PORTION)
+            listing.gives_up = self.gives_up(now)
+            listing.until, listing.skips = check.end, check.kept
+            self._walk.keys(listing, partial(self._listed, job, listing.fetched), now)
+
+    def _offered(self, job: _BackfillJob, check: Check | None, now: float) -> None:
+        """Save the replica's list of the versions on its disk, so that those entries are not sent
+        again. If no list came, ask again after a pause."""
+        job.check, job.is_busy, job.due = check, False, now if check else now + PAUSE_S
+
+    def _compared(self, job: _BackfillJob, check: Check, same: list[Same], now: float) -> None:
+        """Tell the replica to keep the entries that are current, unless the job was abandoned."""
+        job.is_busy = False
+        if self._jobs.get(job.node) is job:
+            self._checks.vouch(check, same)
+
+    def _listed(
+        self, job: _BackfillJob, seen: Fetched, page: tuple[list[bytes], int] | None, now: float
+    ) -> None:
+        """Start to copy a page of keys; if it could not be listed, try again after a pause."""
+        if page is None or self._jobs.get(job.node) is not job:
+            job.is_busy, job.due = False, now + PAUSE_S
+            return
+        keys, job.position = page
+        job.page = [slot for slot in job.page if slot << WORD_BITS < job.position]
+        job.keys = [(key, slot_of(key)) for key in keys]
+        job.seen = {address: one for address, one in seen.items() if isinstance(one, Record)}
+        self._fetch(job, now)
+
+    def _fetch(self, job: _BackfillJob, now: float) -> None:
+        """Read the values of the page's next keys, from our tiers or from the replicas, so that
+        `_deliver` can copy them."""
+        if not job.node:
+            job.keys = [(key, slot) for key, slot in job.keys if self._lacks(key, slot, now)]
+        act, seen, job.seen = partial(self._deliver, job), job.seen, {}
+        query = Query(job.keys, act, None, now + 2 * TIMEOUT_S, fetched=seen)
+        query.max_bytes, query.shows_out = PORTION_BYTES, True
+        self._lookup.run(query, now)
+
+    def _lacks(self, key: bytes, slot: int, now: float) -> bool:
+        """Whether this node has no readable entry of the key."""
+        place = self._store.place_of(key, slot, now)
+        return place == GONE or not self._store.tier_health.tiers[place].is_readable
+
+    def _deliver(self, job: _BackfillJob, outcomes: list[Outcome], now: float) -> None:
+        """Copy the entries that the lookup has found, except those that the replica already has.
+        Keys whose outcome is unknown stay for the next step."""
+        job.is_busy = False
+        if self._jobs.get(job.node) is not job:
+            return
+        # A tier may fail between the listing of a page and its lookup:
+        # 1. The page has x, which is on our disk. Then the disk fails, and no replica has x.
+        # 2. If x counted as absent, as it does for a client, the slot would be complete without it.
+        # 3. The disk returns, and we hand the slot over to a node that lacks x.
+        # So the backfill begins anew. Its listing waits for the tier, or gives x up.
+        if OUT in outcomes:
+            del self._jobs[job.node]
+            return
+        keys, job.keys, check, same = job.keys, [], job.check, list[Same]()
+        for (key, slot), one in zip(keys, outcomes, strict=True):
+            if isinstance(one, Unknown):
+                job.keys.append((key, slot))
+            elif one is not None and check and check.has(slot, one.version):
+                same.append((slot, one.version, one.expires))
+            elif one is not None and (job.node or one.place == REMOTE):
+                self._copy(job.node, key, slot, one, now)
+        if check:
+            self._checks.vouch(check, same)
+        self._tiering.make_room(now)
+        if not job.keys:
+            self._end_page(job)
+        elif len(job.keys) == len(keys):
+            job.due = now + PAUSE_S
+
+    def _copy(self, node: str, key: bytes, slot: int, found: Found, now: float) -> None:
+        """Send one entry to the replica ``node``, or store the entry here if ``node`` is _SELF."""
+        self.entries += 1
+        self.bytes += len(found.value)
+        if node:
+            self._sender.send_backfill(node, slot, key, *found[:4])
+        else:
+            self._tiering.place_copy(found.record(key), slot, found.expires, now)
+
+    def _end_page(self, job: _BackfillJob) -> None:
+        """Mark the slots that end within this page as complete, here or through the replica's
+        stream."""
+        done = tuple(slot for slot in job.page if slot + 1 << WORD_BITS <= job.position)
+        job.page = job.page[len(done) :]
+        if job.check and job.position >= job.check.end:
+            job.check = None
+        job.position %= END
+        ticket = min(map(job.tickets.pop, done), default=0)
+        if job.node:
+            self._sender.backfilled(job.node, done, ticket)
+        else:
+            self._completeness.complete(done, ticket)
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return (
+            ("backfilled_entries", self.entries),
+            ("backfilled_bytes", self.bytes),
+            ("slots_being_backfilled", sum(len(job.tickets) for job in self._jobs.values())),
+        )

@@ -1,0 +1,193 @@
+"""The check, which keeps a backfill from sending values that the replica still has on disk.
+
+    owner                                         replica
+      |--which versions are on your disk, here?----->|   a page, unchecked entries included
+      |<--these--------------------------------------|
+      |--in the stream: keep these, until then------>|   they are visible from now on
+      |--in the stream: all other entries----------->|
+      |--in the stream: the slot is complete-------->|   what is still unchecked goes
+
+Within a slot a version names one write, and so one key and one value: a slot has one owner in each
+ring, who counts its writes from the ring's version. So "keep" says what a put of that value would
+say, and is ordered with the writes in the same way. No hash and no history of changes is involved.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, islice
+
+from tiercluster.cluster.protocol.messages import (
+    OK,
+    Kind,
+    Offer,
+    ReplicaVersions,
+    Reply,
+    Request,
+)
+from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.node.common.effects import Answer, Origin, Outbox
+from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.store.entries.key_hashes import TAG_BITS, WORD_BITS
+from tiercluster.node.store.entries.lookup import NOT_NOW
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.versions import Versions, spans
+from tiercluster.node.store.entries.walk import END
+
+from .sender import ReplicationSender
+from .stream import Keep
+
+Same = tuple[int, int, float]  # slot, version and expiry of an entry that both nodes have
+
+
+@dataclass(slots=True, eq=False)
+class Check:
+    """The comparison of one page of a replica's disk with the owner's.
+
+    - ``first``, ``end``: the positions in ``slots`` between which the page lies.
+    - ``offered``: by slot, the versions that the replica ``node`` has.
+    - ``position``: how far the owner's disk has been compared with the offer.
+    - ``kept``: the addresses, on the owner's disk, of the entries that need not be sent.
+    """
+
+    node: str
+    slots: frozenset[int]
+    first: int
+    end: int
+    offered: dict[int, set[int]]
+    position: int
+    kept: set[int] = field(default_factory=set)
+
+    def has(self, slot: int, version: int) -> bool:
+        return version in self.offered.get(slot, ())
+
+
+class Checks:
+    """The owner's and the replica's side of a check. ``kept`` counts the entries that owners did
+    not have to send to this node."""
+
+    def __init__(
+        self,
+        store: EntryStore,
+        versions: Versions,
+        sender: ReplicationSender,
+        peers: PeerRequests,
+        outbox: Outbox,
+    ) -> None:
+        self._store = store
+        self._versions = versions
+        self._sender = sender
+        self._peers = peers
+        self._outbox = outbox
+        self.kept = 0
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return ("kept_entries", self.kept), ("slots_unchecked", len(self._store.packed.unchecked))
+
+    # --- the owner --------------------------------------------------------------------------------
+
+    def ask(
+        self,
+        node: str,
+        slots: Sequence[int],
+        first: int,
+        then: Callable[[Check | None, float], None],
+        now: float,
+    ) -> None:
+        """Ask a replica which versions it has on disk, from position ``first`` on. ``then`` gets
+        None if no offer comes."""
+
+        def finish(reply: Reply | None, now: float) -> None:
+            offer = reply.fields if reply else None
+            if not isinstance(offer, Offer):
+                then(None, now)
+                return
+            # An unconfirmed change is sent even if this replica has it, so that it enters the
+            # replica's uncommitted suffix.
+            unconfirmed = self._sender.unconfirmed_versions() if offer.versions else set()
+            versions, runs = iter(offer.versions), zip(offer.slots, offer.counts, strict=False)
+            offered = {slot: set(islice(versions, max(n, 0))) - unconfirmed for slot, n in runs}
+            end = END if offer.slot < 0 else offer.slot << WORD_BITS | offer.word
+            then(Check(node, frozenset(slots), first, end, offered, first if offered else end), now)
+
+        asked = ReplicaVersions(tuple(slots), *divmod(first, 1 << WORD_BITS))
+        if not self._peers.send(node, Kind.REPLICA_VERSIONS, asked, b"", finish, now, TIMEOUT_S):
+            then(None, now)
+
+    def compare(self, check: Check, then: Callable[[list[Same], float], None], now: float) -> None:
+        """Find the entries in the next range of our disk that the replica has too, so that the
+        backfill need not send their values. ``then`` gets the entries that both nodes have at that
+        moment. The backfill looks up all others by their keys."""
+        slots = sorted(check.offered)
+
+        def known(end: int, now: float) -> None:
+            # Only its key could tell whether a prefix delete has ended an entry.
+            marked = {self._store.hashes.namespace_hash(mark.prefix) for mark in self._store.clears}
+            same: list[Same] = []
+            for slot, words in spans(slots, check.position, end):
+                for word, address, expires, version in self._versions.rows(slot, words):
+                    is_visible = expires > now and word >> TAG_BITS not in marked
+                    if is_visible and check.has(slot, version):
+                        same.append((slot, version, expires))
+                        check.kept.add(address)
+            check.position = end
+            then(same, now)
+
+        self._versions.read(slots, check.position, check.end, known, now)
+
+    def vouch(self, check: Check, same: Iterable[Same]) -> None:
+        """Tell the replica to keep these entries, which are current at this moment."""
+        by_slot = defaultdict[int, dict[int, float]](dict)
+        for slot, version, expires in same:
+            by_slot[slot][version] = expires
+        pages = spans(by_slot, check.first, check.end)
+        self._sender.keep(check.node, [Keep(slot, words, by_slot[slot]) for slot, words in pages])
+
+    # --- the replica ------------------------------------------------------------------------------
+
+    def offer(
+        self,
+        request: Request,
+        origin: Origin,
+        may_answer: Callable[[Sequence[int], int], bool],
+        now: float,
+    ) -> Answer | None:
+        """Tell an owner (`ask`) which versions are on a page of our disk, so that its backfill can
+        skip them. None means that the answer follows through the outbox, once the page is read.
+        ``may_answer`` is `ReplicationReceiver.may_answer`."""
+        asked = request.fields
+        assert isinstance(asked, ReplicaVersions)
+        slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
+        if not may_answer(slots, request.map_version) or self._store.is_loading:
+            return NOT_NOW
+        # Offer nothing in slots with divergent writes. Only a put clears that mark, so an entry
+        # that was merely kept would be removed at the end of the backfill.
+        slots = sorted(set(slots) - self._sender.uncommitted.slots_of_divergent_writes())
+        first = asked.slot << WORD_BITS | asked.word
+
+        def known(end: int, now: float) -> None:
+            by_slot = {
+                slot: its
+                for slot, words in spans(slots, first, end)
+                if (its := [row[-1] for row in self._versions.rows(slot, words)])
+            }
+            counts, versions = tuple(map(len, by_slot.values())), tuple(chain(*by_slot.values()))
+            after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
+            self._outbox.answer(origin, (OK, Offer(tuple(by_slot), counts, versions, *after), b""))
+
+        self._versions.read(slots, first, END, known, now)
+        return None
+
+    def keep(self, keep: Keep) -> None:
+        """Make the entries visible that the owner has declared current. If any is gone by now, the
+        slot needs another backfill."""
+        count = self._versions.confirm(*keep)
+        self.kept += count
+        # 1. We offer x. Then the disk evicts it, or fails.
+        # 2. The owner tells us to keep x, and does not send it.
+        # 3. The backfill ends. Unless this counts as a later loss, the slot is complete without x.
+        if count < len(keep.expiries):
+            self._store.completeness.lose((keep.slot,))

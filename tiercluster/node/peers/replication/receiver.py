@@ -1,0 +1,511 @@
+"""The receiving side of replication: this node's copies of slots that others own.
+
+An owner's messages are applied in order, each once (`sender`), and only if both nodes' maps agree
+on the holders. The changes are stored like this node's own entries, but clients cannot read them
+until this node owns the slot.
+
+The receiver also asks the owners for a `backfill` of incomplete slots, except where this node only
+replaces a restarting member (`TemporaryReplicas`). Packed entries from before a gap stay
+*unchecked* until that backfill, which may `check` them:
+
+    unchecked --the owner says that it is current--> visible
+        '--its slot is complete, or is not to be held, or nothing comes for UNCHECKED_S--> removed
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import repeat
+
+from tiercluster.cluster.protocol.codec import values_of
+from tiercluster.cluster.protocol.messages import (
+    CLIENT_ID_BYTES,
+    IDEMPOTENCY_KEY_BYTES,
+    OK,
+    Ack,
+    Confirmed,
+    Counter,
+    Flags,
+    Kind,
+    OpKind,
+    Pressure,
+    Refusal,
+    Replicate,
+    Request,
+    Result,
+    StartBackfill,
+    Status,
+    Stored,
+    Transacted,
+)
+from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, serving_nodes, slots_of
+from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.effects import NOT_KEPT, Answer, Outbox, Remembered, ToPeer
+from tiercluster.node.common.invariants import InvariantError, require
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.store.changes import (
+    BY_KEY,
+    NO_IDEMPOTENCY_KEY,
+    Batch,
+    read_idempotency_key,
+    sets_in,
+)
+from tiercluster.node.store.entries.store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.sweep import Purge
+from tiercluster.node.store.entries.tiering import Tiering
+from tiercluster.node.store.entries.verbs import integer_of
+from tiercluster.node.store.tiers.entry import NEVER
+from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, Tier, TierMap
+
+from .backfill import Backfill
+from .check import Checks
+from .contact import Contact
+from .replica_state import ReplicaState
+from .stream import Clear, Op, keeps_in
+from .uncommitted_suffix import UncommittedSuffix
+
+REQUEST_AGAIN_S = 1.0  # for slots that are still incomplete
+REQUEST_SOON_S = 0.1  # while no messages arrive
+RESTART_S = 90.0  # how long a member is expected back after a clean stop
+BACKFILLED_S = 900.0  # the same, for a member that has rejoined and is backfilling
+UNCHECKED_S = 900.0  # without a step of any backfill; then unchecked entries are given up
+
+_PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
+_BEHIND = "this node has not applied that map yet"
+_OLD_MAP = "the slot assignment has changed since this was sent"
+_OTHER_INCARNATION = "the message is from or for another incarnation"
+_CLOSING = "this node is stopping, and its store is closed"
+_GAP = "messages before this one are missing"
+_ACK = OK, Ack(), b""
+_STALE_BACKFILL = Status.REFUSED, Refusal(_OTHER_INCARNATION), b""
+
+
+@dataclass(slots=True)
+class _Source:
+    """How far one owner's stream has been applied: ``applied`` is the last sequence number."""
+
+    incarnation: str
+    epoch: int
+    applied: int = 0
+
+
+class ReplicationReceiver:
+    """Applies the changes that owners send, and asks them for what is missing.
+
+    - ``is_asking``: a backfill was due at the last tick, so the shard should keep ticking.
+    - ``is_put_off``: some incomplete slots wait for a restarting member instead.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        view: MapView,
+        store: EntryStore,
+        tiering: Tiering,
+        replica_state: ReplicaState,
+        outbox: Outbox,
+        purge: Purge,
+        backfill: Backfill,
+        contact: Contact,
+        uncommitted: UncommittedSuffix,
+        checks: Checks,
+    ) -> None:
+        self._node = node
+        self._store = store
+        self._tiering = tiering
+        self._replica_state = replica_state
+        self._outbox = outbox
+        self._purge = purge
+        self._backfill = backfill
+        self._contact = contact
+        self._uncommitted = uncommitted
+        self._checks = checks
+        self._checks_due = math.inf  # when unchecked entries are given up
+        self._min_epochs = list(replica_state.min_epochs)  # as of the last `use_min_epochs`
+        self.temporary_replicas = TemporaryReplicas(node)
+        self._view = view
+        self._sources: dict[str, _Source] = {}
+        self._request_at = 0.0
+        self.is_asking = self.is_put_off = False
+        self._messages_then = 0  # `_messages` at the last request for a backfill
+        self._messages = self._applied_ops = self._refused = 0
+
+    def use_map(self, now: float) -> None:
+        """Forget the streams of owners that are gone or have restarted, and let the next tick ask
+        for backfills at once."""
+        known = {m.id: m.incarnation for m in self._view.map.members if m.state is NodeState.UP}
+        for node, source in list(self._sources.items()):
+            if known.get(node) != source.incarnation:
+                del self._sources[node]
+        self.temporary_replicas.use_map(self._view.map, now)
+        self._request_at, self.is_asking = 0.0, True
+
+    def use_min_epochs(self) -> None:
+        """Drop the uncommitted suffix of slots whose minimum epoch has changed. Their entries are
+        now invisible, and must not be sent on if this node becomes the owner."""
+        before, self._min_epochs = self._min_epochs, list(self._replica_state.min_epochs)
+        if self._uncommitted:
+            self._uncommitted.pop(
+                {slot for slot, was in enumerate(before) if was != self._min_epochs[slot]}
+            )
+
+    def forget_torn(self) -> None:
+        """Keep half of a transaction from being served after two changes of owner.
+
+        A slot is *torn* if its divergent writes may belong to one transaction, and the new owner
+        has changed the slot since (`uncommitted_suffix`). If that owner goes before its backfill
+        has ended, this method removes the slot's divergent writes."""
+        # 1. A transaction writes x and y. It reaches us but not the other replica B, which takes
+        #    over.
+        # 2. B writes x, or its backfill brings us the earlier x. B dies before its y arrives.
+        # 3. We take over, and would answer with B's x and the transaction's y.
+        if slots := self._uncommitted.slots_left_torn(self._source_of_slot()):
+            # The divergent writes replaced acknowledged entries, which the slots now lack.
+            self._store.completeness.lose(slots & self._uncommitted.slots_of_divergent_writes())
+            self._forget_divergent_writes(slots)
+
+    def _source_of_slot(self) -> Callable[[int], str]:
+        """A function that gives the incarnation of a slot's current owner; "" for none. The
+        uncommitted suffix uses the function to recognize the changes of previous owners."""
+        sources = {member.id: member.incarnation for member in self._view.map.members}
+        return lambda slot: sources.get(self._replica_state.owner_of(slot), "")
+
+    def use_owners(self, now: float) -> None:
+        """Mark the uncommitted changes of previous owners as divergent, and request a backfill of
+        their slots: the new owners may lack those changes."""
+        state = self._replica_state
+        slots = self._uncommitted.mark_divergent(self._source_of_slot())
+        if slots:
+            state.doubt(slots, now)
+            self._store.set_min_epochs(state.min_epochs, state.epoch)
+
+    def release_unchecked(self, now: float) -> None:
+        """Give up the unchecked entries for which no check will come, to free their space."""
+        packed, min_epochs, me = self._store.packed, self._store.directory.min_epochs, self._view.me
+        if not packed.unchecked or self._store.is_sealed:
+            self._checks_due = math.inf
+            return
+        self._checks_due = min(self._checks_due, now + UNCHECKED_S)
+        is_late = now > self._checks_due
+        # A backfilling member may get more slots, or get them back.
+        is_expected = me is not None and me.is_backfilling and not self._view.is_of_predecessor
+        others = {slot for slot in packed.unchecked if min_epochs[slot] == NOBODYS}
+        if is_late or not is_expected:
+            packed.forget_slots(others)
+        packed.unchecked &= set() if is_late else others | self._store.completeness.incomplete
+
+    # --- messages from owners -------------------------------------------------------------------
+
+    def replicate(self, request: Request, now: float, is_closing: bool = False) -> Answer:
+        """Apply a message if it is the next one of its stream. The answer says how far the stream
+        is applied, and why the message was refused if it was. A duplicate is only confirmed."""
+        message = request.fields
+        assert isinstance(message, Replicate)
+        mine = self._replica_state.incarnation
+        # A store that is being closed confirms nothing:
+        # 1. This node stops, and saves the keys that it owns in the store, marked as clean.
+        # 2. One of them moves to A, with this node as its replica, and A writes it.
+        # 3. If we confirmed that, A would acknowledge a write that our store will never have.
+        # 4. All others stop, and our next process serves the old value from the store.
+        why = _CLOSING if is_closing else self._refusal(message, request.map_version, mine)
+        source = self._sources.get(message.node)
+        is_known = source is not None and source.epoch == message.epoch
+        applied = source.applied if source is not None and is_known else 0
+        if not why and message.seq > applied:
+            if message.seq == applied + 1:
+                self._apply(message, request.body, now)
+                applied = message.seq
+            else:
+                why = _GAP
+        if why:
+            self._refused += 1
+        return OK, Confirmed(mine, message.epoch, applied, why, self._tiering.pressure), b""
+
+    def may_answer(self, slots: Sequence[int], version: int) -> bool:
+        """Whether this node may answer an owner's question about these slots: it replicates them,
+        and their holders are the same in its map and in the owner's map of ``version``."""
+        state = self._replica_state
+        is_kept = all(self._node in state.table[slot][1:] for slot in slots)
+        return is_kept and state.since_version <= version <= self._view.version
+
+    def _refusal(self, message: Replicate, version: int, mine: str) -> str:
+        """Why the message must not be applied; "" if it may be. ``version``: of the sender's map.
+        ``mine``: this node's incarnation."""
+        if version > self._view.version:
+            return _BEHIND
+        sender = self._view.map.member(message.node)
+        is_up = sender is not None and sender.state is NodeState.UP
+        if not is_up or sender is None or sender.incarnation != message.incarnation:
+            return _OTHER_INCARNATION
+        if message.to != mine or not mine:
+            return _OTHER_INCARNATION
+        known = self._sources.get(message.node)
+        if known is not None and message.epoch < known.epoch:
+            return _OTHER_INCARNATION
+        # It is not enough that the sender owns the slots now:
+        # 1. A sends a write, which is delayed. A map moves the key to B, who writes it, too.
+        # 2. Another map moves the key back to A, and the delayed message arrives.
+        # 3. It would replace B's acknowledged value with an older one.
+        # From `since_version` on both nodes have the same table, so the slots need no check.
+        return _OLD_MAP if version < self._replica_state.since_version else ""
+
+    def _apply(self, message: Replicate, body: bytes, now: float) -> None:
+        """Apply an accepted message in one step. Its contents come in the order in which the owner
+        queued them: changes of keys, entries to keep, a prefix delete, and the end of a
+        backfill."""
+        source = self._sources.get(message.node)
+        if source is None or source.epoch != message.epoch:
+            require(source is None or source.epoch < message.epoch, "stream epochs only rise")
+            source = self._sources[message.node] = _Source(message.incarnation, message.epoch)
+        if message.seq != source.applied + 1:  # `replicate` has refused or skipped any other
+            raise InvariantError("a stream is applied in order, each message once")
+        source.applied = message.seq
+        self._messages += 1
+        self._replica_state.dedup_window.message_from(message.node, now)
+        # Only a client's write has an idempotency key; those of a backfill are all zeros.
+        if message.idempotency_keys != bytes(len(message.idempotency_keys)):
+            self._replica_state.dedup_window.written_at = now
+        sent_at = min(message.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
+        columns, clear = self._apply_ops(message, body, sent_at, now), None
+        for keep in keeps_in(message, sent_at) if message.kept else ():
+            if 0 <= keep.slot < SLOTS and self._replica_state.owner_of(keep.slot) == message.node:
+                self._checks.keep(keep)
+        if message.kept or message.backfilled:
+            self._checks_due = now + UNCHECKED_S
+        if message.cleared and message.prefix:
+            table = enumerate(self._replica_state.table)
+            its = {s for s, who in table if who[:1] == (message.node,) and self._node in who}
+            slots = sorted(its.intersection(message.cleared))
+            self._purge.clear(message.prefix, slots, message.cleared_version, now)
+            clear = message.prefix, tuple(slots), message.cleared_version
+        if message.position > message.replicated or self._uncommitted:
+            ops = [*map(Op._make, zip(message.kinds, *columns, repeat(NO_IDEMPOTENCY_KEY)))]
+            self._add_to_uncommitted(message, ops, clear)
+        if message.backfilled:
+            self._replica_state.backfilled(message.node, message.backfilled, message.ticket)
+            self._store.packed.unchecked.difference_update(message.backfilled)
+            self._forget_divergent_writes(
+                set(message.backfilled) - self._store.completeness.incomplete
+            )
+        self._tiering.make_room(now)
+
+    def _add_to_uncommitted(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
+        """Remember the message's changes, which another replica may lack if the owner dies. Forget
+        the earlier changes that, according to the message, have reached all replicas."""
+        if self._store.completeness.incomplete:
+            self._uncommitted.tear(message.incarnation, ops)
+        self._uncommitted.add(message.incarnation, message.position, ops, clear)
+        self._uncommitted.mark_replicated(message.incarnation, message.replicated)
+
+    def _forget_divergent_writes(self, slots: set[int]) -> None:
+        """Remove the divergent writes in these slots that the owner has not overwritten. Otherwise
+        this node could later take over, and serve values that the owner never had."""
+        for op in self._uncommitted.pop_divergent_writes(slots):
+            self._store.forget(op.key, op.slot)
+
+    def _apply_ops(self, message: Replicate, body: bytes, sent_at: float, now: float) -> Batch:
+        """Store a message's changes, and record their idempotency keys so that this node recognizes
+        retries if it becomes the owner. Return the changes as columns."""
+        tiering, slots, values = (
+            self._tiering,
+            slots_of(message.keys),
+            values_of(body, message.sizes),
+        )
+        expiries = [NEVER] * len(slots)
+        if message.ttls.count(None) < len(slots):
+            expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.ttls]
+        columns = Batch(slots, message.keys, message.versions, message.flags, expiries, values)
+        self._applied_ops += len(slots)
+        if any(message.kinds) or not tiering.put_in_hot(columns):  # PUT is kind 0
+            for kind, slot, key, version, flags, expires, value in zip(
+                message.kinds, *columns, strict=True
+            ):
+                if kind == _PUT:
+                    tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
+                elif kind == _DROP:
+                    self._store.forget(key, slot)
+                elif kind == _TOUCH:
+                    self._store.retime(key, slot, expires)
+        marks = message.idempotency_keys[CLIENT_ID_BYTES::IDEMPOTENCY_KEY_BYTES]
+        if BY_KEY in marks:
+            self._outbox += sets_in(message)
+        for at, mark in enumerate(marks) if marks.count(BY_KEY) < len(marks) else ():
+            if mark == BY_KEY:
+                continue
+            idempotency_key = message.idempotency_keys[
+                at * IDEMPOTENCY_KEY_BYTES : (at + 1) * IDEMPOTENCY_KEY_BYTES
+            ]
+            if idempotency_key != NO_IDEMPOTENCY_KEY:
+                self._remember_write(
+                    idempotency_key,
+                    slots[at],
+                    message.kinds[at],
+                    message.versions[at],
+                    message.flags[at],
+                    values[at],
+                )
+        return columns
+
+    def _remember_write(
+        self, idempotency_key: bytes, slot: int, kind: int, version: int, flags: int, value: bytes
+    ) -> None:
+        """Rebuild the owner's answer from a replicated change, and save it for the write's
+        retry."""
+        client, rid, left_s, is_incr = read_idempotency_key(idempotency_key)
+        if kind == _ANSWER:
+            answer = (OK, Transacted(), value) if value else NOT_KEPT
+            self._outbox.append(Remembered(client, rid, left_s, answer, slot))
+            return
+        fields: Result
+        if kind == _DROP:
+            fields = Flags((bool(flags),))
+        elif is_incr:
+            total = integer_of(value)
+            if total is None:
+                return  # not a valid INCR result
+            fields = Counter(True, True, total, version)
+        else:
+            fields = Stored((version,))
+        self._outbox.append(Remembered(client, rid, left_s, (OK, fields, b""), slot))
+
+    # --- missing entries ------------------------------------------------------------------------
+
+    def tick(self, now: float) -> None:
+        """Ask the owners for the entries of incomplete slots, if there is room for them."""
+        me = self._view.me
+        self.release_unchecked(now)
+        if self._replica_state.is_fully_synced or me is None:
+            self.is_asking = self.is_put_off = False
+            return
+        if now < self._request_at:
+            return
+        has_come, self._messages_then = self._messages > self._messages_then, self._messages
+        self._request_at = now + (REQUEST_AGAIN_S if has_come else REQUEST_SOON_S)
+        self.is_asking = self.is_put_off = False
+        if self._tiering.pressure & Pressure.NO_ROOM:
+            return
+        put_off = self.temporary_replicas.slots(self._view.map, self._contact.handing_over, now)
+        for owner, wanted in self._replica_state.wanted(now).items():
+            member, slots = self._view.map.member(owner), [s for s in wanted if s not in put_off]
+            self.is_put_off |= len(slots) < len(wanted)
+            if member is not None and slots:
+                self.is_asking, ticket = True, self._store.completeness.ticket
+                fields = StartBackfill(
+                    self._node, me.incarnation, member.incarnation, tuple(slots), ticket
+                )
+                self._outbox.append(ToPeer(owner, Kind.BACKFILL, fields, b"", 0))
+
+    @property
+    def waits_for_room(self) -> bool:
+        """Whether slots are incomplete only because this node has no room for the rest."""
+        state = self._store.completeness
+        is_full = bool(self._tiering.pressure & Pressure.NO_ROOM)
+        return bool(state.incomplete) and (is_full or not state.backfillable)
+
+    def start_backfill(self, request: Request) -> Answer:
+        """As the owner, start the backfill that a replica asks for. Slots that this node does not
+        own, or that the sender does not hold, are ignored."""
+        message = request.fields
+        assert isinstance(message, StartBackfill)
+        me, sender = self._view.me, self._view.map.member(message.node)
+        is_ours = me is not None and me.incarnation == message.to
+        if not is_ours or sender is None or sender.incarnation != message.incarnation:
+            return _STALE_BACKFILL
+        table = self._replica_state.table
+        good = tuple(
+            s
+            for s in message.slots
+            if 0 <= s < len(table) and table[s][:1] == (self._node,) and message.node in table[s]
+        )
+        if good:
+            self._backfill.begin(message.node, good, message.ticket)
+        return _ACK
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return (
+            ("copies_taken", self._applied_ops),
+            ("copies_not_taken", self._refused),
+            ("slots_kept", self._replica_state.kept),
+            ("slots_lost", self._replica_state.slots_lost),
+            ("slots_to_backfill", self._replica_state.missing),
+            ("backfill_waits_for_room", int(self.waits_for_room)),
+            ("backfill_waits_for_restart", int(self.is_put_off)),
+        )
+
+
+class TemporaryReplicas:
+    """The slots that a node replicates only until a member is back from a planned restart.
+
+    Backfilling them would copy that member's whole share onto the others' disks, for a minute, and
+    might evict what those hold. So the slots stay incomplete while the member is expected back,
+    unless other planned work waits for complete copies. A slot that comes to this node after the
+    stop has lost a copy for another reason, and is backfilled.
+    """
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._stopped_at: dict[str, float] = {}
+        self._held: set[int] = set()  # ever since the last of those stops
+
+    def use_map(self, tier_map: TierMap, now: float) -> None:
+        """Track what `slots` needs to postpone backfills: when each member made its planned stop,
+        and which slots this node has held ever since the last such stop."""
+        before = self._stopped_at
+        self._stopped_at = {
+            m.id: before.get(m.id, now)
+            for m in tier_map.members
+            if _has_stopped(m) or (m.is_backfilling and m.id in before)
+        }
+        if self._stopped_at:
+            held = {slot for slot, nodes in enumerate(holders(tier_map)) if self._node in nodes}
+            self._held = held if self._stopped_at.keys() - before.keys() else held & self._held
+
+    def expected(self, tier_map: TierMap, now: float) -> set[str]:
+        """The members that are likely to be back from a planned restart soon."""
+        return {
+            m.id
+            for m in tier_map.members
+            if m.id in self._stopped_at and _is_expected(m, now - self._stopped_at[m.id])
+        }
+
+    def usual_holders(self, tier_map: TierMap, now: float) -> Sequence[tuple[str, ...]]:
+        """The holders of each slot once those members are back; empty if nothing waits for that."""
+        if tier_map.old_ring or not (expected := self.expected(tier_map, now)):
+            return ()
+        return ring_of(tier_map).best(serving_nodes(tier_map) | expected, tier_map.copies)
+
+    def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
+        """The slots whose backfill is postponed now. ``leaving``: the members that wait to hand
+        over their slots, which they can do only when the others are fully synced."""
+        if not (usual := self.usual_holders(tier_map, now)):
+            return set()
+        serving = {m.id for m in tier_map.serving}
+        is_awaited = not serving.isdisjoint(leaving) or any(map(_is_draining, tier_map.serving))
+        if is_awaited or self._node not in serving:
+            return set()
+        return {slot for slot in self._held if self._node not in usual[slot]}
+
+
+def _is_expected(member: Member, away_s: float) -> bool:
+    """Whether a member that stopped ``away_s`` seconds ago is likely to take its slots back soon.
+
+    A member that cannot be backfilled serves only once its temporary replicas are complete
+    (`control/replica_health`). If those replicas waited for the member, neither would proceed."""
+    if not member.is_backfilling:
+        return away_s < RESTART_S
+    return not member.out_of_sync and member.tier(Tier.COLD).is_usable and away_s < BACKFILLED_S
+
+
+def _has_stopped(member: Member) -> bool:
+    """Whether the member has made a planned stop with its data, and so is expected back."""
+    if not member.has_usable:
+        return False  # it was drained
+    if member.state is NodeState.UP:
+        return member.handed_over
+    return member.state is NodeState.DOWN and member.reason == STOPPED
+
+
+def _is_draining(member: Member) -> bool:
+    return any(record.admin is AdminState.DRAINING for record in member.tiers)

@@ -1,0 +1,309 @@
+"""An owner's questions to its replicas about entries that it lacks, and a replica's answers.
+
+A replica has every acknowledged change of a key, deletes included. So its answer is the newest
+value, unless a change was on its way when the owner asked, or has been made since. The sender
+removes such a key from the answers (`ReplicationSender.watch`), and the owner asks again.
+
+A replica may also have a divergent write (`uncommitted_suffix`): an earlier owner's write that this
+owner never saw. If the owner merely passed it on to a reader, the older value could return later,
+from the owner's disk or from another replica. So the replica marks it DIVERGENT, and the owner
+writes it as its own. One that may be part of a transaction is marked PARTIAL and counts as a miss,
+because the owner has earlier values of the other keys. An owner that is new to the slot has no such
+values, and adopts those writes too.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import chain
+
+from tiercluster.cluster.protocol.codec import values_of
+from tiercluster.cluster.protocol.messages import (
+    LEFT_OUT,
+    MISS,
+    OK,
+    Kind,
+    Refusal,
+    ReplicaGet,
+    ReplicaKeys,
+    ReplicaPage,
+    Reply,
+    Request,
+    Status,
+    Values,
+)
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
+from tiercluster.node.common.effects import Answer, Origin, Outbox
+from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.store.entries.block_reads import PORTION_BYTES
+from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.store.entries.key_hashes import WORD_BITS, KeyHashes
+from tiercluster.node.store.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query
+from tiercluster.node.store.entries.store import FAILED, LATER, Completeness, Found, Keys
+from tiercluster.node.store.entries.tiering import Tiering
+from tiercluster.node.store.entries.verbs import Gathering
+from tiercluster.node.store.entries.walk import END, Listing, Walk
+from tiercluster.node.store.tiers.entry import DIVERGENT, NEVER, PARTIAL, REMOTE
+from tiercluster.values.limits import MAX_VALUE_BYTES
+
+from .replica_state import ReplicaState
+from .sender import ReplicationSender
+from .uncommitted_suffix import UncommittedSuffix
+
+ASKED_KEYS = 1000  # in one message
+
+_NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"), b""
+
+
+class ReplicaReads:
+    """The owner's side: fetches entries and lists of keys from the replicas of incomplete slots. A
+    replica that answers no ping for ``silent_s * timeout_multiplier`` counts as failed."""
+
+    def __init__(
+        self,
+        sender: ReplicationSender,
+        state: ReplicaState,
+        tiering: Tiering,
+        peers: PeerRequests,
+        hashes: KeyHashes,
+        silent_s: float,
+    ) -> None:
+        self._sender = sender
+        self._tiering = tiering
+        self._peers = peers
+        self._hashes = hashes
+        self._silent_s, self.timeout_multiplier = silent_s, 1.0
+        self._state = state
+        self.forget = sender.unwatch
+        self.is_new = state.is_new
+
+    def exist(self, slot: int) -> bool:
+        """Whether the slot has a replica that can be asked."""
+        return bool(self._sender.replicas_of(slot))
+
+    def get(self, keys: Keys, query: Query, then: Callable[[float], None], now: float) -> bool:
+        """Fetch entries that this owner may lack from all their replicas, so that a local loss does
+        not become a miss.
+
+        The outcomes are collected in ``query.from_replicas``. ``then`` is called when all replicas
+        have answered or timed out. False if there is no replica to ask."""
+        entries, by_node = query.from_replicas, defaultdict[str, list[bytes]](list)
+        for key, slot in keys:
+            for node in self._sender.replicas_of(slot):
+                by_node[node].append(key)
+        batches = [
+            (node, some[at : at + ASKED_KEYS])
+            for node, some in by_node.items()
+            for at in range(0, len(some), ASKED_KEYS)
+        ]
+        waiting, sent_at, refused = len(batches), now, list[bytes]()
+
+        def finish(node: str, asked: list[bytes], reply: Reply | None, now: float) -> None:
+            nonlocal waiting
+            if reply is None:
+                self._sender.contact.expect((node,), now)
+            silent_s = self._silent_s * self.timeout_multiplier
+            is_silent = reply is None and node in self._sender.contact.silent(now, silent_s)
+            unknown: list[Outcome] = [FAILED if is_silent else LATER] * len(asked)
+            found = _found(reply, len(asked), sent_at) or unknown
+            for key, one in zip(asked, found, strict=True):
+                if one is None or key not in entries:
+                    continue
+                if isinstance(one, Found) and one.place in (DIVERGENT, PARTIAL):
+                    if one.place == DIVERGENT or self._state.was_never_complete(slot_of(key)):
+                        self._adopt(key, one, now)
+                    else:
+                        refused.append(key)
+                elif not isinstance(entries[key], Found):
+                    entries[key] = one._replace(place=REMOTE) if isinstance(one, Found) else one
+            waiting -= 1
+            if not waiting:
+                lost = (k for k in refused if k in entries and not isinstance(entries[k], Found))
+                self._state.count_lost(map(slot_of, lost))
+                then(now)
+
+        # An answer is only as new as the question:
+        # 1. We lack a key, and ask the replica, which sends its value.
+        # 2. Meanwhile a client deletes the key here.
+        # 3. The value arrives. A backfill would store it, and the key would be back.
+        self._sender.watch(entries, [key for _, asked in batches for key in asked])
+        for node, asked in batches:
+            fields = ReplicaGet(tuple(asked), query.heads, query.shows_out)
+            done = partial(finish, node, asked)
+            timeout_s = min((query.until - now) / 2, TIMEOUT_S)
+            if not self._peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, timeout_s):
+                done(None, now)
+        return bool(batches)
+
+    def _adopt(self, key: bytes, divergent_write: Found, now: float) -> None:
+        """Store and replicate a replica's divergent write as our own, so that the older value
+        cannot return after a client has read this one. Like any change, this removes the key from
+        the pending answers, so the key is looked up again."""
+        slot = slot_of(key)
+        self._tiering.place_copy(divergent_write.record(key), slot, divergent_write.expires, now)
+        self._sender.put(slot, key, *divergent_write[:4])
+        # From now on this node cannot tell whether a write in doubt was applied:
+        # 1. The last owner applies an INCR, sends it to the other replica only, and dies.
+        # 2. We cannot read our own copy of the counter, and adopt that replica's.
+        # 3. The retry of the INCR finds its idempotency key unknown here, and would count again.
+        self._state.adopted(slot, now)
+
+    def keys(
+        self, prefix: bytes, slots: Sequence[int], first: int, then: Listed, now: float
+    ) -> None:
+        """List one page of the replicas' keys in these slots, from position ``first``, for a scan
+        or a backfill. ``then`` gets the keys and the next position, or None if the page must be
+        retried."""
+        by_node = defaultdict[str, list[int]](list)
+        for slot in slots:
+            for node in self._sender.replicas_of(slot):
+                by_node[node].append(slot)
+        asked_of = Counter(chain(*by_node.values()))  # how many replicas, by slot
+        pages: list[ReplicaPage | None] = []
+        # The changes that are on their way count, too. Otherwise:
+        # 1. The owner stores a key and sends it on. Then its tier fails.
+        # 2. The replica lists its keys before it has that one, and the slot counts as complete.
+        # 3. The replica confirms the write, the client is told that it is done, and reads miss.
+        changed = self._sender.unconfirmed_keys(set(slots), now)
+        late = {key: exists for key, exists in changed.items() if key.startswith(prefix)}
+        cleared = self._sender.unconfirmed_clears() if prefix else ()  # a backfill has no prefix
+
+        def finish(reply: Reply | None, now: float) -> None:
+            fields = reply.fields if reply else None
+            pages.append(fields if isinstance(fields, ReplicaPage) else None)
+            if len(pages) < len(by_node):
+                return
+            if not prefix and all(pages):
+                lacking = Counter(slot for page in pages if page for slot in page.lacking)
+                self._state.lacked_by_all(s for s in lacking if lacking[s] == asked_of[s])
+            page = _joined(pages, late, first, self._hashes)
+            is_in_doubt = page and cleared and any(key.startswith(cleared) for key in page[0])
+            then(None if is_in_doubt else page, now)
+
+        for node, its in by_node.items():
+            asked = ReplicaKeys(prefix, tuple(its), *divmod(first, 1 << WORD_BITS))
+            if not self._peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, TIMEOUT_S):
+                finish(None, now)
+        if not by_node:
+            then(([], END), now)
+
+
+def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
+    """Decode a replica's reply into an outcome for each of the ``count`` requested keys: the entry,
+    None for a miss, or LATER if the replica left the key out. The list is empty if the reply is
+    missing or malformed.
+
+    TTLs count from the time of the request (``sent_at``), so that a delay cannot lengthen them."""
+    values = reply.fields if reply else None
+    if reply is None or not isinstance(values, Values):
+        return []
+    columns = values.sizes, values.flags, values.versions, values.ttls, values.places
+    sizes = [max(size, 0) for size in values.sizes]
+    if {*map(len, columns)} != {count} or sum(sizes) != len(reply.body):
+        return []
+    return [
+        Found(version, flags, NEVER if ttl is None else sent_at + ttl, value, place)
+        if size >= 0
+        else (None if size == MISS else LATER)
+        for size, flags, version, ttl, place, value in zip(
+            *columns, values_of(reply.body, sizes), strict=True
+        )
+    ]
+
+
+def _joined(
+    pages: list[ReplicaPage | None], late: dict[bytes, bool], first: int, hashes: KeyHashes
+) -> tuple[list[bytes], int] | None:
+    """Merge the replicas' pages into one list of keys and the position of the next page, which
+    starts where the shortest page ends. None if any replica gave no page.
+
+    ``late``: for each key with a change that the replicas may lack, whether the key exists now.
+    This overrides the pages. ``first``: the position at which the pages begin."""
+    given = [page for page in pages if page is not None]
+    if len(given) < len(pages):
+        return None
+    end = min(END if page.slot < 0 else page.slot << WORD_BITS | page.word for page in given)
+    keys = [key for page in given for key in page.keys]
+    keys += [key for key in late if first <= hashes.position_of(key) < end]
+    return [key for key in dict.fromkeys(keys) if late.get(key, True)], end
+
+
+class ReplicaAnswers:
+    """The replica's side: answers an owner's requests for entries and for lists of keys.
+
+    ``may_answer``: whether this node replicates the slots, in its own map and in the owner's
+    (`ReplicationReceiver.may_answer`). ``gives_up``: whether backfills have stopped waiting for
+    this node's failed tiers (`Backfill.gives_up`)."""
+
+    def __init__(
+        self,
+        lookup: Lookup,
+        walk: Walk,
+        completeness: Completeness,
+        uncommitted: UncommittedSuffix,
+        outbox: Outbox,
+        may_answer: Callable[[Sequence[int], int], bool],
+        gives_up: Callable[[float], bool],
+    ) -> None:
+        self._lookup = lookup
+        self._walk = walk
+        self._completeness = completeness
+        self._uncommitted = uncommitted
+        self._outbox = outbox
+        self._may_answer = may_answer
+        self._gives_up = gives_up
+
+    def get(self, request: Request, origin: Origin, now: float) -> Answer | None:
+        """Answer an owner's request for entries, marking the divergent ones; None if the answer
+        waits for the disk. The holders are checked again after such a wait."""
+        asked = request.fields
+        assert isinstance(asked, ReplicaGet)
+        slots, count = slots_of(asked.keys), len(asked.keys)
+        divergent_writes = [*map(self._uncommitted.is_divergent, asked.keys)]
+        in_doubt = self._uncommitted.slots_in_doubt(slots)
+
+        def answer(outcomes: list[Outcome], now: float) -> Answer:
+            if not self._may_answer(slots, request.map_version):
+                return _NO_REPLICA
+            sizes = [MISS if one is None else LEFT_OUT for one in outcomes]
+            gathering = Gathering(True, sizes, [0] * count, [b""] * count)
+            for index, one in enumerate(outcomes):
+                if isinstance(one, Found) and divergent_writes[index]:
+                    place = PARTIAL if slots[index] in in_doubt else DIVERGENT
+                    gathering.fill(index, one._replace(place=place))
+                elif isinstance(one, Found):
+                    gathering.fill(index, one._replace(value=b"") if asked.heads else one)
+            return gathering.answer(now, MAX_VALUE_BYTES)
+
+        if not self._may_answer(slots, request.map_version):
+            return _NO_REPLICA
+        keys, until = list(zip(asked.keys, slots, strict=True)), now + TIMEOUT_S / 2
+        heads = asked.heads and not any(divergent_writes)
+        query = Query(keys, answer, origin, until, heads, max_bytes=PORTION_BYTES)
+        query.shows_out = asked.is_backfill and not self._gives_up(now)
+        return self._lookup.run(query, now)
+
+    def keys(self, request: Request, origin: Origin, now: float) -> Answer | None:
+        """Answer an owner's request for a page of keys. The page also names the slots in which this
+        node lacks entries for good, so that the owner can count a loss."""
+        asked = request.fields
+        assert isinstance(asked, ReplicaKeys)
+        slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
+
+        def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
+            if page is None or not self._may_answer(slots, request.map_version):
+                self._outbox.answer(origin, NOT_NOW)
+                return
+            keys, end = page
+            after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
+            lacking = tuple(filter(self._completeness.lacks_for_good, slots))
+            self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), lacking, *after), b""))
+
+        if not self._may_answer(slots, request.map_version):
+            return _NO_REPLICA
+        listing = Listing(asked.prefix, slots, asked.slot << WORD_BITS | asked.word)
+        listing.gives_up = bool(asked.prefix) or self._gives_up(now)  # a backfill has no prefix
+        self._walk.keys(listing, listed, now)
+        return None

@@ -1,0 +1,539 @@
+"""Which slots this node keeps entries of, as owner or replica, and which entries it may trust.
+
+An owner answers a write only when all replicas have it. So a node that has kept a slot without a
+gap has no entry older than the newest acknowledged write, and may serve its entries as soon as it
+becomes the owner. Entries from before a gap may be stale. The process counts its gaps in *epochs*:
+each entry carries the epoch in which it was stored, and is invisible if that is below its slot's
+*minimum epoch*. This is the last of the three rules in docs/protocol.md, and keeps invariant I3.
+
+This node's copy of each slot is in one `CopyState`. `TRANSITIONS` has every change; the main ones:
+
+    NEVER_KEPT --RESUMED_UNSAVED--> UNSAVED --RELEASED--> NEVER_KEPT
+        |                              |
+        '------GAINED, RESUMED---------'--> KEPT --RELEASED--> DROPPED
+                                             ^ ^--GAINED, RESUMED--'
+                                             | DIVERGED
+    any state --GAINED_UNREPLICATED--> KEPT_FROM_EMPTY --RELEASED--> DROPPED
+
+Gaining a slot, or missing writes of it, hides the entries that this process stored in it before.
+Every event but RELEASED also ends what the node can conclude from the writes that it has seen,
+which `shard.retries` needs to know: see `DeduplicationWindow` and `ReplicaState.is_new`.
+
+Whether a kept slot has *all* its entries is a separate question, because a failed tier changes the
+answer too. `Completeness` tracks that, and the events here report to it. A pure core.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping, Sequence
+from enum import StrEnum, auto
+
+from tiercluster.cluster.protocol.messages import PRIOR_S
+from tiercluster.cluster.protocol.routing import SLOTS, Choices, holders, ring_of
+from tiercluster.node.common.invariants import InvariantError, require
+from tiercluster.node.store.entries.store import NOBODYS, Completeness
+from tiercluster.node.store.tiers.entry import DIVERGENT
+from tiercluster.tiermap import NodeState, TierMap
+
+NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
+WATCH_S = 1.0  # a backfilling member watches writes this long: a client's default timeout
+
+
+class CopyState(StrEnum):
+    """What this process has of a slot."""
+
+    # Nothing that it has stored itself. Any entries come from the disk of an earlier process, and
+    # `maintenance.restart` decides about those. So gaining the slot hides nothing.
+    NEVER_KEPT = auto()
+    # Like NEVER_KEPT, but the map that was saved with the disk names this node as a holder.
+    UNSAVED = auto()
+    # The node is the owner or a replica, and has missed no write since the minimum epoch.
+    KEPT = auto()
+    # Like KEPT, in a cluster without replicas. The slot began empty here, so it holds no write that
+    # this node has not seen, and the retry of an unknown write is safe to apply.
+    KEPT_FROM_EMPTY = auto()
+    # The node kept the slot earlier. The tiers may still hold stale entries, which stay hidden.
+    DROPPED = auto()
+
+
+class CopyEvent(StrEnum):
+    """What changes a copy. A slot is also gained, anew, after skipped maps that hide a gap."""
+
+    GAINED = auto()  # other holders may have entries, so a backfill is needed
+    GAINED_EMPTY = auto()  # as the owner, and no other holder has entries
+    GAINED_UNREPLICATED = auto()  # the same, in a cluster without replicas
+    WRITES_MISSED = auto()  # the owner may have writes that no stream will bring here
+    OWNER_REPLACED = auto()  # by another replica, whose last writes may differ from ours
+    DIVERGED = auto()  # a divergent write was found here, or adopted from a replica
+    RESUMED = auto()  # an earlier incarnation kept the slot, and its entries are valid
+    RESUMED_UNSAVED = auto()  # an earlier incarnation kept the slot, but left no valid entries
+    RELEASED = auto()  # the map names other holders, or this node holds nothing any more
+
+
+_KEPT_STATES = CopyState.UNSAVED, CopyState.KEPT, CopyState.KEPT_FROM_EMPTY
+_WITHOUT_OWN_ENTRIES = CopyState.NEVER_KEPT, CopyState.UNSAVED
+
+# A missing pair is a bug: those events are derived from the table of holders, for kept slots only.
+TRANSITIONS: Mapping[CopyEvent, Mapping[CopyState, CopyState]] = {
+    CopyEvent.GAINED: dict.fromkeys(CopyState, CopyState.KEPT),
+    CopyEvent.GAINED_EMPTY: dict.fromkeys(CopyState, CopyState.KEPT),
+    CopyEvent.GAINED_UNREPLICATED: dict.fromkeys(CopyState, CopyState.KEPT_FROM_EMPTY),
+    CopyEvent.WRITES_MISSED: dict.fromkeys(_KEPT_STATES, CopyState.KEPT),
+    CopyEvent.OWNER_REPLACED: {
+        CopyState.UNSAVED: CopyState.UNSAVED,
+        CopyState.KEPT: CopyState.KEPT,
+        CopyState.KEPT_FROM_EMPTY: CopyState.KEPT,
+    },
+    # A peer's message can name any slot, so this event is legal in every state.
+    CopyEvent.DIVERGED: {
+        **{state: state for state in CopyState},
+        CopyState.KEPT_FROM_EMPTY: CopyState.KEPT,
+    },
+    CopyEvent.RESUMED: dict.fromkeys(CopyState, CopyState.KEPT),
+    CopyEvent.RESUMED_UNSAVED: {
+        **dict.fromkeys(CopyState, CopyState.KEPT),
+        **dict.fromkeys(_WITHOUT_OWN_ENTRIES, CopyState.UNSAVED),
+    },
+    CopyEvent.RELEASED: {
+        **dict.fromkeys(CopyState, CopyState.DROPPED),
+        **dict.fromkeys(_WITHOUT_OWN_ENTRIES, CopyState.NEVER_KEPT),
+    },
+}
+
+
+def next_state(state: CopyState, event: CopyEvent) -> CopyState:
+    """Look up `TRANSITIONS`; `InvariantError` if the event is illegal in this state."""
+    try:
+        return TRANSITIONS[event][state]
+    except KeyError:
+        raise InvariantError(f"no event {event.name} for a slot that is {state.name}") from None
+
+
+class ReplicaState:
+    """The copies of slots that one process of ``node`` keeps.
+
+    - ``table``: by slot, its holders: the owner, and then the replicas.
+    - ``states``: by slot, its `CopyState`.
+    - ``epoch``: the current epoch, which only rises.
+    - ``min_epochs``: by slot, the epoch below which entries are invisible; NOBODYS if it is not
+      kept.
+    - ``since``: by slot, the epoch of its last event other than RELEASED. A write that was seen in
+      an earlier epoch may no longer be in the copy.
+    - ``slots_lost``: how often the last node that may have had all entries of a slot has gone.
+    """
+
+    def __init__(self, node: str, token: str, completeness: Completeness | None = None) -> None:
+        self._node = node
+        self._token = token
+        self._map = TierMap()
+        self.incarnation = ""  # of this process while it keeps anything
+        self._signature: object = None
+        self.table: Choices = ((),) * SLOTS
+        self.since_version = 0  # of the map that last changed the table
+        self.min_epochs = [NOBODYS] * SLOTS
+        self.states = [CopyState.NEVER_KEPT] * SLOTS
+        self.epoch = 1
+        self._completeness = completeness or Completeness()
+        self.since = [0] * SLOTS
+        self._began = OrderedDict[int, float]()  # when the newest epochs began
+        self._noted = 0
+        self.dedup_window = DeduplicationWindow(node)
+        self.slots_lost = 0
+
+    @property
+    def is_fully_synced(self) -> bool:
+        """Whether this node has all entries of the slots that it keeps."""
+        return not self._completeness.incomplete
+
+    @property
+    def missing(self) -> int:
+        """The number of slots that are incomplete."""
+        return len(self._completeness.incomplete)
+
+    @property
+    def kept(self) -> int:
+        """The number of slots that this node owns or replicates, complete or not."""
+        return SLOTS - self.min_epochs.count(NOBODYS)
+
+    def owner_of(self, slot: int) -> str:
+        """The owner of the slot, "" for none."""
+        kept_by = self.table[slot]
+        return kept_by[0] if kept_by else ""
+
+    def wanted(self, now: float = math.inf) -> dict[str, list[int]]:
+        """The incomplete slots for which to ask another node for a backfill now, by owner."""
+        by_owner: dict[str, list[int]] = {}
+        for slot in self._completeness.due(now):
+            by_owner.setdefault(self.owner_of(slot), []).append(slot)
+        by_owner.pop(self._node, None)
+        return by_owner
+
+    # --- the map --------------------------------------------------------------------------------
+
+    def use_map(self, new: TierMap) -> bool:
+        """Take a newer map: start and stop keeping slots, and hide the entries that a gap may have
+        made stale. True if the table of holders may have changed."""
+        old, self._map = self._map, new
+        me = new.member(self._node)
+        if me is None or not (me.serves or me.is_backfilling) or me.process != self._token:
+            return self._drop_all()
+        signature = _signature(new)
+        has_gap = not (new.follows(old) or new.leaves_slots_with(self._node, old))
+        # The incarnation does not show every time that this node held nothing:
+        # 1. Our last tier fails, and the others acknowledge writes without us.
+        # 2. Another tier returns with its entries, and we hold the same slots again.
+        # 3. A snapshot brings us that map only.
+        if is_new := me.incarnation != self.incarnation or 0 < old.version < me.emptied_in:
+            self._drop_all()
+            self.incarnation = me.incarnation
+        elif signature == self._signature and not has_gap:
+            return False
+        self._signature, self.since_version = signature, new.version
+        before, self.table = self.table, holders(new)
+        # Members that were backfilling together with this node may lack the same entries.
+        was_backfilling = any(m.is_backfilling and m.id == self._node for m in old.members)
+        sources = {m.incarnation for m in old.members if not (was_backfilling and m.is_backfilling)}
+        lost = self._lost_slots(before, sources, has_gap, old.copies)
+        if is_new and me.serves and new.copies > 1 and new.founded not in ("", me.incarnation):
+            # The node serves at once, so no member was left to backfill it.
+            lost = [slot for slot, kept_by in enumerate(self.table) if kept_by[0] == self._node]
+        self._compare(before, has_gap, old)
+        self.count_lost(lost)
+        return True
+
+    def resume(
+        self, held_under: TierMap, saved: Mapping[int, int], incomplete: Iterable[int]
+    ) -> None:
+        """Take over the slots of an earlier incarnation after a clean stop, so that its entries
+        stay visible. Call `use_map` next.
+
+        ``held_under`` is that incarnation's last map, changed to name this incarnation. ``saved``
+        has the slots whose entries are still valid, with their minimum epochs.
+        """
+        me = held_under.member(self._node)
+        assert me is not None
+        self._map, self.incarnation, self._signature = held_under, me.incarnation, None
+        self.table, self.epoch = holders(held_under), self.epoch + 1
+        for slot, kept_by in enumerate(self.table):
+            if self._node in kept_by:
+                self.min_epochs[slot] = saved.get(slot, 0)
+                event = CopyEvent.RESUMED if slot in saved else CopyEvent.RESUMED_UNSAVED
+                self._forget_writes(slot, event)
+        held = {slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != NOBODYS}
+        self._completeness.lose(held - (saved.keys() - incomplete))
+
+    def count_lost(self, slots: Iterable[int]) -> None:
+        """Count these slots in ``slots_lost``, for the operator: no other node can supply the
+        entries that they lack."""
+        self.slots_lost += self._completeness.write_off(slots)
+
+    def lacked_by_all(self, slots: Iterable[int]) -> None:
+        """Handle slots whose replicas have all reported that they permanently lack entries. Count
+        such a slot as lost if this node permanently lacks entries of it, too."""
+        # The map cannot tell whether a remaining holder has all entries:
+        # 1. A restarts. B is its temporary replica, and copies nothing. A returns, and backfills.
+        # 2. The owner dies. A and B both lack entries, and each counts on the other.
+        # 3. B's backfill completes the slot with what the two have, and the loss would go
+        #    unreported.
+        self.count_lost(filter(self._completeness.lacks_for_good, slots))
+
+    def _lost_slots(
+        self, before: Choices, incarnations: set[str], has_gap: bool, copies: int
+    ) -> list[int]:
+        """The slots that have lost entries with this map: this node lacks some, and no other holder
+        has stayed. ``incarnations``: those that may have had the entries.
+
+        A slot that is new to this node is counted only if the node owns it. With ``replicas = 1``,
+        losing the only copy is expected and not counted.
+        """
+        lost = []
+        stayed = {m.id for m in self._map.members if m.incarnation in incarnations}
+        for slot, was in enumerate(before):
+            kept_by = self.table[slot]
+            if self._node in was:
+                is_void = has_gap and was[0] != self._node
+                lacks = (is_void or self._completeness.may_lack(slot)) and self._node in kept_by
+            else:
+                lacks = kept_by[:1] == (self._node,)
+            is_second_fault = len(was) > (copies == 1)
+            if lacks and is_second_fault and stayed.intersection(was, kept_by) <= {self._node}:
+                lost.append(slot)
+        return lost
+
+    def _drop_all(self) -> bool:
+        """Release every slot, because this process holds nothing in the map. False if it held
+        nothing before either."""
+        if not self.incarnation:
+            return False
+        self.incarnation, self._signature = "", None
+        self.table = ((),) * SLOTS
+        self.states = [next_state(state, CopyEvent.RELEASED) for state in self.states]
+        self.min_epochs = [NOBODYS] * SLOTS
+        self._completeness.complete(range(SLOTS))
+        return True
+
+    def _compare(self, before: Choices, has_gap: bool, old: TierMap) -> None:
+        """Update this node's copy of each slot after a change of holders: release the copy, start
+        it from scratch, or close its deduplication window. ``before``: the previous holders.
+        ``has_gap``: this node has skipped maps, under which it may not have been a replica."""
+        if self.table is before and not has_gap:
+            return
+        epoch, has_skipped = self.epoch + 1, not self._map.follows(old)
+        for slot, kept_by in enumerate(self.table):
+            if kept_by == before[slot] and not has_gap:
+                continue
+            if self._node not in kept_by:
+                self._release(slot)
+            elif event := self._event_for(slot, before[slot], has_gap, has_skipped, old):
+                self.epoch = epoch
+                if event is CopyEvent.OWNER_REPLACED:
+                    self._forget_writes(slot, event)
+                else:
+                    self._begin(slot, event)
+
+    def _event_for(
+        self, slot: int, was: tuple[str, ...], has_gap: bool, has_skipped: bool, old: TierMap
+    ) -> CopyEvent | None:
+        """What the new map means for a slot that this node keeps in it; None if the copy stays as
+        it is. ``was``: the slot's holders in the ``old`` map, the owner first."""
+        node, kept_by = self._node, self.table[slot]
+        owner = kept_by[0]
+        # A replica must begin anew after skipped maps, even if the table looks the same:
+        # 1. We replicate a slot of A, and fall behind with the map.
+        # 2. A marks us out of sync, acknowledges writes without us, and takes us back.
+        # 3. A snapshot brings us the last map only, in which nothing seems to have changed.
+        # An owner can ignore skipped maps: no other node can have served the slot before the owner
+        # had confirmed the map that moved it.
+        is_void = has_gap and not (owner == node and was[:1] == (node,))
+        # A new owner's uncommitted suffix covers only a change of owner that both nodes have seen.
+        is_void |= has_skipped and owner not in (node, *was[:1])
+        stayed = [holder for holder in kept_by if holder in was]
+        if node not in was or is_void:
+            others_may_have = bool(was and kept_by[1:] if has_skipped else stayed)
+            if owner != node or others_may_have:
+                return CopyEvent.GAINED
+            is_replicated = self._map.copies != 1
+            return CopyEvent.GAINED_EMPTY if is_replicated else CopyEvent.GAINED_UNREPLICATED
+        if owner not in was and node != _source(stayed, slot, was[0], old):
+            # The new owner was no replica of the old one. It has no uncommitted suffix that would
+            # make the replicas equal, so it takes its entries from only one of them.
+            return CopyEvent.WRITES_MISSED
+        return CopyEvent.OWNER_REPLACED if _may_differ(node, was, owner) else None
+
+    # --- transitions ----------------------------------------------------------------------------
+
+    def _release(self, slot: int) -> None:
+        """Stop keeping the slot: hide all its entries, and want no backfill for it."""
+        if self.states[slot] in _KEPT_STATES:
+            self.states[slot] = next_state(self.states[slot], CopyEvent.RELEASED)
+            self.min_epochs[slot] = NOBODYS
+            self._completeness.complete((slot,))
+
+    def _enter_epoch(self, slot: int, event: CopyEvent) -> None:
+        """Move the slot to its next `CopyState`, and record the current epoch in ``since``. The
+        caller must have raised the epoch first."""
+        # In an epoch that the slot has been in before, old entries would pass for new ones.
+        require(self.since[slot] < self.epoch, "each event of a slot has a higher epoch")
+        self.states[slot], self.since[slot] = next_state(self.states[slot], event), self.epoch
+
+    def _forget_writes(self, slot: int, event: CopyEvent) -> None:
+        """Apply the event to the slot, and close the slot's deduplication window. Entries are not
+        affected.
+
+        After the event, the copy may gain writes that this node never saw, or lose writes that it
+        saw. A retry that was judged by the earlier writes could be applied twice, or be
+        acknowledged although its write is gone."""
+        self._enter_epoch(slot, event)
+        self.dedup_window.begin(slot)
+
+    def _begin(self, slot: int, event: CopyEvent) -> None:
+        """Start the copy from scratch, after a GAINED event or WRITES_MISSED: hide the entries that
+        may be stale (I3), and mark the slot for a backfill if other holders may have entries."""
+        # The entries that this node still has of the slot must not come back:
+        # 1. We replicate a key, and then stop keeping its slot. The entry stays in a tier.
+        # 2. The key is deleted, and nobody tells us.
+        # 3. We keep the slot again. A backfill sends only what exists, so the old entry survives.
+        self.min_epochs[slot] = 0 if self.states[slot] in _WITHOUT_OWN_ENTRIES else self.epoch
+        self._forget_writes(slot, event)
+        if event in (CopyEvent.GAINED_EMPTY, CopyEvent.GAINED_UNREPLICATED):
+            self._completeness.complete((slot,))
+        else:
+            self._completeness.lose((slot,))
+            self._completeness.never_complete.add(slot)
+
+    # --- what the node knows of earlier writes --------------------------------------------------
+
+    def was_never_complete(self, slot: int) -> bool:
+        """Whether this node has lacked entries of the slot ever since gaining the slot. Such an
+        owner may adopt even the divergent writes of a transaction (`replica_reads`)."""
+        return slot in self._completeness.never_complete
+
+    def note_time(self, now: float) -> None:
+        """Record when the current epoch and table began, for decisions about retries. Call this
+        after either has changed."""
+        self.dedup_window.use_table(self.table, now)
+        if self.epoch > self._noted:
+            self._noted = self.epoch
+            self._began[self.epoch] = now
+            while now - next(iter(self._began.values())) >= NEW_S:
+                self._began.popitem(last=False)
+
+    def is_new(self, slots: Sequence[int], now: float) -> bool:
+        """Whether any of these slots has had an event so recently that a client may still retry a
+        write from before it, of which this node knows nothing."""
+        return any(now - self._began.get(self.since[slot], -math.inf) < NEW_S for slot in slots)
+
+    def began_empty(self, slots: Sequence[int]) -> bool:
+        """Whether all these slots are KEPT_FROM_EMPTY, so that they hold no write unknown here."""
+        return all(self.states[slot] is CopyState.KEPT_FROM_EMPTY for slot in slots)
+
+    # --- the writes of the owners ---------------------------------------------------------------
+
+    def backfilled(self, owner: str, slots: tuple[int, ...], ticket: int | None = None) -> None:
+        """Mark slots as complete, because their owner has sent all its entries. Slots of other
+        owners are ignored, and so are those with a loss after ``ticket``."""
+        its = [slot for slot in slots if 0 <= slot < SLOTS and self.owner_of(slot) == owner]
+        self._completeness.complete(its, ticket)
+
+    def doubt(self, slots: Iterable[int], now: float) -> None:
+        """Request a backfill for slots with divergent writes, which their new owners may lack. The
+        entries stay visible until the backfill replaces or removes them."""
+        self.epoch += 1
+        self.note_time(now)
+        for slot in slots:
+            self._forget_writes(slot, CopyEvent.DIVERGED)
+            self._completeness.lose((slot,), DIVERGENT)
+
+    def adopted(self, slot: int, now: float) -> None:
+        """Record that this node has taken a divergent write from a replica, without its idempotency
+        key, and so cannot recognize its retry. One reply may bring a thousand such writes, so this
+        must not loop over all slots or epochs."""
+        self.epoch += 1
+        self._enter_epoch(slot, CopyEvent.DIVERGED)
+        self.dedup_window.since[slot] = max(self.dedup_window.since[slot], now)
+        self.note_time(now)
+
+
+def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
+    """Choose the one replica that keeps its copy of a slot when the new owner was not a holder. The
+    replicas may differ, so all others start from scratch. ``owner``: the lost owner.
+
+    Replicas that were out of sync or catching up, with that owner or with one before it on the
+    slot's list, come last. Among the rest, those outside the owner's failure domain come first: the
+    others may be dead too, and not voted out yet."""
+    order = ring_of(old).preference(slot)
+    owners = set(order[: order.index(owner) + 1])
+    behind = {m.id for m in old.members if not owners.isdisjoint(m.out_of_sync + m.catching_up)}
+    lost = old.member(owner)
+    beside = {m.id for m in old.members if lost and m.domain == lost.domain}
+    near = {m.id for m in old.members if lost and m.machine == lost.machine}
+    return min(replicas, key=lambda node: (node in behind, node in beside, node in near))
+
+
+def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:
+    """Whether the new owner may have writes that ``node`` lacks: both were replicas of a lost
+    owner, whose last writes may have reached only one of them."""
+    return owner not in (node, was[0]) and was[0] != node and owner in was
+
+
+def _signature(tier_map: TierMap) -> object:
+    """Everything in the map that the table of holders depends on. Most maps change none of it, and
+    need no pass over the slots."""
+    members = tuple(
+        (
+            m.id,
+            m.weight,
+            m.incarnation,
+            m.serves,
+            m.is_backfilling,
+            m.is_leaving,
+            m.out_of_sync,
+            m.catching_up,
+        )
+        for m in tier_map.members
+        if m.state is not NodeState.LEFT
+    )
+    return members, tier_map.copies, tier_map.old_ring
+
+
+class DeduplicationWindow:
+    """For each slot, since when this node has seen every visible write with its idempotency key.
+
+    ``since`` has that time, in monotonic seconds. A write first sent later either reached this node
+    or was never visible to any client, so an unknown retry of it is safe to apply.
+
+    A new replica counts from the owner's first message, not from the map: the owner may apply that
+    map later, and its earlier writes arrive by backfill, without idempotency keys. Only the last
+    change of owner is covered, because an owner that regains a slot may expose writes that it never
+    replicated.
+    """
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self.since = [math.inf] * SLOTS
+        self._table: Choices = ((),) * SLOTS
+        self._moved_at = [-math.inf] * SLOTS  # when each slot last changed owner
+        self._heard: set[str] = set()  # owners whose next message would change nothing
+        self._sole_since = [math.inf] * SLOTS  # since when only the present owner can serve
+        # Since when only the previous owner could serve, and this node had its stream.
+        self._sure_since = [math.inf] * SLOTS
+        self._is_agreed = False  # no slot has changed owner since `owners_agreed`
+        self.written_at = -math.inf  # when a client's write last came in a stream
+
+    def ready_at(self, agreed_at: float) -> float:
+        """When a backfilling member may take over its slots without failing retries: after
+        ``agreed_at``, and, if clients are writing, once it has watched their writes for WATCH_S."""
+        # With few entries, a backfill is quicker than a slow call:
+        # 1. The owner applies a SET, whose answer waits for a replica on a busy host.
+        # 2. We backfill, get the value without its idempotency key, and take the slot over.
+        # 3. The owner answers MOVED. We cannot tell whether the retry was applied, so it fails.
+        return max(agreed_at, min(agreed_at, self.written_at) + WATCH_S)
+
+    def owners_agreed(self, now: float) -> None:
+        """Record that only the table's owners can serve from now on: each previous owner has
+        applied the map or lost its lease."""
+        if not self._is_agreed:
+            self._is_agreed = True
+            self._sole_since = [min(since, now) for since in self._sole_since]
+
+    def is_sure(self, slots: Iterable[int], began: float) -> bool:
+        """Whether only the last owner of these slots can have applied a write that was first sent
+        at ``began``, and this node was getting that owner's stream by then.
+
+        If so, an unknown retry is safe to apply even just after a change of owner, when
+        `shard.retries` would otherwise refuse it."""
+        return all(began > max(self._sure_since[slot], self.since[slot]) for slot in slots)
+
+    def begin(self, slot: int) -> None:
+        """Close the slot's window, because the copy may now hold writes that this node has not
+        seen. The next message from the slot's owner opens a new window."""
+        self.since[slot] = math.inf
+        self._heard.clear()
+
+    def use_table(self, table: Choices, now: float) -> None:
+        """Shorten the windows of slots whose owner has changed, so that no window covers more than
+        one change of owner. Also open the windows of the slots that this node owns, which need no
+        message from another node."""
+        if table is not self._table:
+            for slot, (was, kept_by) in enumerate(zip(self._table, table, strict=True)):
+                if was[:1] != kept_by[:1]:
+                    self.since[slot] = max(self.since[slot], self._moved_at[slot])
+                    self._moved_at[slot] = now
+                    self._sure_since[slot] = max(self.since[slot], self._sole_since[slot])
+                    self._sole_since[slot], self._is_agreed = math.inf, False
+            self._table = table
+            self._heard.clear()
+        self.message_from(self._node, now)
+
+    def message_from(self, owner: str, now: float) -> None:
+        """Open the closed windows of this owner's slots, after accepting a message from the owner.
+        The message proves that the owner uses the same table of holders, and so sends this node
+        every write from now on."""
+        if owner in self._heard:
+            return
+        self._heard.add(owner)
+        for slot, kept_by in enumerate(self._table):
+            if self.since[slot] == math.inf and self._node in kept_by and kept_by[0] == owner:
+                self.since[slot] = now

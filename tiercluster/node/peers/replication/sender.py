@@ -1,0 +1,563 @@
+"""The owner's side of replication: one stream of numbered messages to each replica node.
+
+A stream (`stream`) is a reliable queue over links that may lose messages. The receiver applies
+message n + 1 only after n, so at any time it has exactly what this node had at some earlier time.
+An answer about a key waits until every stream has confirmed what was queued for
+that key. That includes reads: a value that was read must not be lost with this node.
+
+A peer that confirms nothing does not block answers forever: the map will show it DOWN, or out of
+sync with this node. Without a quorum the map cannot change, and the answers wait.
+
+A pure core. Times are monotonic seconds.
+
+The sender's *position* counts the bytes queued in slots that have several replicas. Each message
+says up to which position all replicas have confirmed, so that they can trim their uncommitted
+suffixes. A *clear* is a prefix delete.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import groupby, repeat
+from operator import attrgetter
+
+from tiercluster.cluster.protocol.messages import Confirmed, Kind, OpKind, Pressure
+from tiercluster.cluster.protocol.routing import Choices, slots_of
+from tiercluster.node.common.effects import Answer, Origin, Outbox, ToPeer
+from tiercluster.node.common.invariants import require
+from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY, Batch
+from tiercluster.node.store.entries.store import ReplicaEntries
+from tiercluster.node.store.tiers.entry import NEVER
+from tiercluster.tiermap import NodeState, Tier, TierMap
+
+from .contact import Contact
+from .stream import OP_BYTES, HeldAnswers, Keep, Message, Op, Stream, cost_of, key_of
+from .uncommitted_suffix import Change, UncommittedSuffix
+
+POLL_S = 0.005  # between two empty messages to a peer under pressure
+# How much one replica may have and another lack. Above it, writes are shed.
+MAX_UNREPLICATED_BYTES = 64 * 2**20
+
+_PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
+_slot_of = attrgetter("slot")
+# An owner's questions to this node as its replica. Our own streams do not concern their answers.
+_OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS))
+_op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constructor
+
+
+class OwnedSlots:
+    """The part of the table of holders that concerns ``node`` as an owner.
+
+    - ``replicas``: by owned slot, its replicas.
+    - ``peers``: the nodes that replicate any owned slot. Each needs a stream.
+    """
+
+    def __init__(self, node: str, table: Choices = ()) -> None:
+        self.table = table
+        self.replicas = {slot: who[1:] for slot, who in enumerate(table) if who[:1] == (node,)}
+        self.peers = dict.fromkeys(peer for peers in self.replicas.values() for peer in peers)
+
+    def has_all(self, keys: Sequence[bytes]) -> bool:
+        """Whether the node owns all of these keys."""
+        return all(slot in self.replicas for slot in slots_of(keys))
+
+    def is_kept_by(self, peer: str, slot: int) -> bool:
+        """Whether the node owns the slot and the peer replicates it."""
+        return peer in self.replicas.get(slot, ())
+
+
+class ReplicationSender:
+    """Sends this node's changes to its replicas, and holds answers until they have them (I4).
+
+    - ``is_pressed``: some replica has reported that it is behind with storing entries.
+    - ``uncommitted``: the changes that this node has, and another holder of their slot may lack.
+    """
+
+    def __init__(self, node: str, outbox: Outbox) -> None:
+        self._node = node
+        self._outbox = outbox
+        self._incarnation = ""
+        self._ring_version = 0
+        self.owned = OwnedSlots(node)
+        self._streams: dict[str, Stream] = {}
+        self._epoch = 0  # of the newest stream; a receiver refuses messages of older ones
+        self.uncommitted = UncommittedSuffix()
+        self._position = 0  # bytes queued in slots with more than one replica
+        self._replicated = 0  # of those, the ones before every unconfirmed message
+        self._pressure: dict[str, int] = {}  # of the peers that report any
+        self._with_disk: set[str] = set()
+        self.is_pressed = False
+        self.contact = Contact()
+        self._answers = HeldAnswers(outbox)
+        self.now = 0.0
+        self.sent = self.resent = self.refused = 0
+
+    # --- the map --------------------------------------------------------------------------------
+
+    def use_map(self, tier_map: TierMap, incarnation: str, table: Choices, now: float) -> None:
+        """Take a new map: give up the answers about keys that have moved, and end and begin streams
+        so that each replica has one. ``table``: the holders of each slot; ``incarnation``: that of
+        this node, "" for none."""
+        self.now = now
+        if incarnation != self._incarnation:
+            self._answers.fail_all()
+            self._strike(b"")
+            self._streams.clear()
+            self._replicated = self._position
+            self.contact.clear(now)
+            self._incarnation = incarnation
+        before = self.owned
+        if table is not before.table:
+            self.owned = OwnedSlots(self._node, table)
+        if before.replicas != self.owned.replicas:
+            self._strike(b"")
+            self._keep_unconfirmed(before.replicas.keys() - self.owned.replicas.keys())
+        self._with_disk = {m.id for m in tier_map.members if m.tier(Tier.COLD).is_readable}
+        is_same_ring = tier_map.ring_version == self._ring_version
+        self._ring_version = tier_map.ring_version
+        # This comes before any stream ends, because that counts as a confirmation:
+        # 1. We send a write to replica B, and hold its answer.
+        # 2. A map makes B the owner. B has applied it first, and refuses the write.
+        # 3. Our stream to B ends. If that released the answer, the client would be told of a write
+        #    that the owner lacks.
+        self._give_up_moved(is_same_ring)
+        up = {m.id: m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node}
+        self.contact.use_members({node: up[node].incarnation for node in up}, tier_map.version, now)
+        for node, stream in list(self._streams.items()):
+            if node not in self.owned.peers or up[node].incarnation != stream.to:
+                self._end(node)
+        for node in self.owned.peers:
+            if node not in self._streams:
+                self._begin(node, up[node].incarnation, now)
+        self._forget_moved()
+        for node in self._pressure.keys() - self._streams.keys():
+            self._set_pressure(node, 0)
+        self._check_invariants()
+
+    def _check_invariants(self) -> None:
+        """Raise `InvariantError` if the streams do not fit the map. A replica without a stream
+        would silently miss writes (I4), and an answer that waits for no message would wait
+        forever."""
+        require(self._streams.keys() == self.owned.peers.keys(), "each replica has a stream")
+        is_waiting = self._answers.has_dirty or len(self._answers) > 0
+        require(
+            not is_waiting or any(stream.unconfirmed for stream in self._streams.values()),
+            "keys and answers wait only for unconfirmed messages",
+        )
+
+    def send_uncommitted(self) -> None:
+        """Send the uncommitted suffix of the slots that this node has taken over. The other
+        replicas of the previous owner may lack those changes."""
+        clears, ops = self.uncommitted.pop(self.owned.replicas)
+        for clear in clears:
+            self.clear(*clear)
+        for slot, its in groupby(sorted(ops, key=_slot_of), _slot_of):
+            with self.together(slot):  # they may be of one transaction
+                for op in its:
+                    self._queue(op)
+
+    def unreplicated(self) -> list[Change]:
+        """What a clean stop must save for the next incarnation: the changes that another holder may
+        lack."""
+        self._keep_unconfirmed(set(self.owned.replicas))
+        return self.uncommitted.changes()
+
+    def inherit(self, incarnation: str, changes: Iterable[Change]) -> None:
+        """Take over what the previous incarnation's `unreplicated` returned, before any stream
+        begins."""
+        self._incarnation = incarnation
+        for source, ops, clear in changes:
+            # Position 1: the owner sends the change again at position 0, and reports 1 or more once
+            # all replicas have confirmed it.
+            self.uncommitted.add(source, 1, ops, clear)
+
+    def _keep_unconfirmed(self, lost: set[int]) -> None:
+        """Move the unconfirmed changes of slots that this node no longer owns to the uncommitted
+        suffix. The new owner may lack them, and this node may own the slots again."""
+        for message in self._unconfirmed():
+            ops, clear = [op for op in message.ops if op.slot in lost], message.clear
+            if clear:
+                clear = clear[0], tuple(lost.intersection(clear[1])), clear[2]
+            self.uncommitted.add(self._incarnation, 0, ops, clear)
+
+    def _begin(self, node: str, to: str, now: float) -> None:
+        """Start a stream to incarnation ``to`` of a replica."""
+        require(node not in self._streams, "a stream ends before the next one to its peer begins")
+        self._set_pressure(node, 0)
+        self._epoch += 1
+        self._streams[node] = Stream(node, to, self._epoch, now)
+        self._streams[node].position = self._position
+
+    def _end(self, node: str) -> None:
+        """End the stream to a node, and stop waiting for its confirmations. That is safe because
+        the node is gone, has restarted, or no longer replicates our slots."""
+        self._mark_replicated(self._streams.pop(node).abandon())
+
+    def _give_up_moved(self, is_same_ring: bool) -> None:
+        """Give up answers about keys that this node no longer owns. If the ring has changed,
+        answers about all keys are given up too: they may miss keys that this node has gained."""
+        owns = self.owned.has_all
+        self._answers.give_up(
+            lambda held: not owns(held.origin.keys) or not (held.origin.keys or is_same_ring)
+        )
+
+    def _forget_moved(self) -> None:
+        """Drop the queued changes of slots that this node no longer owns, or that the peer no
+        longer replicates. Resent under the new map, such a change could overwrite a newer value.
+        Messages keep their numbers, so the streams have no holes."""
+        for node, stream in self._streams.items():
+            gone = stream.forget(partial(self.owned.is_kept_by, node))
+            self._answers.confirmed(map(key_of, gone))
+
+    # --- what the replicas have -----------------------------------------------------------------
+
+    @property
+    def is_on(self) -> bool:
+        """Whether changes are replicated to any node now."""
+        return bool(self._streams)
+
+    def replicas_of(self, slot: int) -> Sequence[str]:
+        """The replicas of an owned slot."""
+        return self.owned.replicas.get(slot, ())
+
+    def can_keep(self, slot: int, needs_disk: bool) -> bool:
+        """Whether a replica of the slot can hold an entry, so that a write can succeed although no
+        tier of this node takes the entry. ``needs_disk``: the entry fits only on disk."""
+        return any(not needs_disk or node in self._with_disk for node in self.replicas_of(slot))
+
+    def watch(self, entries: ReplicaEntries, keys: Sequence[bytes]) -> None:
+        """Prepare to ask the replicas for these keys, so that an outdated answer can be recognized.
+
+        A key is put into ``entries`` only if it has no unconfirmed change, and is removed as soon
+        as it changes, until `unwatch`. A replica's answer is valid for the keys that are still
+        there.
+        """
+        cleared = self.unconfirmed_clears()
+        for key in keys:
+            if not self._answers.is_dirty((key,)) and not key.startswith(cleared):
+                entries[key] = None
+        if entries:
+            self._answers.watches[id(entries)] = entries
+
+    def unwatch(self, entries: ReplicaEntries) -> None:
+        """End a `watch`: changed keys are no longer removed from ``entries``."""
+        self._answers.watches.pop(id(entries), None)
+
+    def _strike(self, prefix: bytes) -> None:
+        """Remove the keys with this prefix from every `watch`: answers for them may be outdated."""
+        for entries in self._answers.watches.values():
+            for key in [key for key in entries if key.startswith(prefix)]:
+                del entries[key]
+
+    def unconfirmed_keys(self, slots: Container[int], now: float) -> dict[bytes, bool]:
+        """The keys in these slots with a change that some replica may lack, and whether each key
+        exists after its last change. `ReplicaReads.keys` corrects the replicas' listings with the
+        result."""
+        ops = (op for one in self._unconfirmed() for op in one.ops if op.kind != _ANSWER)
+        return {op.key: op.kind != _DROP and op.expires > now for op in ops if op.slot in slots}
+
+    def unconfirmed_clears(self) -> tuple[bytes, ...]:
+        """The prefixes of the prefix deletes that some replica has not confirmed. A replica's
+        answer about a key with such a prefix could bring a deleted entry back."""
+        return tuple([message.clear[0] for message in self._unconfirmed() if message.clear])
+
+    def unconfirmed_versions(self) -> set[int]:
+        """The versions of the values that some replica may not have yet, or not with their TTL."""
+        return {op.version for message in self._unconfirmed() for op in message.ops}
+
+    def _unconfirmed(self) -> list[Message]:
+        return [message for stream in self._streams.values() for message in stream.unconfirmed]
+
+    # --- back-pressure --------------------------------------------------------------------------
+
+    def pressure(self, slots: Sequence[int]) -> int:
+        """What the replicas of these slots cannot take now, as `Pressure` flags."""
+        flags = 0
+        for node, its in self._pressure.items():
+            if any(self.owned.is_kept_by(node, slot) for slot in slots):
+                flags |= its
+        return flags
+
+    def pressure_of(self, node: str) -> int:
+        return self._pressure.get(node, 0)
+
+    def note_room(self, node: str) -> None:
+        """Clear the node's NO_ROOM flag. It has asked for a backfill, so it has room again."""
+        self._set_pressure(node, self.pressure_of(node) & ~Pressure.NO_ROOM)
+
+    def _set_pressure(self, node: str, flags: int) -> None:
+        """Record the `Pressure` flags that a replica has reported; 0 forgets the replica."""
+        self._pressure[node] = flags
+        self._pressure = {node: flags for node, flags in self._pressure.items() if flags}
+        self.is_pressed = any(flags & Pressure.BEHIND for flags in self._pressure.values())
+
+    def is_full(self, slots: Sequence[int]) -> bool:
+        """Whether a replica of one of these slots is too far behind to take more."""
+        for stream in self._streams.values():
+            if stream.is_full and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
+                return True
+        is_behind = self._position - self._replicated > MAX_UNREPLICATED_BYTES
+        return is_behind and self._has_several(slots)
+
+    def _has_several(self, slots: Sequence[int]) -> bool:
+        """Whether any of these slots has several replicas, which can then differ from each
+        other."""
+        return any(len(self.owned.replicas.get(slot, ())) > 1 for slot in slots)
+
+    # --- changes --------------------------------------------------------------------------------
+
+    def put(
+        self,
+        slot: int,
+        key: bytes,
+        version: int,
+        flags: int,
+        expires: float,
+        value: bytes,
+        idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
+    ) -> None:
+        """Replicate the key's new value."""
+        self._queue(_op((_PUT, slot, key, version, flags, expires, value, idempotency_key)))
+
+    def put_all(self, batch: Batch, idempotency_key: bytes) -> None:
+        """Replicate the new values of a write to one or more keys. Like `put` for each key, but
+        keys with the same replicas are queued together, which is faster."""
+        if len(batch.keys) == 1:  # there is nothing to group
+            (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
+            self.put(slot, key, version, flags, expires, value, idempotency_key)
+            return
+        replicas = self.owned.replicas
+        by_replicas = defaultdict[tuple[str, ...], list[Op]](list)
+        for op in map(_op, zip(repeat(_PUT), *batch, repeat(idempotency_key))):
+            by_replicas[replicas.get(op.slot, ())].append(op)
+        for nodes, ops in by_replicas.items():
+            if len(nodes) > 1:
+                self._position += cost_of(ops)
+            for node in nodes:
+                self._streams[node].put_all(ops, self.now)
+                self._answers.queued(map(key_of, ops))
+
+    def drop(
+        self,
+        slot: int,
+        key: bytes,
+        was_there: bool = False,
+        idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
+    ) -> None:
+        """Replicate the removal of the key. ``was_there``: the result of the delete, with which a
+        replica answers the client's retry after a failover."""
+        self._queue(_op((_DROP, slot, key, 0, was_there, NEVER, b"", idempotency_key)))
+
+    def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
+        """Replicate a new expiry for this version of the key's value."""
+        self._queue(_op((_TOUCH, slot, key, version, 0, expires, b"", NO_IDEMPOTENCY_KEY)))
+
+    def answered(self, slot: int, key: bytes, idempotency_key: bytes, body: bytes) -> None:
+        """Replicate the answer to a transaction on this key, for its retry at the next owner. An
+        empty ``body`` says that the answer is not kept."""
+        self._queue(_op((_ANSWER, slot, key, 0, 0, NEVER, body, idempotency_key)))
+
+    @contextmanager
+    def together(self, slot: int) -> Iterator[None]:
+        """Put the changes that are queued within this context into one message to each replica of
+        the slot. A replica applies a message in one step, so it never takes over with only some of
+        them."""
+        replicas = self.owned.replicas.get(slot, ())
+        streams = [self._streams[node] for node in replicas]
+        for stream in streams:
+            stream.message(self.now)
+            stream.is_pinned = True
+        yield
+        for stream in streams:
+            stream.is_pinned = False
+
+    def _queue(self, op: Op, nodes: Sequence[str] = ()) -> None:
+        """Queue a change for ``nodes``, by default all replicas of the change's slot. The key
+        counts as unconfirmed (see `must_wait`) until those nodes confirm the change."""
+        replicas = self.owned.replicas.get(op.slot, ())
+        if len(replicas) > 1:
+            self._position += cost_of((op,))
+        for node in nodes or replicas:
+            self._streams[node].put(op, self.now)
+            self._answers.queued((op.key,))
+
+    def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
+        """Replicate the removal of the entries with this prefix, up to this version."""
+        self._strike(prefix)
+        self._position += OP_BYTES * self._has_several(slots)
+        for node, stream in self._streams.items():
+            its = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
+            stream.message(self.now).clear = prefix, its, version
+
+    def send_backfill(
+        self,
+        node: str,
+        slot: int,
+        key: bytes,
+        version: int,
+        flags: int,
+        expires: float,
+        value: bytes,
+    ) -> None:
+        """Send an existing entry to one replica, as part of its backfill."""
+        if self.owned.is_kept_by(node, slot):
+            self._queue(
+                Op(_PUT, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY), (node,)
+            )
+
+    def keep(self, node: str, keeps: Sequence[Keep]) -> None:
+        """Tell one replica, as part of its backfill, which of the entries on its disk are
+        current."""
+        good = [keep for keep in keeps if self.owned.is_kept_by(node, keep.slot)]
+        if good and (stream := self._streams.get(node)):
+            stream.keep(good, self.now)
+
+    def backfilled(self, node: str, slots: tuple[int, ...], ticket: int = 0) -> None:
+        """Tell the node that it has been sent all entries of these slots."""
+        stream = self._streams.get(node)
+        good = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
+        if stream is not None and good:
+            message = stream.message(self.now)
+            message.ticket = min(message.ticket, ticket) if message.backfilled else ticket
+            message.backfilled += good  # after the ops of the message
+
+    def backlog(self, node: str) -> int:
+        """The bytes that this node, or the slowest of several replicas, has yet to confirm; -1 if
+        there is no stream to the node. A backfill pauses while this is high."""
+        stream = self._streams.get(node)
+        if stream is None:
+            return -1
+        return max(stream.size, self._position - self._replicated)
+
+    def epoch(self, node: str) -> int:
+        """The epoch of the current stream to the node; 0 if there is none. A backfill compares
+        epochs to detect that its stream has ended."""
+        stream = self._streams.get(node)
+        return stream.epoch if stream is not None else 0
+
+    # --- answers --------------------------------------------------------------------------------
+
+    def must_wait(self, origin: Origin) -> bool:
+        """Whether the answer to this request could show a change that a replica may lack."""
+        if origin.kind in _OF_OWNERS:
+            return False
+        if not origin.keys:
+            return any(stream.unconfirmed for stream in self._streams.values())
+        return self._answers.is_dirty(origin.keys)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether any change or message is unconfirmed. The shard then ticks more often, so that
+        lost messages are resent promptly."""
+        if self._answers.has_dirty:
+            return True
+        for stream in self._streams.values():  # noqa: SIM110 - asked for each request
+            if stream.unconfirmed:
+                return True
+        return False
+
+    def hold(self, origin: Origin, answer: Answer) -> None:
+        """Hold the answer until everything queued so far has been confirmed, so that no client sees
+        a change that could be lost with this node (I4)."""
+        newest = [s.unconfirmed[-1].held for s in self._streams.values() if s.unconfirmed]
+        self._answers.hold(origin, answer, newest)
+
+    # --- the streams ----------------------------------------------------------------------------
+
+    def flush(self, now: float) -> None:
+        """Send what was queued since the last flush, as far as the window allows."""
+        self.now = now
+        for stream in self._streams.values():
+            stream.position = self._position
+            for message in stream.to_send(now) if stream.unconfirmed else ():
+                self._send(stream, message, now)
+
+    def _send(self, stream: Stream, message: Message, now: float) -> None:
+        """Send or resend one message. The message carries the time on the replica's clock, from
+        which TTLs count, and the queued and fully replicated positions, by which the replica trims
+        its uncommitted suffix."""
+        stream.sent(message, now)
+        self.sent += 1
+        sent_ms = self.contact.clock_ms(stream.node, now)
+        marks = sent_ms, self._position, self._replicated
+        fields, body = stream.pack(message, self._node, self._incarnation, now, *marks)
+        self._outbox.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
+
+    def not_sent(self, node: str, seq: int, now: float) -> None:
+        """The link did not take this message: send it and all later ones after a pause."""
+        stream = self._streams.get(node)
+        if stream is not None:
+            stream.not_sent(seq, now)
+
+    def confirmed(self, node: str, reply: Confirmed, now: float) -> None:
+        """Take a replica's report of how far it has applied the stream, and release the answers
+        that waited for that. A report about an earlier stream is ignored."""
+        stream = self._streams.get(node)
+        if stream is None or (reply.incarnation, reply.epoch) != (stream.to, stream.epoch):
+            return
+        messages = stream.confirm(reply.applied, bool(reply.why), now)
+        self.refused += bool(reply.why)
+        if reply.pressure or node in self._pressure:
+            self._set_pressure(node, reply.pressure)
+        if messages:
+            self._mark_replicated(messages)
+
+    def _mark_replicated(self, messages: list[Message]) -> None:
+        """Stop waiting for messages that the peer has confirmed or no longer needs, and advance the
+        position up to which all replicas have everything."""
+        for message in messages:
+            self._answers.confirmed(map(key_of, message.ops))
+            self._answers.count_confirmation(message.held)
+        if self._replicated < self._position:
+            oldest = [s.unconfirmed[0].position for s in self._streams.values() if s.unconfirmed]
+            self._replicated = min(oldest, default=self._position)
+
+    def tick(self, now: float) -> None:
+        """Resend overdue messages, and poll replicas that have reported `Pressure`.
+
+        A replica reports its pressure in confirmations, so an idle stream gets an empty message.
+        Otherwise writes and backfills would keep waiting after the pressure has ended. NO_ROOM
+        alone needs no poll (`note_room`)."""
+        for stream in self._streams.values():
+            is_awaited = self.pressure_of(stream.node) > Pressure.NO_ROOM
+            if is_awaited and not stream.unconfirmed and now >= stream.waiting_since + POLL_S:
+                stream.message(now)
+            for message in stream.to_send_again(now):
+                self.resent += bool(message.sent_at)
+                self._send(stream, message, now)
+
+    # --- peers that do not answer ---------------------------------------------------------------
+
+    def stalled(self, now: float) -> None:
+        """Restart the timers for silent replicas: this process was paused, so it could not hear
+        them."""
+        self.contact.stalled(now)
+        for stream in self._streams.values():
+            stream.waiting_since = now
+
+    def awaited(self, since: float) -> list[str]:
+        """The replicas to keep pinging: those that have confirmed nothing new since ``since``."""
+        return [s.node for s in self._streams.values() if s.is_sending and s.waiting_since < since]
+
+    def unreachable(self, now: float, after_s: float) -> frozenset[str]:
+        """The members that have answered no ping, or confirmed nothing new, for ``after_s``. Writes
+        would wait for such a replica until the replica is marked out of sync."""
+        behind = {
+            stream.node
+            for stream in self._streams.values()
+            if stream.is_sending
+            and self.contact.is_overdue(stream.node, stream.waiting_since, now, after_s)
+        }
+        return frozenset(self.contact.silent(now, after_s) | behind)
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return (
+            ("copies_sent", self.sent),
+            ("copies_resent", self.resent),
+            ("copies_refused", self.refused),
+            ("copies_unconfirmed_bytes", sum(s.size for s in self._streams.values())),
+            ("answers_waiting_for_copies", len(self._answers)),
+        )

@@ -1,0 +1,454 @@
+"""One stream of numbered messages to one replica node, and the answers that wait for it.
+
+    queued --> in the open message --flush--> sent --confirmed--> gone; its answers are released
+                                               |
+                                               +--silence, or refused: sent again
+
+An answer waits for the newest message of every stream (`HeldAnswers`). Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
+from operator import attrgetter
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.messages import Replicate
+from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
+from tiercluster.node.common.invariants import InvariantError
+from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY
+from tiercluster.node.store.entries.store import ReplicaEntries
+from tiercluster.node.store.tiers.entry import NEVER
+
+MESSAGE_OPS = 1000
+MESSAGE_BYTES = 2**20  # of values; a larger value goes alone
+# Changes that belong together stay in one message, up to these limits. They leave room for the
+# largest transaction in a message that is nearly full, and fit the limits of the wire.
+PINNED_OPS, PINNED_BYTES = 3000, 32 * 2**20
+MAX_BYTES = 32 * 2**20  # unconfirmed, per stream; above it writes are shed
+MAX_OPS = 200_000
+RESEND_S = 0.1  # of silence
+REFUSED_PAUSE_S = 0.01  # before a peer that has not applied our map yet is asked again
+REFUSED_SHARE = 0.25  # of the time refused so far, if that is longer; at most RESEND_S
+RESEND_MESSAGES = 32  # at one time
+WINDOW = 100  # messages sent but not confirmed: fewer than the link's queue takes
+OP_BYTES = 64  # counted for each op in addition to its key and value
+KEPT_BYTES = 17  # counted for each entry that a replica is to keep
+
+
+class Op(NamedTuple):
+    """One change of one key. ``expires`` is in monotonic seconds. ``idempotency_key`` identifies
+    the write, so that any node recognizes its retry; NO_IDEMPOTENCY_KEY for none."""
+
+    kind: int  # OpKind
+    slot: int
+    key: bytes
+    version: int
+    flags: int
+    expires: float
+    value: bytes
+    idempotency_key: bytes
+
+
+class Keep(NamedTuple):
+    """An owner's statement that entries on a replica's disk are current (`check`). ``words``: the
+    range of the slot's index that they lie in. ``expiries``: by version, in monotonic seconds."""
+
+    slot: int
+    words: range
+    expiries: dict[int, float]
+
+
+def keeps_in(message: Replicate, sent_at: float) -> Iterator[Keep]:
+    """Decode a message's `Keep`s. ``sent_at``: the time from which its TTLs count."""
+    expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.kept_ttls]
+    entries, end = list(zip(message.kept, expiries, strict=True)), 0
+    for at in range(0, len(message.kept_spans), 4):
+        slot, first, last, count = message.kept_spans[at : at + 4]
+        start, end = end, end + count
+        yield Keep(slot, range(first, last + 1), dict(entries[start:end]))
+
+
+Clear = tuple[bytes, tuple[int, ...], int]  # prefix, slots, version
+
+key_of, _value_of = attrgetter("key"), attrgetter("value")
+
+
+def cost_of(ops: Sequence[Op]) -> int:
+    """The size of these changes, as counted against the limits of messages and streams."""
+    return (
+        sum(map(len, map(key_of, ops))) + sum(map(len, map(_value_of, ops))) + OP_BYTES * len(ops)
+    )
+
+
+class Message:
+    """A batch of changes that a replica applies in one step, kept until it is confirmed.
+
+    - ``held``: the answers that wait for its confirmation.
+    - ``position``: the stream's position when the message was opened.
+    - ``backfilled``: the slots whose backfill ends with this message.
+    - ``sent_at``: 0 while it is still to be sent, for the first time or again.
+    """
+
+    __slots__ = (
+        "clear",
+        "backfilled",
+        "held",
+        "keeps",
+        "ops",
+        "position",
+        "sent_at",
+        "seq",
+        "size",
+        "ticket",
+    )
+
+    def __init__(self, seq: int, position: int) -> None:
+        self.seq, self.position = seq, position
+        self.ops: list[Op] = []
+        self.clear: Clear | None = None
+        self.keeps: Sequence[Keep] = ()
+        self.backfilled: tuple[int, ...] = ()
+        self.ticket = 0  # the lowest ticket of the backfilled slots
+        self.held: list[HeldAnswer] = []
+        self.size = 0
+        self.sent_at = 0.0
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether further changes need a new message. A replica applies a clear or a keep after the
+        message's changes, so a later change in the same message would overtake it."""
+        is_full = len(self.ops) >= MESSAGE_OPS or self.size >= MESSAGE_BYTES
+        return is_full or self.clear is not None or bool(self.keeps)
+
+
+class Stream:
+    """The queue of unconfirmed messages to the incarnation ``to`` of one replica.
+
+    - ``seq``: the number of the newest message.
+    - ``position``: the sender's count of queued bytes, as of its last flush.
+    - ``is_pinned``: the open message may exceed the usual limits, to keep a transaction together.
+    """
+
+    __slots__ = (
+        "epoch",
+        "is_pinned",
+        "waiting_since",
+        "node",
+        "open",
+        "ops",
+        "paused_until",
+        "position",
+        "resends",
+        "seq",
+        "size",
+        "to",
+        "unconfirmed",
+    )
+
+    def __init__(self, node: str, to: str, epoch: int, now: float) -> None:
+        self.node, self.to, self.epoch = node, to, epoch
+        self.seq = self.position = 0
+        self.open: Message | None = None
+        self.is_pinned = False
+        self.unconfirmed: deque[Message] = deque()
+        self.size = self.ops = 0
+        self.paused_until = 0.0
+        self.resends = 0  # since the last new confirmation
+        self.waiting_since = now  # of the oldest unconfirmed message
+
+    @property
+    def is_full(self) -> bool:
+        return self.size > MAX_BYTES or self.ops > MAX_OPS
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether a message was sent and is unconfirmed. One that is only queued does not count:
+        the peer would be blamed for a write that has not left this node yet."""
+        return bool(self.unconfirmed) and self.unconfirmed[0].sent_at > 0
+
+    # --- queueing -------------------------------------------------------------------------------
+
+    def message(self, now: float) -> Message:
+        """The message to add changes to. A new one is opened if the last is full or was flushed."""
+        if not self.unconfirmed:
+            self.waiting_since = now
+        if self.open is None or (self.open.is_closed and not self._stays_open(self.open)):
+            self.seq += 1
+            self.open = Message(self.seq, self.position)
+            self.unconfirmed.append(self.open)
+        return self.open
+
+    def _stays_open(self, message: Message) -> bool:
+        """Whether a full message must take more changes, to keep a transaction together."""
+        return self.is_pinned and len(message.ops) < PINNED_OPS and message.size < PINNED_BYTES
+
+    def put(self, op: Op, now: float) -> None:
+        """Queue one change."""
+        message, cost = self.message(now), len(op.key) + len(op.value) + OP_BYTES
+        message.ops.append(op)
+        message.size += cost
+        self.size += cost
+        self.ops += 1
+
+    def put_all(self, ops: list[Op], now: float) -> None:
+        """Queue these changes, together if they fit in one message."""
+        message, cost = self.message(now), cost_of(ops)
+        if message.size + cost > MESSAGE_BYTES or len(message.ops) + len(ops) > MESSAGE_OPS:
+            for op in ops:
+                self.put(op, now)
+            return
+        message.ops += ops
+        message.size += cost
+        self.size += cost
+        self.ops += len(ops)
+
+    def keep(self, keeps: Sequence[Keep], now: float) -> None:
+        """Queue the statement that these entries on the replica's disk are current."""
+        message, cost = self.message(now), KEPT_BYTES * sum([len(one.expiries) for one in keeps])
+        message.keeps = keeps
+        message.size += cost
+        self.size += cost
+
+    def forget(self, is_kept: Callable[[int], bool]) -> list[Op]:
+        """Drop the ops of slots that the peer does not keep, so that they are not sent (again), and
+        return them."""
+        all_gone: list[Op] = []
+        for message in self.unconfirmed:
+            gone = [op for op in message.ops if not is_kept(op.slot)]
+            if gone:
+                message.ops = [op for op in message.ops if is_kept(op.slot)]
+                message.size -= cost_of(gone)
+                self.size -= cost_of(gone)
+                self.ops -= len(gone)
+                all_gone += gone
+            message.keeps = [keep for keep in message.keeps if is_kept(keep.slot)]
+            message.backfilled = tuple(filter(is_kept, message.backfilled))
+        return all_gone
+
+    # --- sending --------------------------------------------------------------------------------
+
+    def to_send(self, now: float) -> list[Message]:
+        """Close the open message, and return the unsent messages that the window allows."""
+        self.open = None
+        if now < self.paused_until:
+            return []
+        return [m for m in islice(self.unconfirmed, WINDOW) if not m.sent_at]
+
+    def to_send_again(self, now: float) -> list[Message]:
+        """The oldest messages, if they were refused or have been unconfirmed for too long. The
+        timeout doubles with each resend, up to eight times RESEND_S."""
+        if not self.unconfirmed or now < self.paused_until:
+            return []
+        first = self.unconfirmed[0]
+        if first is self.open:
+            return []
+        is_refused, is_new = self.paused_until > 0.0, not first.sent_at
+        silence_s = RESEND_S * 2 ** min(self.resends, 3)
+        # A message that a refusal or the window has held back does not wait for the silence: it may
+        # be the last one for a long time.
+        if not (is_refused or is_new or now >= first.sent_at + silence_s):
+            return []
+        self.paused_until = 0.0
+        self.resends += not (is_refused or is_new)
+        closed = [message for message in self.unconfirmed if message is not self.open]
+        for message in closed[RESEND_MESSAGES:]:
+            message.sent_at = 0.0
+        return closed[:RESEND_MESSAGES]
+
+    def pack(
+        self,
+        message: Message,
+        node: str,
+        incarnation: str,
+        now: float,
+        sent_ms: int,
+        position: int,
+        replicated: int,
+    ) -> tuple[Replicate, bytes]:
+        """Encode a message for the wire, as fields and body. ``node`` and ``incarnation`` identify
+        the sender; `ReplicationSender._send` explains the last three arguments."""
+        prefix, cleared, version = message.clear or (b"", (), 0)
+        columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
+        kinds, _, keys, versions, flags, expiries, values, idempotency_keys = columns
+        fields = Replicate(
+            node,
+            incarnation,
+            self.to,
+            self.epoch,
+            message.seq,
+            bytes(kinds),
+            keys,
+            versions,
+            tuple(map(len, values)),
+            bytes(flags),
+            _ttls(expiries, now),
+            b""
+            if idempotency_keys.count(NO_IDEMPOTENCY_KEY) == len(idempotency_keys)
+            else b"".join(idempotency_keys),
+            sent_ms,
+            prefix,
+            cleared,
+            message.backfilled,
+            version,
+            message.ticket,
+            position,
+            replicated,
+            *(_kept(message.keeps, now) if message.keeps else ((), (), ())),
+        )
+        return fields, values[0] if len(values) == 1 else b"".join(values)
+
+    def sent(self, message: Message, now: float) -> None:
+        """Record that a message has left. The replica's time to confirm starts only now."""
+        if message is self.unconfirmed[0] and not message.sent_at:
+            self.waiting_since = now
+        message.sent_at = now
+
+    def not_sent(self, seq: int, now: float) -> None:
+        """The link did not take this message: send it and all later ones after a pause."""
+        self.paused_until = now + REFUSED_PAUSE_S
+        for message in self.unconfirmed:
+            if message.seq >= seq:
+                message.sent_at = 0.0
+
+    # --- confirmation ---------------------------------------------------------------------------
+
+    def confirm(self, applied: int, is_refused: bool, now: float) -> list[Message]:
+        """Remove and return the messages up to ``applied``, which the peer has. ``is_refused``: it
+        refused a later one."""
+        popped = self._pop_up_to(applied)
+        if popped:
+            self.waiting_since = now
+            self.resends = 0
+        if is_refused:
+            pause_s = min((now - self.waiting_since) * REFUSED_SHARE, RESEND_S)
+            self.paused_until = now + max(pause_s, REFUSED_PAUSE_S)
+        elif popped:
+            self.paused_until = 0.0
+        return popped
+
+    def abandon(self) -> list[Message]:
+        """Remove and return all messages: nobody needs them any more."""
+        return self._pop_up_to(self.seq)
+
+    def _pop_up_to(self, seq: int) -> list[Message]:
+        """Remove and return the messages up to ``seq``, which may be any number that a peer
+        sent."""
+        popped: list[Message] = []
+        while self.unconfirmed and self.unconfirmed[0].seq <= seq:
+            message = self.unconfirmed.popleft()
+            if message is self.open:
+                self.open = None
+            self.size -= message.size
+            self.ops -= len(message.ops)
+            popped.append(message)
+        if popped and popped[-1].seq + len(self.unconfirmed) != self.seq:
+            raise InvariantError("a stream's messages are numbered without gaps")
+        if not self.unconfirmed and (self.size or self.ops):
+            raise InvariantError("an empty stream counts no bytes and no changes")
+        return popped
+
+
+def _kept(
+    keeps: Sequence[Keep], now: float
+) -> tuple[tuple[int, ...], tuple[float | None, ...], tuple[int, ...]]:
+    """Encode `Keep`s for the wire; `keeps_in` decodes them."""
+    versions = tuple([version for keep in keeps for version in keep.expiries])
+    expiries = tuple([expires for keep in keeps for expires in keep.expiries.values()])
+    spans = [(slot, words[0], words[-1], len(its)) for slot, words, its in keeps]
+    return versions, _ttls(expiries, now), tuple(chain(*spans))
+
+
+def _ttls(expiries: tuple[float, ...], now: float) -> tuple[float | None, ...]:
+    """Turn expiry times into remaining seconds, because the replica has another clock."""
+    if expiries.count(NEVER) == len(expiries):
+        return (None,) * len(expiries)
+    return tuple([None if expires == NEVER else expires - now for expires in expiries])
+
+
+class HeldAnswer:
+    """An answer that waits for ``waits`` messages to be confirmed."""
+
+    __slots__ = ("answer", "origin", "waits")
+
+    def __init__(self, origin: Origin, answer: Answer) -> None:
+        self.origin, self.answer = origin, answer
+        self.waits = 0
+
+
+class HeldAnswers:
+    """Which keys have unconfirmed changes, and which answers wait for them."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        self._dirty: dict[bytes, int] = {}  # by key: how many changes are unconfirmed
+        self._held: dict[HeldAnswer, None] = {}  # in order
+        self._outbox = outbox
+        # The `ReplicationSender.watch`es, by id(). A key that changes is removed from each.
+        self.watches: dict[int, ReplicaEntries] = {}
+
+    def __len__(self) -> int:
+        return len(self._held)
+
+    @property
+    def has_dirty(self) -> bool:
+        return bool(self._dirty)
+
+    def is_dirty(self, keys: Sequence[bytes]) -> bool:
+        """Whether any of these keys has unconfirmed changes."""
+        return not self._dirty.keys().isdisjoint(keys) if self._dirty else False
+
+    def queued(self, keys: Iterable[bytes]) -> None:
+        """Count one more unconfirmed change for each key, so that answers about the key wait. Also
+        remove the key from all watches, because a replica's pending answer is now outdated."""
+        dirty, watches = self._dirty, self.watches
+        for key in keys:
+            dirty[key] = dirty[key] + 1 if key in dirty else 1
+            if watches:
+                for entries in watches.values():
+                    entries.pop(key, None)
+
+    def confirmed(self, keys: Iterable[bytes]) -> None:
+        """Count one unconfirmed change less for each key. At zero, new answers about the key no
+        longer wait."""
+        dirty = self._dirty
+        for key in keys:
+            if left := dirty.pop(key, 1) - 1:
+                dirty[key] = left
+
+    def hold(self, origin: Origin, answer: Answer, waited: list[list[HeldAnswer]]) -> None:
+        """Hold the answer until replicas have confirmed every message that it depends on (I4).
+        ``waited``: the `Message.held` list of each such message. With none, release the answer
+        now."""
+        if not waited:
+            self._outbox.append(Release(origin, answer, True))
+            return
+        held = HeldAnswer(origin, answer)
+        for others in waited:
+            others.append(held)
+            held.waits += 1
+        self._held[held] = None
+
+    def count_confirmation(self, answers: list[HeldAnswer]) -> None:
+        """Count a confirmation for each of these answers, and release those that need no more."""
+        for held in answers:
+            held.waits -= 1
+            if held.waits < 0:
+                raise InvariantError("each message counts once for an answer that waits for it")
+            if not held.waits and held in self._held:
+                del self._held[held]
+                self._outbox.append(Release(held.origin, held.answer, True))
+
+    def give_up(self, is_lost: Callable[[HeldAnswer], bool]) -> None:
+        """Stop holding the answers that match ``is_lost``, for which no valid confirmation can
+        come. They are released with an unknown outcome, never as acknowledgments."""
+        for held in list(self._held):
+            if is_lost(held):
+                del self._held[held]
+                self._outbox.append(Release(held.origin, held.answer, False))
+
+    def fail_all(self) -> None:
+        """Give up all answers and changes: their outcomes are unknown."""
+        self.give_up(lambda held: True)
+        self._dirty.clear()

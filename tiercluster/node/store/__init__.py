@@ -1,0 +1,1 @@
+"""Where a node's values are: its tiers, the directory of entries, the ledger, and the parts."""

@@ -1,0 +1,152 @@
+"""Moves blocks from memory to the disk: one message at a time, the oldest blocks first.
+
+A block stays readable in memory until it is on disk, and remains there if the write fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from itertools import chain
+
+from tiercluster.node.common.cold_messages import ColdTrim, ColdWritten
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.store.tiers.cold import DUE_SHARE, HEADER_BYTES
+from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.node.store.tiers.warm import Blocks
+
+from .cold_queue import ColdQueue, ColdResult, Finish
+from .store import EntryStore
+
+MESSAGE_BYTES = 2**20  # one block may be larger
+PAUSE_S = 0.02  # after a failure
+
+_Chosen = list[tuple[int, bytes, Blocks]]  # number and content of each block, and where it is
+
+
+class BlockWriter:
+    """``written`` counts the entries written to disk, ``bytes_written`` their size."""
+
+    def __init__(self, store: EntryStore, queue: ColdQueue) -> None:
+        self._store = store
+        self._packed = store.packed
+        self._queue = queue
+        self.blocks_under_way = 0
+        self._pause_until = 0.0
+        self._is_trimming = False
+        self.written = self.bytes_written = 0
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return ("written_to_disk", self.written), ("cold_bytes_written", self.bytes_written)
+
+    @property
+    def is_idle(self) -> bool:
+        return not (self.blocks_under_way or self._packed.leaving.size_bytes)
+
+    def write(self, excess_bytes: int, now: float) -> None:
+        """Start writing the blocks that bypass warm, plus ``excess_bytes`` of warm's oldest blocks.
+        Does nothing while another message is in flight."""
+        disk, is_open = self._packed.disk, COLD in self._store.tier_health.writable
+        disk.fit(is_calm=False)
+        if self.blocks_under_way or now < self._pause_until or not is_open or disk.waits_for_hand:
+            return
+        chosen: _Chosen = []
+        size, most = 0, min(MESSAGE_BYTES, disk.room // DUE_SHARE)
+        for one in chain(self._leaving(), self._of_warm(excess_bytes)):
+            chosen.append(one)
+            size += len(one[1])
+            if size >= most:
+                break
+        disk.longest, disk.next_bytes = max(disk.longest, size), size
+        if chosen and not disk.waits_for_hand:
+            self.blocks_under_way, first = len(chosen), disk.reserve(len(chosen))
+            blocks = tuple(enumerate([data for _, data, _ in chosen], first))
+            # The limit may be less than this one write: a disk that held one small block was full,
+            # so its limit sank to less than that block. If the write were refused for it, no write
+            # would ever succeed, and only one that does lets the limit rise again. So the write
+            # takes the place of all else, and the disk itself says whether it has the room.
+            capacity = max(disk.room, size + HEADER_BYTES * len(blocks))
+            self._queue.write(blocks, capacity, partial(self._finish, chosen, first, capacity), now)
+
+    def make_way_for_files(self, now: float) -> None:
+        """Shrink a log that has room which files need. No write may come to do it. As with a write,
+        only the oldest segment goes, and only once its live entries have been moved."""
+        store, disk = self._store, self._packed.disk
+        is_due = disk.size_bytes > disk.target_bytes if disk.size_bytes else disk.has_leftovers
+        if not is_due or disk.waits_for_hand or self._is_trimming:
+            return
+        if COLD not in store.tier_health.writable or now < self._pause_until:
+            return
+        self._is_trimming = True
+
+        def finish(answer: ColdResult, now: float) -> None:
+            self._is_trimming = False
+            if not isinstance(answer, ColdWritten):
+                self._pause_until = now + PAUSE_S
+
+        trim(store, self._queue, max(disk.size_bytes - 1, 0), now, finish)
+
+    def _leaving(self) -> Iterator[tuple[int, bytes, Blocks]]:
+        leaving = self._packed.leaving
+        leaving.seal()
+        for number, block in leaving.by_number.items():
+            yield number, block.data, leaving
+
+    def _of_warm(self, excess_bytes: int) -> Iterator[tuple[int, bytes, Blocks]]:
+        warm = self._packed.warm.blocks
+        if excess_bytes > 0 and warm.by_number and not warm.by_number[warm.first].data:
+            warm.seal()  # large values have come since it was opened
+        for number, block in warm.by_number.items():
+            if excess_bytes <= 0:
+                break
+            if block.data:  # else it is open
+                excess_bytes -= len(block.data)
+                yield number, block.data, warm
+
+    def _finish(
+        self, chosen: _Chosen, first: int, capacity: int, answer: ColdResult, now: float
+    ) -> None:
+        store, disk, self.blocks_under_way = self._store, self._packed.disk, 0
+        disk.next_bytes = 0
+        if not isinstance(answer, ColdWritten):
+            self._pause_until = now + PAUSE_S
+        if first < disk.oldest:
+            return  # the store has been emptied since
+        # A write that is too late takes its room all the same:
+        # 1. The host is busy. A write misses its deadline, is carried out, and is sent again.
+        # 2. The store has these blocks twice, so it is full sooner than the hand expects.
+        # 3. It evicts blocks that the hand has not reached, with all that is alive in them.
+        is_late = isinstance(answer, Failure) and answer.kind is FailureKind.TIMEOUT
+        if is_late or isinstance(answer, ColdWritten):
+            for serial, (_, data, _) in enumerate(chosen, first):
+                disk.occupy(serial, len(data))
+        if not isinstance(answer, ColdWritten):
+            return
+        for serial, (number, data, blocks) in enumerate(chosen, first):
+            self.bytes_written += len(data)
+            if number in blocks.by_number:
+                disk.add(number, serial, block := blocks.remove(number))
+                self.written += block.live.bit_count()
+        gone, disk.size_bytes = disk.evict(answer.oldest), answer.size_bytes
+        if answer.size_bytes < min(capacity, disk.room) // 2:  # there was room: another disk
+            store.lose(None, "tier_lost", gone)
+        else:
+            store.note_evicted(gone, now)
+
+
+def trim(
+    store: EntryStore, queue: ColdQueue, max_bytes: int, now: float, then: Finish | None = None
+) -> None:
+    """Have the cold store evict down to this size without a write, in service or not."""
+    disk, end = store.packed.disk, store.packed.disk.end
+
+    def finish(answer: ColdResult, now: float) -> None:
+        if isinstance(answer, ColdWritten) and disk.size_bytes:  # else it was emptied since
+            gone, disk.size_bytes = disk.evict(answer.oldest or end), answer.size_bytes
+            store.note_evicted(gone, now)
+        elif isinstance(answer, ColdWritten):
+            disk.has_leftovers = bool(answer.oldest)
+        if then is not None:
+            then(answer, now)
+
+    queue.submit(lambda token: ColdTrim(token, max_bytes), finish, now)

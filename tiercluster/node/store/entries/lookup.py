@@ -1,0 +1,171 @@
+"""Fetches a request's entries before the request runs.
+
+    in memory --> at once
+    on disk --> read, then look again: it may have changed meanwhile
+    unreadable, or missing from an incomplete slot --> ask the replicas, then look again
+
+This lets the verbs be written as if everything were in memory: nothing can happen between the last
+look at an entry and its change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from tiercluster.cluster.protocol.messages import Refusal, Status
+from tiercluster.node.common.effects import Answer, Origin, Outbox
+
+from .block_reads import MAX_HELD_BYTES, BlockReads, Reading
+from .cold_queue import TIMEOUT_S
+from .store import (
+    FAILED,
+    LATER,
+    OUT,
+    EntryStore,
+    Fetched,
+    Found,
+    Keys,
+    LookupResult,
+    NeedsFetch,
+    ReplicaEntries,
+    Unknown,
+)
+
+MAX_ROUNDS = 4  # after that, the client retries for an entry that keeps moving
+AT_ONCE_BYTES = 2**20  # unpacked in one round; `block_reads` takes turns for more
+
+NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
+
+_NOT_OWNED = Status.RETRY, Refusal("the key has a new owner"), b""
+_MAY_BE_APPLIED = Status.UNKNOWN_OUTCOME, Refusal("a replica had a write of the last owner"), b""
+
+# FAILED: no copy can be read, because of a fault. LATER: ask again. OUT: see `Query`.
+Outcome = Found | Unknown | None
+
+Listed = Callable[[tuple[list[bytes], int] | None, float], None]
+
+
+@dataclass(slots=True)
+class Query:
+    """``act`` gets the outcome for each key, and the time; its result answers ``origin``. The wait
+    for disk and replicas ends at ``until``, and happens at most ``rounds`` times.
+    ``shows_out``: an entry in a tier that is out does not count as absent."""
+
+    keys: Keys
+    act: Callable[[list[Outcome], float], Answer | None]
+    origin: Origin | None
+    until: float
+    heads: bool = False
+    rounds: int = MAX_ROUNDS
+    max_bytes: int = MAX_HELD_BYTES
+    shows_out: bool = False
+    fetched: Fetched = field(default_factory=dict)
+    from_replicas: ReplicaEntries = field(default_factory=dict)
+
+
+def until_of(origin: Origin, now: float) -> float:
+    return origin.deadline or now + TIMEOUT_S
+
+
+class Lookup:
+    """Runs queries, each in as many rounds as its entries need."""
+
+    def __init__(
+        self, store: EntryStore, reads: BlockReads, replicas: Replicas, outbox: Outbox
+    ) -> None:
+        self._store = store
+        self._reads = reads
+        self._replicas = replicas
+        self._outbox = outbox
+
+    def run(self, query: Query, now: float) -> Answer | None:
+        """The result of ``act``; None if the answer follows as an effect."""
+        store, fetched = self._store, query.fetched
+        find, most = store.find, store.unpacked_bytes + AT_ONCE_BYTES
+        results = [
+            find(key, slot, now, fetched, store.unpacked_bytes < most) for key, slot in query.keys
+        ]
+        unsure = [at for at, one in enumerate(results) if one and type(one) is not Found]
+        if unsure and query.rounds and self._fetch(query, results, unsure, now):
+            return None
+        outcomes: list[Outcome] = results  # type: ignore[assignment]
+        for at in unsure:
+            outcomes[at] = self._outcome(*query.keys[at], results[at], query, now)
+        self._replicas.forget(query.from_replicas)
+        return query.act(outcomes, now)
+
+    def _fetch(
+        self, query: Query, results: list[LookupResult], unsure: list[int], now: float
+    ) -> bool:
+        """Ask the disk, or else the replicas; False if neither has anything to add."""
+
+        def again(now: float) -> None:
+            self._again(query, now)
+
+        query.rounds -= 1
+        below = {one: None for at in unsure if type(one := results[at]) is NeedsFetch}
+        if below:
+            limits = query.until, query.heads, query.max_bytes
+            self._reads.start(Reading([*below], query.fetched, again, *limits), now)
+            return True
+        doubtful = dict(query.keys[at] for at in unsure if results[at] is not LATER)
+        keys = [(key, slot) for key, slot in doubtful.items() if key not in query.from_replicas]
+        return self._replicas.get(keys, query, again, now)
+
+    def _again(self, query: Query, now: float) -> None:
+        origin, owned = query.origin, self._store.directory.owned
+        # A write passed the gate before its wait:
+        # 1. A CAS on x waits for the disk. Meanwhile the slot moves, and this node is its replica.
+        # 2. The new owner accepts another CAS on the same version.
+        # 3. The disk answers. Applied now, the first CAS would change only a replica's copy.
+        if origin and origin.client and not all(owned[slot] for _, slot in query.keys):
+            self._replicas.forget(query.from_replicas)
+            self._outbox.answer(origin, _NOT_OWNED)
+            return
+        # What came from a replica may be the earlier attempt of this very write (`Retries`).
+        if origin and origin.is_in_doubt and self._replicas.is_new([s for _, s in query.keys], now):
+            self._replicas.forget(query.from_replicas)
+            self._outbox.answer(origin, _MAY_BE_APPLIED)
+            return
+        # Each round starts from the key again, not from what was fetched:
+        # 1. A GET finds x = 1 on disk, and waits.
+        # 2. A SET of x = 2 is acknowledged.
+        # 3. The disk answers. Taken as it is, x = 1 would be promoted, and be read from then on.
+        if (answer := self.run(query, now)) and origin:
+            self._outbox.answer(origin, answer)
+
+    def _outcome(
+        self, key: bytes, slot: int, result: LookupResult, query: Query, now: float
+    ) -> Outcome:
+        if type(result) is NeedsFetch or result is LATER:
+            return LATER
+        theirs = query.from_replicas.get(key, LATER) if self._replicas.exist(slot) else None
+        if theirs is None or (isinstance(theirs, Found) and theirs.expires <= now):
+            if result is OUT and query.shows_out:
+                return OUT
+            return FAILED if result is FAILED else None
+        return theirs
+
+
+class Replicas(Protocol):
+    """What an owner can ask the replicas of its slots; `ReplicaReads` does it."""
+
+    def exist(self, slot: int) -> bool:
+        """Whether this node owns the slot, and has a replica to ask."""
+
+    def get(self, keys: Keys, query: Query, then: Callable[[float], None], now: float) -> bool:
+        """Put the replicas' entries into ``query.from_replicas``, then call ``then``; False if
+        there is nobody to ask. Until `forget`, a key leaves there as soon as it changes."""
+
+    def is_new(self, slots: Sequence[int], now: float) -> bool:
+        """Whether these slots may hold recent writes of which this node knows no names."""
+
+    def forget(self, from_replicas: ReplicaEntries) -> None: ...
+
+    def keys(
+        self, prefix: bytes, slots: Sequence[int], first: int, then: Listed, now: float
+    ) -> None:
+        """``then`` gets the replicas' keys from the position ``first`` on (`walk`), and the
+        position up to which that list is complete; None if one did not answer."""

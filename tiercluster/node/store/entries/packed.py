@@ -1,0 +1,134 @@
+"""The entries below hot: packed into blocks in memory or on disk, and found through the index.
+
+    hot --> warm: packed into blocks --> cold: the same blocks --> the oldest are evicted
+        \\--> leaving: blocks that warm does not take, until the disk has them
+
+Writing or deleting a key removes its row, so an older value can never be found again, even though
+a block still holds it. Each block knows which of its entries are alive. An entry keeps its address
+when its block moves to disk. Persistent entries are in the ledger instead, at negative addresses.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+
+from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record
+from tiercluster.node.common.failures import Failure
+from tiercluster.node.settings import NodeSettings
+from tiercluster.node.store.ledger.table import LedgerTable, address_of
+from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.node.store.tiers.entry import COLD, GONE, WARM
+from tiercluster.node.store.tiers.warm import BLOCK_BYTES, Blocks, Numbers, WarmTier
+
+from .key_hashes import ALL_WORDS, KeyHashes
+from .packed_index import Leaf, PackedIndex
+
+NO_BLOCK = 1 << 62
+
+
+class PackedEntries:
+    """``unreleased``: rows that were cut from the index, but still count as alive in their blocks.
+    ``dropped_from``: the lowest block dropped from memory since the index was last pruned.
+    ``unchecked``: the slots whose entries from before a gap wait for a check; in any other slot
+    the sweep removes them."""
+
+    def __init__(self, settings: NodeSettings) -> None:
+        self.packer = Packer()
+        self.numbers = Numbers()
+        block_bytes = min(BLOCK_BYTES, settings.warm.capacity_bytes // 16)
+        self.warm = WarmTier(settings.warm, Blocks(self.packer, self.numbers, block_bytes))
+        block_bytes = min(BLOCK_BYTES, settings.cold.capacity_bytes // 32)
+        self.leaving = Blocks(self.packer, self.numbers, block_bytes)
+        self.disk = ColdTier(settings.cold.capacity_bytes)
+        self.hashes = KeyHashes()
+        self.ledger = LedgerTable(self.disk, self.hashes)
+        self.index = PackedIndex(self.numbers, self.hashes)
+        self.unreleased: deque[Leaf] = deque()
+        self.dropped_from = NO_BLOCK
+        self.unchecked: set[int] = set()
+
+    def locate(self, address: int) -> tuple[int, int, int]:
+        """The entry's place (WARM, COLD or GONE), its block's serial (0: it is in memory), and the
+        block's unpacked size."""
+        if address < 0:
+            return self.ledger.locate(address)
+        number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
+        if block := self.warm.blocks.by_number.get(number):
+            return WARM if block.live & bit else GONE, 0, block.raw_bytes
+        if block := self.leaving.by_number.get(number):
+            return COLD if block.live & bit else GONE, 0, block.raw_bytes
+        disk = self.disk
+        row = disk.row_of(number)
+        if row < 0 or not disk.live[row] & bit:
+            return GONE, 0, 0
+        return COLD, disk.first + row, disk.raw_kib[row] * 1024
+
+    def is_at(self, key: bytes, slot: int, address: int) -> bool:
+        """Whether that is still the address of the key's entry."""
+        if address < 0:
+            return address_of((self.ledger.find(key, slot) or (0,))[0]) == address
+        return (self.index.find(key, slot) or (0,))[0] == address
+
+    def is_dead(self, address: int) -> bool:
+        return self.locate(address)[0] == GONE
+
+    def add(
+        self, record: Record, slot: int, expires: float, is_for_disk: bool = False
+    ) -> Failure | None:
+        """Pack an entry whose key is not here: into warm, or into a block that bypasses it."""
+        address = self.leaving.add(record) if is_for_disk else self.warm.store(record)
+        if isinstance(address, Failure):
+            return address
+        self.index.put(record.key, slot, address, expires, len(record.key) + len(record.value))
+        return None
+
+    def forget(self, key: bytes, slot: int) -> None:
+        # This keeps invariant I2. A block cannot be changed, so its row must go:
+        # 1. x = 1 is demoted into a block. Then x = 2 is written to hot.
+        # 2. x = 2 expires, or is lost with hot.
+        # 3. A read finds no x in hot. A row that had stayed would lead it to x = 1.
+        if address := self.index.remove(key, slot):
+            self.release(address)
+
+    def forget_slots(self, slots: Iterable[int]) -> None:
+        """Forget everything in these slots, at once."""
+        for slot in slots:
+            self.unreleased += self.index.cut(slot, ALL_WORDS)
+            self.unchecked.discard(slot)
+
+    def release(self, address: int) -> bool:
+        """The entry is dead; False if it was already."""
+        number = address // MAX_ENTRIES
+        for blocks in (self.warm.blocks, self.leaving):
+            if number in blocks.by_number:
+                return blocks.release(address)
+        row = self.disk.row_of(number)
+        return row >= 0 and self.disk.release(row, 1 << address % MAX_ENTRIES) > 0
+
+    def mark(self, address: int) -> bool:
+        """Note a read of the entry; True if it was read before, or may have been."""
+        if address < 0:
+            self.ledger.note_read(address)
+            return True
+        number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
+        if block := self.warm.blocks.by_number.get(number) or self.leaving.by_number.get(number):
+            before, block.read = block.read, block.read | bit
+        elif (row := self.disk.row_of(number)) >= 0:
+            before = self.disk.read[row]
+            self.disk.read[row] = before | bit
+        else:
+            return False
+        return before & bit != 0
+
+    def drop(self, blocks: Blocks, numbers: Iterable[int]) -> int:
+        """Drop these blocks from memory, if they are there; return their live entries."""
+        there = [number for number in numbers if number in blocks.by_number]
+        self.dropped_from = min([self.dropped_from, *there])
+        return sum([blocks.remove(number).live.bit_count() for number in there])
+
+    def count(self, place: int) -> int:
+        """How many entries warm or cold has."""
+        if place == WARM:
+            return self.warm.blocks.live
+        return self.leaving.live + self.disk.count + self.ledger.count

@@ -1,0 +1,266 @@
+"""The index of the packed entries: a row of 25 bytes for each, without its key.
+
+    word:     hashes of the namespace and of the key; see `key_hashes.py`
+    location: the key's check (24 bits) | address (40)
+    expiry:   monotonic seconds. It is stored nowhere else, so a touch needs no disk.
+              UNCHECKED hides a row, as if it had expired, until its owner gives it a time again.
+    size:     of key and value, to within 3.2 %, as a position in SIZES. For usage and quotas.
+
+A slot's rows are sorted by word, so those of a namespace are neighbours. Like those of a B-tree,
+they are divided into *leaves*, which split when they are full. The key in the block is compared on
+every read: a row can be wrong about what is there, never about a value.
+"""
+
+from __future__ import annotations
+
+import math
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from operator import attrgetter
+from typing import Any
+
+from tiercluster.node.common.blocks import MAX_ENTRIES
+from tiercluster.node.store.tiers.entry import UNCHECKED
+from tiercluster.node.store.tiers.warm import Numbers
+
+from .key_hashes import ALL_WORDS, KeyHashes
+
+ADDRESS_BITS = 40
+ROW_BYTES = 27  # includes the arrays' spare capacity
+LEAF_BYTES = 400
+MAX_ROWS = 2048  # in a leaf: an insertion moves half of them
+SIZES_AN_OCTAVE = 11  # so that the largest entry has the last
+SIZES = tuple(2 ** (at / SIZES_AN_OCTAVE) for at in range(256))
+
+_ADDRESS_MASK = (1 << ADDRESS_BITS) - 1
+_first = attrgetter("first")
+
+
+def size_of(size_bytes: int) -> int:
+    """The nearest position in SIZES."""
+    return round(SIZES_AN_OCTAVE * math.log2(size_bytes))
+
+
+@dataclass(slots=True, eq=False)
+class Leaf:
+    """Rows from the word ``first`` on, as columns. None expires before ``earliest``."""
+
+    first: int = 0
+    earliest: float = math.inf
+    words: array[int] = field(default_factory=lambda: array("Q"))
+    locations: array[int] = field(default_factory=lambda: array("Q"))
+    expiries: array[float] = field(default_factory=lambda: array("d"))
+    sizes: array[int] = field(default_factory=lambda: array("B"))
+
+    @property
+    def columns(self) -> tuple[array[Any], ...]:
+        return self.words, self.locations, self.expiries, self.sizes
+
+    def cut(self, start: int, stop: int) -> Leaf:
+        """Remove these rows, and return them."""
+        rows = slice(start, stop)
+        columns = self.words[rows], self.locations[rows], self.expiries[rows], self.sizes[rows]
+        del self.words[rows], self.locations[rows], self.expiries[rows], self.sizes[rows]
+        return Leaf(columns[0][0], self.earliest, *columns)
+
+    def shrink(self) -> None:
+        """Give back the room of the rows that have left."""
+        for column in fields(self):
+            if isinstance(items := getattr(self, column.name), array):
+                setattr(self, column.name, items[:])
+
+
+class PackedIndex:
+    """``leaves``: by slot, in order; each slot's first one begins at word 0. ``shift_s`` converts
+    the stored expiries, which may be from an earlier process, to this one's clock."""
+
+    def __init__(self, numbers: Numbers, hashes: KeyHashes) -> None:
+        self._numbers, self._hashes = numbers, hashes
+        self.leaves: dict[int, list[Leaf]] = {}
+        self.count = 0
+        self.shift_s = 0.0
+
+    @property
+    def size_bytes(self) -> int:
+        return self.count * ROW_BYTES + len(self.leaves) * LEAF_BYTES
+
+    def address(self, location: int) -> int:
+        """The full address; its missing high bits are inferred from the newest block."""
+        highest = self._numbers.last * MAX_ENTRIES + MAX_ENTRIES - 1
+        return highest - (highest - location & _ADDRESS_MASK)
+
+    def _search(self, leaves: list[Leaf], key: bytes) -> tuple[Leaf, int, int, int, bool]:
+        """Where the key's row is or belongs, its word and check, and whether it is there."""
+        word, check = self._hashes.word_and_check(key)
+        leaf = leaves[bisect_right(leaves, word, key=_first) - 1] if len(leaves) > 1 else leaves[0]
+        words = leaf.words
+        at = bisect_left(words, word)
+        while at < len(words) and words[at] == word:
+            if leaf.locations[at] >> ADDRESS_BITS == check:
+                return leaf, at, word, check, True
+            at += 1
+        return leaf, at, word, check, False
+
+    def find(self, key: bytes, slot: int) -> tuple[int, float] | None:
+        """The address and the expiry of the key's entry."""
+        if leaves := self.leaves.get(slot):
+            leaf, at, _, _, is_there = self._search(leaves, key)
+            if is_there:
+                return self.address(leaf.locations[at]), leaf.expiries[at] + self.shift_s
+        return None
+
+    def put(self, key: bytes, slot: int, address: int, expires: float, size_bytes: int = 1) -> None:
+        """Add the key's row, or change its address and its expiry."""
+        leaves = self.leaves.get(slot) or self.leaves.setdefault(slot, [Leaf()])
+        leaf, at, word, check, is_there = self._search(leaves, key)
+        location, expires = check << ADDRESS_BITS | address & _ADDRESS_MASK, expires - self.shift_s
+        leaf.earliest = min(leaf.earliest, expires)
+        if is_there:
+            leaf.locations[at] = location
+            leaf.expiries[at] = expires
+            return
+        leaf.words.insert(at, word)
+        leaf.locations.insert(at, location)
+        leaf.expiries.insert(at, expires)
+        leaf.sizes.insert(at, size_of(size_bytes))
+        self.count += 1
+        size = len(leaf.words)
+        if size > MAX_ROWS and (middle := bisect_left(leaf.words, leaf.words[size // 2])):
+            leaves.insert(bisect_right(leaves, word, key=_first), leaf.cut(middle, size))
+
+    def remove(self, key: bytes, slot: int) -> int:
+        """Remove the key's row and return its address; 0 if there is none."""
+        if leaves := self.leaves.get(slot):
+            leaf, at, _, _, is_there = self._search(leaves, key)
+            if is_there:
+                del leaf.words[at], leaf.expiries[at], leaf.sizes[at]
+                self.count -= 1
+                return self.address(leaf.locations.pop(at))
+        return 0
+
+    def pop(self, slot: int, word: int, address: int) -> float:
+        """Remove the row with this address and return its expiry; UNCHECKED if there is none."""
+        for leaf, start, stop in self._spans(slot, range(word, word + 1)):
+            for at in range(start, stop):
+                if self.address(leaf.locations[at]) == address:
+                    self.count -= 1
+                    return leaf.cut(at, at + 1).expiries[0] + self.shift_s
+        return UNCHECKED
+
+    def hide(self, slot: int, address: int, words: range = ALL_WORDS) -> bool:
+        """Make the row with this address unchecked; False if it was, or there is none."""
+        for leaf, start, stop in self._spans(slot, words):
+            for at, location in enumerate(leaf.locations[start:stop], start):
+                if not (location - address) & _ADDRESS_MASK and leaf.expiries[at] != UNCHECKED:
+                    leaf.earliest = leaf.expiries[at] = UNCHECKED
+                    return True
+        return False
+
+    def load(self, slot: int, columns: Sequence[bytes]) -> None:
+        """Add a slot that has no rows yet, from the bytes of its sorted columns, if any."""
+        if not columns:
+            return
+        first = Leaf(earliest=UNCHECKED)
+        later = list[Leaf]()
+        for column, data in zip(first.columns, columns, strict=True):
+            column.frombytes(data)
+        words = first.words
+        self.count += len(words)
+        while len(words) > MAX_ROWS and (start := bisect_left(words, words[-MAX_ROWS // 2])):
+            later.append(first.cut(start, len(words)))
+        self.leaves[slot] = [first, *reversed(later)]
+
+    def _spans(self, slot: int, words: range) -> Iterator[tuple[Leaf, int, int]]:
+        leaves = self.leaves.get(slot, [])
+        first = max(0, bisect_right(leaves, words.start, key=_first) - 1)
+        for leaf in leaves[first : bisect_left(leaves, words.stop, key=_first)]:
+            start = bisect_left(leaf.words, words.start)
+            stop = bisect_left(leaf.words, words.stop)
+            if start < stop:
+                yield leaf, start, stop
+
+    def rows(self, slot: int, words: range) -> Iterator[tuple[int, int, float]]:
+        """Word, address and expiry of the rows in this range. The index must not change."""
+        for leaf, start, stop in self._spans(slot, words):
+            for at in range(start, stop):
+                address = self.address(leaf.locations[at])
+                yield leaf.words[at], address, leaf.expiries[at] + self.shift_s
+
+    def unexpired(
+        self, leaf: Leaf, ranges: Sequence[range], now: float
+    ) -> list[tuple[int, int, int]]:
+        """Address, word and size of the leaf's rows in these ranges that have not expired."""
+        return self._expiring(leaf, ranges, now - self.shift_s, math.inf)
+
+    def expired(
+        self, leaf: Leaf, ranges: Sequence[range], now: float
+    ) -> list[tuple[int, int, int]]:
+        """Like `unexpired`, for the other rows that are not unchecked."""
+        now -= self.shift_s
+        return self._expiring(leaf, ranges, UNCHECKED, now) if leaf.earliest <= now else []
+
+    def _expiring(
+        self, leaf: Leaf, ranges: Sequence[range], after: float, until: float
+    ) -> list[tuple[int, int, int]]:
+        words = leaf.words
+        return [
+            (self.address(leaf.locations[at]), words[at], leaf.sizes[at])
+            for one in ranges
+            if (start := bisect_left(words, one.start)) < len(words) and words[start] < one.stop
+            for at in range(start, bisect_left(words, one.stop))
+            if after < leaf.expiries[at] <= until
+        ]
+
+    def doubt(self, slot: int) -> None:
+        """Make all rows of the slot unchecked."""
+        for leaf in self.leaves.get(slot, ()):
+            leaf.earliest = UNCHECKED
+            leaf.expiries = array("d", (UNCHECKED,)) * len(leaf.words)
+
+    def confirm(self, slot: int, words: range, expiries: Mapping[int, float]) -> None:
+        """Give rows in this range their expiries, by address."""
+        for leaf, start, stop in self._spans(slot, words):
+            for at in range(start, stop):
+                if (expires := expiries.get(self.address(leaf.locations[at]))) is not None:
+                    leaf.expiries[at] = expires - self.shift_s
+                    leaf.earliest = min(leaf.earliest, leaf.expiries[at])
+
+    def cut(self, slot: int, words: range) -> list[Leaf]:
+        """Remove the rows in this range at once, and return them."""
+        if words == ALL_WORDS:
+            gone = self.leaves.pop(slot, [])
+        else:
+            gone = [leaf.cut(start, stop) for leaf, start, stop in self._spans(slot, words)]
+        self.count -= sum([len(leaf.words) for leaf in gone])
+        return gone
+
+    def prune(
+        self,
+        slot: int,
+        leaf: Leaf,
+        before: float,
+        sure: range,
+        is_dead: Callable[[int], bool],
+        spares_unchecked: bool = False,
+    ) -> list[int]:
+        """Remove the rows that expired ``before`` or are dead, and return their addresses. Those in
+        the blocks ``sure`` are known not to be dead."""
+        before -= self.shift_s
+        first, size = sure.start * MAX_ENTRIES, len(sure) * MAX_ENTRIES
+        rows = enumerate(zip(leaf.locations, leaf.expiries, strict=True))
+        gone = [
+            at
+            for at, (location, expires) in rows
+            if (expires <= before and not (spares_unchecked and expires == UNCHECKED))
+            or (location - first & _ADDRESS_MASK >= size and is_dead(self.address(location)))
+        ]
+        addresses = [self.address(leaf.locations[at]) for at in gone]
+        for at in reversed(gone):
+            del leaf.words[at], leaf.locations[at], leaf.expiries[at], leaf.sizes[at]
+        self.count -= len(gone)
+        leaf.earliest = min(leaf.expiries, default=math.inf)
+        if leaf.first and not leaf.words:
+            self.leaves[slot].remove(leaf)
+        return addresses

@@ -1,0 +1,191 @@
+"""What a full disk admits, where each new entry evicts another. Until it is full, all is kept.
+
+    missed once, stored by the application, never read in hot --> rejected, while that pays off
+    missed again, or read in hot, or written without a miss    --> admitted
+    costly to compute, which counts as a read in hot           --> admitted
+    a claim, a lease, a manifest or a tag's token              --> pinned in hot, or else admitted
+
+In most caches most keys are requested only once, and each evicts a better entry from the disk
+(CacheLib's "reject first", Berg et al., OSDI 2020). Rejecting them costs a second miss for those
+that do return. So two miniature caches, one with the rule and one without, replay a sample of the
+reads, and the node follows the one with more hits (set dueling, Qureshi et al., ISCA 2007).
+
+What the disk has already is kept by `SecondChance`.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import OrderedDict
+
+from xxhash import xxh3_64_intdigest
+
+from tiercluster.large.parts import PREFIX as LEASES
+from tiercluster.node.store.tiers.entry import COLD, OVERHEAD_BYTES, REMOTE
+from tiercluster.node.store.tiers.eviction import FOR_VALUES, FOR_WORK, PINNED_SHARE, Ghosts
+from tiercluster.values.keys import TAGS_MARK
+from tiercluster.values.serialization import ENCODING, ENVELOPE, is_claim, is_manifest
+
+from .store import EntryStore, Found
+
+ROOMY_SHARE = 2 / 3  # below this usage, a disk no longer counts as full
+RESIZE_FACTOR = 2  # admission restarts when the entry count is off by this factor
+
+PLACES_AN_ENTRY = 2  # miss history cells per entry that the tiers hold
+PAGE_PLACES = 2**11  # allocated lazily: allocating all at once would stall a large node
+DUEL_KEYS = 1024  # in each miniature
+LEAD_SHARE = 8  # the lead is capped at keys / LEAD_SHARE hits, so that it can reverse quickly
+_AGAIN, _FINGERPRINT = 1, 0xFFFE
+_ALL = 1 << 64
+
+
+def pinned_for(key: bytes, flags: int, value: bytes) -> int:
+    """The queue in which hot pins this entry; 0 for an ordinary entry. These entries are tiny and
+    seldom read, but much is lost with them. A replica can tell them as well as their owner."""
+    if flags & ENCODING == ENVELOPE:
+        return FOR_VALUES if is_manifest(value, flags) else FOR_WORK * is_claim(value, flags)
+    return FOR_VALUES if key.startswith(TAGS_MARK, 1) else FOR_WORK * key.startswith(LEASES)
+
+
+class Retention:
+    """``admission`` is None while the disk has room, or takes no writes."""
+
+    def __init__(self, store: EntryStore) -> None:
+        self._store = store
+        self._packed = store.packed
+        self._reread = Ghosts()  # keys on disk that were read again a short while ago
+        self.admission: AdmissionFilter | None = None
+
+    @property
+    def size_bytes(self) -> int:
+        return self.admission.history.size_bytes if self.admission else 0
+
+    def tick(self) -> None:
+        disk, is_open = self._packed.disk, COLD in self._store.tier_health.writable
+        if disk.live_bytes <= disk.room * ROOMY_SHARE or not is_open:
+            self.admission = None
+        elif disk.is_crowded and disk.is_full:
+            room_bytes = disk.room + self._packed.warm.capacity
+            entries = room_bytes * disk.count // disk.live_bytes + 1
+            before = self.admission.entries if self.admission else 0
+            if not before / RESIZE_FACTOR < entries < before * RESIZE_FACTOR:
+                self.admission = AdmissionFilter(entries)
+
+    def note_miss(self, key: bytes) -> None:
+        if self.admission is not None:
+            self.admission.note_read(key, is_miss=True)
+
+    def belongs_in_hot(self, key: bytes, found: Found) -> bool:
+        """Whether hot would pin this entry, and has ample room for that. A restart, for one, leaves
+        such entries on the disk."""
+        if not (queue := pinned_for(key, found.flags, found.value)):
+            return False
+        hot = self._store.hot
+        return 2 * PINNED_SHARE * hot.policy.pinned_bytes(queue) < hot.capacity
+
+    def note_hit(self, key: bytes, found: Found) -> bool:
+        """Count a read below hot; True if the entry should move up.
+
+        It moves on its second read, or at once if only a replica had it. While the disk is
+        full, one from there would leave a dead copy behind. So it takes a third read, so soon after
+        the second that hot could have answered it.
+        """
+        if found.place == REMOTE:
+            return True
+        was_read = self._packed.mark(found.address)
+        if self.belongs_in_hot(key, found):
+            return True
+        if self.admission is None:
+            return was_read
+        self.admission.note_read(key, is_miss=False)
+        if 0 < self._packed.locate(found.address)[1] < self._packed.disk.hand:
+            return True  # the hand has passed its block, which is about to be evicted
+        if not was_read or found.place != COLD or self._reread.pop(key):
+            return was_read
+        self._reread.remember(key, self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES))
+        return False
+
+
+class MissHistory:
+    """Recently missed keys in 2 bytes each: 15 bits of the hash, and whether it was missed again. A
+    key is forgotten when another takes its place."""
+
+    __slots__ = ("_pages", "_places")
+
+    def __init__(self, entries: int) -> None:
+        self._places = PLACES_AN_ENTRY * entries
+        self._pages: dict[int, array[int]] = {}
+
+    @property
+    def size_bytes(self) -> int:
+        return 2 * min(self._places, len(self._pages) * PAGE_PLACES)
+
+    def note(self, digest: int) -> bool:
+        """Count a miss; True if the key was missed before."""
+        page, at, mark = self._place(digest)
+        is_again = page[at] & _FINGERPRINT == mark
+        page[at] = mark | _AGAIN if is_again else mark
+        return is_again
+
+    def is_missed_once(self, digest: int) -> bool:
+        page, at, mark = self._place(digest)
+        return page[at] == mark
+
+    def _place(self, digest: int) -> tuple[array[int], int, int]:
+        number, at = divmod((digest >> 16) % self._places, PAGE_PLACES)
+        if number not in self._pages:
+            self._pages[number] = array("H", (0,)) * min(self._places, PAGE_PLACES)
+        return self._pages[number], at, digest & _FINGERPRINT or _FINGERPRINT
+
+
+class Duel:
+    """Two LRU caches of ``keys`` keys each; the selective one admits a key only on its second miss.
+    ``lead``: its recent hits minus those of the plain one."""
+
+    __slots__ = ("_history", "_keys", "_plain", "_selective", "lead")
+
+    def __init__(self, keys: int) -> None:
+        self._keys = keys
+        self._plain: OrderedDict[int, None] = OrderedDict()
+        self._selective: OrderedDict[int, None] = OrderedDict()
+        self._history = MissHistory(keys)
+        self.lead = 0
+
+    def read(self, digest: int) -> None:
+        plain, selective = self._plain, self._selective
+        most = self._keys // LEAD_SHARE + 1
+        self.lead = max(-most, min(self.lead + (digest in selective) - (digest in plain), most))
+        self._use(plain, digest)
+        if digest in selective or self._history.note(digest) or len(selective) < self._keys:
+            self._use(selective, digest)
+
+    def _use(self, cache: OrderedDict[int, None], digest: int) -> None:
+        cache[digest] = None
+        cache.move_to_end(digest)
+        if len(cache) > self._keys:
+            cache.popitem(last=False)
+
+
+class AdmissionFilter:
+    """``entries``: the capacity of the tiers below hot, at least 1."""
+
+    __slots__ = ("_duel", "_sampled_below", "entries", "history")
+
+    def __init__(self, entries: int) -> None:
+        keys = min(entries, DUEL_KEYS)
+        self.entries = entries
+        self.history = MissHistory(entries)
+        self._duel = Duel(keys)
+        self._sampled_below = _ALL * keys // entries
+
+    def note_read(self, key: bytes, *, is_miss: bool) -> None:
+        """Record a read that hot did not answer."""
+        digest = xxh3_64_intdigest(key)
+        if is_miss:
+            self.history.note(digest)
+        if digest < self._sampled_below:
+            self._duel.read(digest)
+
+    def admits(self, key: bytes) -> bool:
+        """Whether to keep an entry that leaves hot without having been read."""
+        return self._duel.lead <= 0 or not self.history.is_missed_once(xxh3_64_intdigest(key))

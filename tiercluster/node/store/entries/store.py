@@ -1,0 +1,681 @@
+"""Everything this node holds, and what a lookup of a key can find there.
+
+A key is in hot (`Directory`), or packed into a block (`packed`), or in neither, and a lookup finds
+its newest value or none. A persistent entry is also in the ledger, where a lookup ends.
+Whatever leaves while it is alive makes its slot incomplete (`Completeness`):
+then a miss proves nothing, and the replicas are asked.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from enum import Enum, auto
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.messages import MISS
+from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
+from tiercluster.node.settings import NodeSettings
+from tiercluster.node.store.changes import Batch, Invalidation
+from tiercluster.node.store.ledger.table import LedgerTable, address_of
+from tiercluster.node.store.parts.table import PartTable
+from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
+from tiercluster.node.store.tiers.eviction import MAX_FREQ
+from tiercluster.node.store.tiers.hot import HotTier
+from tiercluster.values.serialization import PERSISTENT
+
+from .accounts import Accounts
+from .clears import Clears
+from .packed import PackedEntries
+
+# A replica keeps an expired entry this long: a touch that came in time may still be on its way.
+GRACE_S = 10.0
+# Why entries leave, other than by expiry or a client. Only the first two leave a slot complete.
+REASONS = (
+    "evicted",
+    "not_admitted",
+    "dropped",
+    "dropped_disk_too_slow",
+    "dropped_too_large",
+    "unreadable",
+    "tier_lost",
+)
+
+_new = tuple.__new__  # half the time of a named tuple's own constructor
+
+Keys = list[tuple[bytes, int]]  # with their slots
+
+NOBODYS = 1 << 40  # minimum epoch of a slot that is not kept: it hides all entries
+# A version is (ring version << VERSION_SHIFT) + counter: a trillion writes per ring, in 63 bits.
+VERSION_SHIFT = 40
+
+NO_ROOM_S = 30.0  # until a slot is backfilled again if no tier took one of its entries
+SHRUNK_S = 30.0  # the same, if a disk has evicted them because its file system was full
+
+
+class Found(NamedTuple):
+    """An entry that may be read now. ``value`` may be left out if only heads were asked for."""
+
+    version: int
+    flags: int
+    expires: float
+    value: bytes
+    place: int
+    address: int = 0  # of a packed entry
+
+    def record(self, key: bytes) -> Record:
+        return Record(key, self.version, self.flags, self.value)
+
+
+class NeedsFetch(NamedTuple):
+    """A packed entry that has to be read first."""
+
+    slot: int
+    address: int
+
+
+class Unknown(Enum):
+    """Why this node cannot say what a key holds. None of these means that it is absent."""
+
+    FAILED = auto()  # its tier is in service, and the read failed
+    OUT = auto()  # its tier is out of service
+    LACKING = auto()  # it is not here, but its slot is incomplete
+    LATER = auto()  # there was no room or time to read it
+
+
+FAILED, OUT, LACKING, LATER = Unknown
+
+LookupResult = Found | NeedsFetch | Unknown | None
+Fetched = dict[int, Record | Unknown | None]  # what was read, by address; None: it is gone
+ReplicaEntries = dict[bytes, Found | Unknown | None]  # what the replicas said, by key
+
+
+class EntryStore:
+    """The entries of all tiers of this node, and the rules for which of them may be read.
+
+    ``left`` counts the entries that have left, by REASONS. ``unpacked_bytes`` measures the work of
+    reads from blocks in memory.
+    """
+
+    def __init__(
+        self, settings: NodeSettings, tier_health: TierHealth, invalidation: Invalidation
+    ) -> None:
+        self.tier_health = tier_health
+        self._hot_breaker = tier_health.tiers[HOT].breaker
+        self.invalidation = invalidation  # notified of every write before its value can be read
+        self.hot = HotTier(settings.hot)
+        self.packed = PackedEntries(settings)
+        self.ledger, self.hashes = self.packed.ledger, self.packed.hashes
+        self.directory = Directory(self.hot, self.ledger)
+        self.parts = PartTable(self.packed.disk)
+        # Clients then map a part without asking, so the read of its manifest counts as the hit.
+        self.shares_files = settings.shares_files
+        self.waits_for_ledger = settings.waits_for_ledger
+        # The rows of a cleared namespace are found by 39 bits of its hash, unless a restricted
+        # client could clear names until one has the hash of another: then their keys are compared.
+        self.trusts_hashes = True
+        self.clears = Clears()
+        self.accounts = Accounts(self.forget)
+        self.completeness = Completeness()
+        self.left = Counter(dict.fromkeys(REASONS, 0))
+        self.retimed = 0  # changes of an expiry, which give no new version
+        self.unpacked_bytes = 0
+        self.is_sealed = False
+        self._live, self._generations = [NOT_LIVE] * 3, [0] * 3  # by place; see `watch_tiers`
+        tier_health.on_trip = self.watch_tiers  # or its slots would seem complete until a tick
+
+    # --- what may be read -------------------------------------------------------------------------
+
+    def current_rows(
+        self, keys: Sequence[bytes], slots: Sequence[int], at: float, generation: int
+    ) -> list[int]:
+        """Each key's row in hot; 0 unless it is alive ``at`` that time, of this generation of the
+        tier, and from after its slot's last gap. Every judgement of a hot entry begins here."""
+        by_slot, min_epochs = self.directory.rows, self.directory.min_epochs
+        stamps, expires = self.hot.stamps, self.hot.expires
+        rows = []
+        for key, slot in zip(keys, slots):  # noqa: B905 - the keyword costs as much as a lookup
+            row = by_slot[slot].get(key, 0)
+            born, stored_in = stamps[row]
+            # The minimum epoch keeps invariant I3. Without it:
+            # 1. This node holds x = 1, is frozen, and is voted out.
+            # 2. The next owner acknowledges x = 2.
+            # 3. This node returns and owns the slot again. Its entry has not expired, and nobody
+            #    has told it of the write, so it would serve x = 1.
+            if born >= min_epochs[slot] and stored_in == generation and expires[row] > at:
+                rows.append(row)
+            else:
+                rows.append(0)
+        return rows
+
+    def visible_rows(self, keys: Sequence[bytes], slots: Sequence[int], now: float) -> list[int]:
+        """Each key's row in hot; 0 unless it may be read now."""
+        rows = self.current_rows(keys, slots, now, self.tier_health.live[HOT])
+        if self.clears.count and self.clears.may_hide(keys):
+            for at, row in enumerate(rows):
+                if self.is_cleared(keys[at], slots[at], self.hot.versions[row]):
+                    rows[at] = 0
+        return rows
+
+    def is_visible(self, key: bytes, slot: int, now: float) -> bool:
+        return self.visible_rows((key,), (slot,), now)[0] > 0
+
+    def is_garbage(self, key: bytes, slot: int, now: float) -> bool:
+        """Whether the key's entry in hot can never be read again."""
+        generation = self.tier_health.generation(HOT)
+        (row,) = self.current_rows((key,), (slot,), self.expired_before(slot, now), generation)
+        return not row or self.is_cleared(key, slot, self.hot.versions[row])
+
+    def is_cleared(self, key: bytes, slot: int, version: int) -> bool:
+        return bool(self.clears.count and self.clears.hiding(key, slot, version))
+
+    def expired_before(self, slot: int, now: float) -> float:
+        """Entries that expired by this time may be removed."""
+        return now if self.directory.owned[slot] else now - GRACE_S
+
+    # --- reading ----------------------------------------------------------------------------------
+
+    def read_hot(
+        self, keys: Sequence[bytes], slots: Sequence[int], now: float
+    ) -> tuple[list[int], list[int], list[bytes]]:
+        """The size, flags and value of each key, counted as a hit. MISS, 0 and b"" for a key that
+        is left to `find`: one that is not visible in hot, or any while a fault is injected."""
+        hot = self.hot
+        freq, all_flags, all_values = hot.policy.freq, hot.flags, hot.values
+        sizes, flags, values = [], [], []
+        rows = [0] * len(keys) if hot.faults.is_on else self.visible_rows(keys, slots, now)
+        for row in rows:
+            if freq[row] < MAX_FREQ and row:
+                freq[row] += 1
+            values.append(value := all_values[row])
+            flags.append(all_flags[row])
+            sizes.append(len(value) if row else MISS)
+        if any(rows):
+            self._hot_breaker.record_success(now)
+        return sizes, flags, values
+
+    @property
+    def is_all_in_hot(self) -> bool:
+        """Whether a key that `read_hot` misses is absent."""
+        is_hot_well = self.tier_health.live[HOT] != NOT_LIVE and not self.hot.faults.is_on
+        may_lack = self.completeness.incomplete or self.completeness.oversized
+        in_ledger = self.ledger.is_used and (self.ledger.unloaded or self.ledger.count)
+        return is_hot_well and not (self.packed.index.count or may_lack or in_ledger)
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether the ledger's index is being read back, and will soon be complete."""
+        return bool(self.ledger.unloaded) and self.tier_health.live[COLD] != NOT_LIVE
+
+    def refuses_changes(self, slots: Iterable[int]) -> bool:
+        """Whether clients must wait for these slots to be read back, because many more deferred
+        changes would cost the rows. Only a local node waits for a disk that is out."""
+        is_waiting = self.ledger.defers_many and (self.is_loading or self.waits_for_ledger)
+        return is_waiting and not self.ledger.unloaded.isdisjoint(slots)
+
+    def hot_entry(self, key: bytes, slot: int, now: float) -> Entry | None:
+        """The key's entry, if `read_hot` would find it. This does not count as a read."""
+        is_there = not self.hot.faults.is_on and self.is_visible(key, slot, now)
+        return self.directory.get(key, slot) if is_there else None
+
+    def find(
+        self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool = True
+    ) -> LookupResult:
+        """The key's entry in any tier, if it may be read. A NeedsFetch must be read first
+        (`block_reads`), and the result added to ``fetched``. With ``may_unpack``, that is only so
+        for entries on disk."""
+        found = self._find_in_tiers(key, slot, now, fetched, may_unpack)
+        if not self.ledger.is_used or isinstance(found, tuple):
+            return found
+        if slot in self.ledger.unloaded:
+            self.ledger.wanted.add(slot)
+            return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
+        id, expires = self.ledger.find(key, slot) or (0, now)
+        if expires <= now:
+            return found
+        return self._find_packed(key, slot, address_of(id), expires, now, fetched, may_unpack)
+
+    def _find_in_tiers(
+        self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool
+    ) -> LookupResult:
+        row = self.directory.rows[slot].get(key)
+        if row is None:
+            packed = self.packed.index.find(key, slot)
+            if packed is not None and packed[1] > now:
+                return self._find_packed(key, slot, *packed, now, fetched, may_unpack)
+        elif self.is_visible(key, slot, now):
+            return self._find_in_hot(self.hot.entry(row), slot, now)
+        elif self.hot.expires[row] > now and not self.is_garbage(key, slot, now):
+            return OUT
+        return self._absent(slot)
+
+    def _absent(self, slot: int) -> Unknown | None:
+        return LACKING if self.completeness.may_lack(slot) else None
+
+    def _find_in_hot(self, entry: Entry, slot: int, now: float) -> LookupResult:
+        value = self.hot.read(entry)
+        if not isinstance(value, Failure):
+            self._hot_breaker.record_success(now)
+            return _new(Found, (entry.version, entry.flags, entry.expires, value, HOT, 0))
+        self.tier_health.failed(HOT, value, now)
+        if value.kind is not FailureKind.CORRUPT:
+            return FAILED
+        self.directory.remove(entry.key, slot)
+        self.lose((slot,), "unreadable")
+        return LACKING
+
+    def _find_packed(
+        self,
+        key: bytes,
+        slot: int,
+        address: int,
+        expires: float,
+        now: float,
+        fetched: Fetched,
+        may_unpack: bool,
+    ) -> LookupResult:
+        place, serial, size_bytes = self.packed.locate(address)
+        if place == GONE:
+            return self._absent(slot)
+        if self.tier_health.live[place] == NOT_LIVE:
+            return OUT
+        if address not in fetched:
+            if serial or not may_unpack:
+                return _new(NeedsFetch, (slot, address))
+            self.unpacked_bytes += size_bytes
+            fetched[address] = self.unpack(slot, address, place, now)
+        record = fetched[address]
+        if isinstance(record, Unknown):
+            return record
+        if record is None or record.key != key or self.is_cleared(key, slot, record.version):
+            return self._absent(slot)
+        return _new(Found, (record.version, record.flags, expires, record.value, place, address))
+
+    def unpack(self, slot: int, address: int, place: int, now: float) -> Record | Unknown | None:
+        """Read a live entry from its block in memory."""
+        if address < 0:
+            return self.ledger.pending_record(address)
+        record = (self.packed.warm if place == WARM else self.packed.leaving).read(address)
+        if not isinstance(record, Failure):
+            if place == WARM:
+                self.tier_health.succeeded(WARM, now)
+            return record
+        self.tier_health.failed(place, record, now)
+        if record.kind is not FailureKind.CORRUPT:
+            return FAILED
+        self.discard(slot, address)
+        return None
+
+    def place_of(self, key: bytes, slot: int, now: float) -> int:
+        """The tier that has an entry of the key, in service or not; GONE if none. Reads nothing."""
+        if key in self.directory.rows[slot]:
+            place = GONE if self.is_garbage(key, slot, now) else HOT
+        else:
+            row = self.packed.index.find(key, slot)
+            place = self.packed.locate(row[0])[0] if row and row[1] > now else GONE
+        if place != GONE or not self.ledger.is_used:
+            return place
+        if slot in self.ledger.unloaded:  # if the disk works, a lookup says to ask again
+            return COLD if self.tier_health.live[COLD] == NOT_LIVE else GONE
+        id, expires = self.ledger.find(key, slot) or (0, now)
+        return COLD if expires > now and not self.ledger.is_copied(id) else GONE
+
+    def has_expired_row(self, key: bytes, slot: int, now: float) -> bool:
+        """Whether the key's entry has expired, and still takes room below hot."""
+        row = self.packed.index.find(key, slot) or self.ledger.find(key, slot)
+        return row is not None and UNCHECKED < row[1] <= now
+
+    def count(self, place: int) -> int:
+        """How many entries a tier has."""
+        return self.directory.count if place == HOT else self.packed.count(place)
+
+    @property
+    def held(self) -> int:
+        return sum(map(self.count, (HOT, WARM, COLD)))
+
+    # --- changes ----------------------------------------------------------------------------------
+
+    def set_slots(
+        self, ring_version: int, min_epochs: Sequence[int], epoch: int, owned: bytes
+    ) -> None:
+        """Take the slots that this node keeps and owns in a new ring; see `Directory`."""
+        if self.is_sealed:
+            return
+        self.directory.owned = owned
+        # New versions are above those that any owner gave out under an earlier ring.
+        self.directory.version = max(self.directory.version, ring_version << VERSION_SHIFT)
+        self.set_min_epochs(min_epochs, epoch)
+
+    def set_min_epochs(self, min_epochs: Sequence[int], epoch: int) -> None:
+        """Hide the entries that were stored in an epoch before ``min_epochs[slot]``. A slot that
+        this node does not keep has the minimum epoch NOBODYS."""
+        if self.is_sealed:
+            return
+        directory = self.directory
+        before, directory.min_epochs, directory.epoch = (
+            directory.min_epochs,
+            list(min_epochs),
+            epoch,
+        )
+        directory.kept = [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != NOBODYS]
+        self.doubt([slot for slot, min_epoch in enumerate(min_epochs) if min_epoch > before[slot]])
+
+    def doubt(self, slots: Sequence[int]) -> None:
+        """Hide the packed entries of these slots, until their owners say which are current."""
+        for slot in self.packed.index.leaves.keys() & slots:
+            self.packed.index.doubt(slot)
+            self.packed.unchecked.add(slot)
+        self.packed.unchecked |= self.ledger.doubt(slots)
+        self.clears.forget_slots(slots)
+
+    def seal(self) -> None:
+        """Keep the entries for the next process. This one owns no slot any more, so a write that
+        has waited for a tier is not applied."""
+        self.is_sealed, self.directory.owned = True, bytes(SLOTS)
+
+    def put_hot(self, batch: Batch, is_promotion: bool = False) -> Failure | None:
+        """Store all of these entries in hot, or none. Each replaces its key's entry in any tier;
+        one in hot keeps its rank. A promotion changes no value, so near caches keep theirs."""
+        hot, packed, directory, ledger = self.hot, self.packed, self.directory, self.ledger
+        slots, keys, versions, flags, expiries, values = batch
+        if failure := hot.check_write(values):
+            return failure
+        stamp = hot.stamp(directory.epoch, self.tier_health.generation(HOT))
+        is_watched = self.invalidation.count and not is_promotion
+        for at, key in enumerate(keys):
+            slot = slots[at]
+            rows = directory.rows[slot]
+            if is_watched:
+                self.invalidation.invalidate(key, slot)
+            old = rows.get(key, 0)
+            row = hot.put(
+                old, key, versions[at], flags[at], expiries[at], values[at], stamp, is_promotion
+            )
+            if not old:
+                rows[key] = row
+                if packed.index.count:
+                    packed.forget(key, slot)
+            elif old in hot.policy.pinned:
+                hot.policy.unpin(old)
+            if ledger.is_used and not is_promotion:
+                ledger.forget(key, slot)
+            if flags[at] >= PERSISTENT:
+                record = Record(key, versions[at], flags[at], values[at])
+                ledger.keep(record, slot, expiries[at], is_in_hot=True)
+        if self.accounts:
+            self._charge_hot(batch, is_promotion)
+        return None
+
+    def _charge_hot(self, batch: Batch, is_promotion: bool) -> None:
+        rows, keys = self.directory.rows, zip(batch.keys, batch.slots, strict=True)
+        self.accounts.note_used([rows[slot][key] for key, slot in keys])
+        if not is_promotion:
+            self.accounts.charge(batch.keys, batch.values)
+
+    def retime(self, key: bytes, slot: int, expires: float) -> None:
+        """Change the expiry of the key's entry, wherever it is; also in a tier that is out."""
+        self.retimed += 1
+        self.ledger.retime(key, slot, expires)
+        if row := self.directory.rows[slot].get(key):
+            self.hot.expires[row] = expires
+        # 1. We have x = 1 from before a gap, in which x = 2 was written.
+        # 2. A client touches x. With that time in its row, x = 1 would be visible again.
+        elif (found := self.packed.index.find(key, slot)) and found[1] != UNCHECKED:
+            self.packed.index.put(key, slot, found[0], expires)
+
+    def forget(self, key: bytes, slot: int) -> None:
+        """Remove the key from all tiers, in service or not."""
+        self.directory.remove(key, slot)
+        self.packed.forget(key, slot)
+        self.ledger.forget(key, slot)
+        self.parts.note_deleted(key)
+
+    def clean(self, key: bytes, slot: int, now: float) -> bool:
+        """Remove the key's entry in hot if it is garbage; return whether it was."""
+        if not self.is_garbage(key, slot, now):
+            return False
+        (row,) = self.current_rows((key,), (slot,), now, self.tier_health.live[HOT])
+        if row and (mark := self.clears.hiding(key, slot, self.hot.versions[row])):
+            mark.count += 1  # only the prefix delete has ended it
+            self.ledger.forget(key, slot)
+        self.directory.remove(key, slot)
+        return True
+
+    # --- losses -----------------------------------------------------------------------------------
+
+    def lose(self, slots: Iterable[int] | None, reason: str, count: int = 1) -> None:
+        """Entries of these slots, or of any (None), have left although they were alive."""
+        if count:
+            self.left[reason] += count
+            self.completeness.lose(self.directory.kept if slots is None else slots)
+
+    def note_evicted(self, count: int, now: float) -> None:
+        """The disk has evicted live entries. If it has shrunk or is out, that is a loss: the other
+        holders still have them, so a miss must ask those. A backfill now would only evict more."""
+        if self.tier_health.tiers[COLD].is_readable and not self.packed.disk.is_shrunk:
+            self.left["evicted"] += count
+        elif count:
+            self.left["tier_lost"] += count
+            self.completeness.postpone(self.directory.kept, now + SHRUNK_S)
+
+    def drop(self, slot: int, now: float) -> None:
+        """No tier took an entry of this slot. A backfill would only bring it here to be dropped."""
+        self.left["dropped"] += 1
+        self.completeness.postpone((slot,), now + NO_ROOM_S)
+
+    def drop_oversized(self, slot: int) -> None:
+        """An entry of this slot is too large for this node, so waiting for it would never end."""
+        self.left["dropped_too_large"] += 1
+        self.completeness.note_oversized(slot)
+
+    def discard(self, slot: int, address: int) -> None:
+        """Give up a packed entry that cannot be read."""
+        if address > 0:
+            self.lose((slot,), "unreadable", self.packed.release(address))
+        elif self.ledger.is_evicting and self.tier_health.live[COLD] != NOT_LIVE:
+            self.left["evicted"] += self.ledger.discard(slot, address)
+        else:
+            self.lose((slot,), "unreadable", self.ledger.discard(slot, address))
+
+    def give_up_unloaded(self, slots: Sequence[int]) -> None:
+        """Give up what the ledger has in slots whose index cannot be read back."""
+        self.ledger.doubt(slots)
+        self.lose(set(slots).intersection(self.directory.kept), "unreadable", len(slots))
+
+    def watch_tiers(self) -> None:
+        """Take note of the tiers that went out, came back, or began a new generation."""
+        for place, live in enumerate(self.tier_health.live):
+            if self._generations[place] != self.tier_health.generation(place):
+                self._generations[place] = self.tier_health.generation(place)
+                self.abandon(place)
+            was, self._live[place] = self._live[place], live
+            if was == NOT_LIVE and live != NOT_LIVE:
+                self.completeness.end_outage(place, is_kept=True)
+                for mark in self.clears:  # the purge can read the tier's entries now
+                    mark.due = 0.0
+            elif was != NOT_LIVE and live == NOT_LIVE and self.count(place):
+                self.completeness.lose(self.directory.kept, place)
+
+    def abandon_log(self) -> None:
+        """Give up the blocks on the disk, because the cold process that knew them has died."""
+        self.lose(None, "tier_lost", self.packed.disk.count)
+        self.packed.disk.clear()
+
+    def abandon(self, place: int) -> None:
+        """Give up a tier's entries for good, because the tier has begun a new generation. Entries
+        in hot are invisible from now on, and the sweep removes them."""
+        count = self.count(place)
+        self.left["tier_lost"] += count
+        has_parts = place == COLD and bool(self.parts)
+        if has_parts or (count and self._live[place] != NOT_LIVE):
+            self.completeness.lose(self.directory.kept)
+        self.completeness.end_outage(place, is_kept=False)
+        if place == HOT:
+            self.ledger.forget_copies(range(SLOTS))
+        else:
+            blocks = self.packed.warm.blocks if place == WARM else self.packed.leaving
+            self.packed.drop(blocks, blocks.by_number)
+        if place == COLD:
+            self.packed.disk.clear()
+            self.parts.clear()
+            self.ledger.abandon()
+
+
+class Directory:
+    """Every key in the hot tier, by slot.
+
+    ``rows`` maps keys to rows of hot, for each slot. ``epoch`` is the current epoch, which new
+    entries carry. ``min_epochs``: per slot, the epoch below which its entries are invisible
+    (`replica_state`). ``owned``: 1 for each slot that this node owns, otherwise 0."""
+
+    __slots__ = ("_hot", "_ledger", "epoch", "min_epochs", "kept", "owned", "rows", "version")
+
+    def __init__(self, hot: HotTier, ledger: LedgerTable) -> None:
+        self._hot, self._ledger = hot, ledger
+        self.rows: list[dict[bytes, int]] = [{} for _ in range(SLOTS)]
+        self.min_epochs: list[int] = [0] * SLOTS
+        self.kept: list[int] = []
+        self.epoch = 0
+        self.owned = bytes((1,)) * SLOTS
+        self.version = 0
+
+    @property
+    def count(self) -> int:
+        return self._hot.policy.count
+
+    def next_versions(self, count: int) -> range:
+        """So many versions, each higher than any before."""
+        self.version += count
+        return range(self.version - count + 1, self.version + 1)
+
+    def next_version(self) -> int:
+        return self.next_versions(1)[0]
+
+    def get(self, key: bytes, slot: int) -> Entry | None:
+        row = self.rows[slot].get(key)
+        return self._hot.entry(row) if row else None
+
+    def entries(self, slot: int) -> Iterator[Entry]:
+        """A slot's entries. They must not change during the iteration."""
+        return map(self._hot.entry, self.rows[slot].values())
+
+    def hit(self, key: bytes, slot: int) -> None:
+        """Count a read of the key's entry, if it is here."""
+        if row := self.rows[slot].get(key):
+            self._hot.policy.hit(row)
+
+    def remove(self, key: bytes, slot: int) -> None:
+        if row := self.rows[slot].pop(key, 0):
+            if self._hot.flags[row] >= PERSISTENT:
+                self._ledger.copy_left(key, slot)
+            self._hot.drop(row)
+
+
+class Completeness:
+    r"""Which slots are incomplete on this node: another holder may have entries that it lacks.
+
+        complete --entries are lost, or the slot is new here--> incomplete --backfilled--> complete
+            \--a tier is out--> incomplete --it returns with its entries, or backfilled--> complete
+
+    Eviction, expiry and deletes leave a slot complete. Losses are numbered, and a backfill takes
+    the newest number as its *ticket* before it begins: it does not make up for any later loss.
+
+    ``ticket``: the number of the newest loss. ``postponed``: slots, with the monotonic time before
+    which a backfill would not make them complete. ``backfillable``: slots in which one is of use
+    all the same, as they lack more than what no tier took; each with the number of that loss.
+
+    ``oversized``: slots that lack an entry too large for this node, with the number of that loss.
+    They count as complete, so that no backfill or handover waits for the entry. But another holder
+    may have it, so a miss there still asks the replicas."""
+
+    def __init__(self) -> None:
+        self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
+        self._newest: dict[int, int] = {}  # the last loss of each slot, made up for or not
+        self.incomplete: set[int] = set()
+        self.postponed: dict[int, float] = {}
+        self.backfillable: dict[int, int] = {}
+        self.oversized: dict[int, int] = {}
+        self._written_off: set[int] = set()
+        self.never_complete: set[int] = set()  # since this node began to keep them
+        self.ticket = 0
+
+    def lose(self, slots: Iterable[int], place: int = GONE) -> None:
+        """These slots lack entries: for good, or while the tier at ``place`` is out. With DIVERGENT
+        they lack none, but need a backfill to lose those that their owner never saw."""
+        self.backfillable.update(self._note(slots, place))
+
+    def postpone(self, slots: Iterable[int], until: float) -> None:
+        """These slots lack entries for which no tier has room."""
+        self.postponed |= dict.fromkeys(self._note(slots, GONE), until)
+
+    def note_oversized(self, slot: int) -> None:
+        self.ticket += 1
+        self.oversized[slot] = self.ticket
+
+    def may_lack(self, slot: int) -> bool:
+        """Whether another holder may have entries of the slot that this node has not."""
+        return slot in self.incomplete or slot in self.oversized
+
+    def _note(self, slots: Iterable[int], place: int) -> dict[int, int]:
+        self.ticket += 1
+        lost = dict.fromkeys(slots, self.ticket)
+        self._losses.setdefault(place, {}).update(lost)
+        self._newest.update(lost)
+        self.incomplete.update(lost)
+        return lost
+
+    def lost_since(self, ticket: int) -> list[int]:
+        """The slots that have had a later loss, even if they are complete again."""
+        newest = self._newest.items() if ticket < self.ticket else ()
+        return [slot for slot, number in newest if number > ticket]
+
+    def end_outage(self, place: int, *, is_kept: bool) -> None:
+        """The entries of a tier that was out can be read again, or never will."""
+        hidden = self._losses.pop(place, {})
+        self.incomplete = set[int]().union(*self._losses.values())
+        self.postponed.clear()
+        self.backfillable = dict.fromkeys(self.incomplete, self.ticket)
+        if not is_kept:
+            self.lose(hidden)
+        self._written_off &= self.incomplete
+
+    def complete(self, slots: Iterable[int], ticket: int | None = None) -> None:
+        """Make up for the losses in these slots: all, or those up to ``ticket``."""
+        slots = set(slots)
+        for slot in self.oversized.keys() & slots:
+            if ticket is None or self.oversized[slot] <= ticket:
+                del self.oversized[slot]
+        for slot in self.incomplete & slots:
+            newest = max(losses.get(slot, 0) for losses in self._losses.values())
+            # 1. A backfill of this slot begins, and brings x.
+            # 2. A tier fails, and x is lost again.
+            # 3. The backfill ends. If that completed the slot, reads of x would miss without asking
+            #    the replica that has it.
+            if ticket is None or newest <= ticket:
+                self.incomplete.remove(slot)
+                self.postponed.pop(slot, None)
+                self._written_off.discard(slot)
+                self.never_complete.discard(slot)
+                for losses in self._losses.values():
+                    losses.pop(slot, None)
+            if ticket is None or min(newest, self.backfillable.get(slot, 0)) <= ticket:
+                self.backfillable.pop(slot, None)
+
+    def lacks_for_good(self, slot: int) -> bool:
+        """Whether the slot may lack entries that only another holder can bring back."""
+        return slot in self._losses[GONE]
+
+    def write_off(self, slots: Iterable[int]) -> int:
+        """Record that no other node has what these slots lack, and return how many of them are
+        newly lost. A slot counts only once until it is complete again."""
+        new = set(slots) - self._written_off
+        self._written_off |= new & self.incomplete
+        return len(new)
+
+    def due(self, now: float) -> list[int]:
+        """The incomplete slots that are worth a backfill now, in order."""
+        again = (slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
+        return sorted(self.backfillable or again)

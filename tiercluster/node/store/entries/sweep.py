@@ -1,0 +1,234 @@
+"""Removes what can never be read again, in the background and a little at a time.
+
+`ExpirySweep` removes what has expired or lost its slot, `Purge` what a prefix delete has hidden.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.node.common.blocks import Record
+from tiercluster.node.store.tiers.entry import COLD, HOT
+from tiercluster.node.store.tiers.hot import tidy_crowded
+
+from .clears import MAX_MARKS, Mark
+from .packed import NO_BLOCK
+from .store import OUT, EntryStore
+from .walk import END, Listing, Walk
+
+MIN_PAUSE_S = 0.005  # between two slots
+PAUSE_AN_ENTRY_S = 50e-6  # checking an entry takes about a hundredth of this
+SWEPT_KEYS = 2000  # of one slot at a time
+LATEST_S = 0.25  # a late tick catches up on no more than this
+ROWS_PER_S = 125_000  # of the index; about 2 % of the time
+LEAF_ROWS, DEAD_ROWS = 25, 10  # the cost of looking at a leaf and of removing a row, in rows
+REST_STEPS = 10  # between two rounds of the index
+
+STEP_ROWS = 2000  # released in one turn
+PURGED_KEYS = 256  # in a page, of which one turn may have several
+AGAIN_S = 30.0  # between two walks for a mark whose entries could not all be read
+
+
+class ExpirySweep:
+    """Removes expired and invisible entries that no request touches. It takes at most a few percent
+    of the shard's time, however many entries there are."""
+
+    def __init__(self, store: EntryStore) -> None:
+        self._store = store
+        self._slot, self._unswept = -1, list[bytes]()
+        self._due = self._index_due = self._now = 0.0
+        self._pruning = self._prune()
+        self.swept = 0
+
+    def tick(self, now: float) -> None:
+        """Sweep the slots of hot, and the leaves of the index, that are due."""
+        self._due, self._now = max(self._due, now - LATEST_S), now
+        if now >= self._due:
+            tidy_crowded(self._store.directory.rows, self._store.hashes.word_of, now)
+        while now >= self._due:
+            self._due += max(MIN_PAUSE_S, self.sweep_slot(now) * PAUSE_AN_ENTRY_S)
+        self._index_due = max(self._index_due, now - LATEST_S)
+        while now >= self._index_due:
+            self._index_due += (self._release() or next(self._pruning)) / ROWS_PER_S
+
+    def sweep_slot(self, now: float) -> int:
+        """Sweep the next slot of hot, or some of a large one; return how many keys that were."""
+        store = self._store
+        slot = self._slot = (self._slot + (not self._unswept)) % SLOTS
+        rows = store.directory.rows[slot]
+        self._unswept = self._unswept or list(rows)
+        if not self._unswept:
+            return 0
+        keys, self._unswept[-SWEPT_KEYS:] = self._unswept[-SWEPT_KEYS:], ()
+        generation = store.tier_health.generation(HOT)
+        current = store.current_rows(keys, [slot] * len(keys), now, generation)
+        for key, row in zip(keys, current, strict=True):
+            if not row and key in rows:
+                self.swept += store.clean(key, slot, now)
+        return len(keys)
+
+    def _release(self) -> int:
+        """Release some rows of slots that were forgotten; return the cost."""
+        packed = self._store.packed
+        if not packed.unreleased:
+            return 0
+        leaf = packed.unreleased.popleft()
+        for location in leaf.locations:
+            packed.release(packed.index.address(location))
+        return LEAF_ROWS + 2 * len(leaf.words)
+
+    def _prune(self) -> Iterator[int]:
+        """Go round the index for ever, and yield the cost of each leaf. Only leaves with an expired
+        row are read, or all if blocks have gone since the last round began."""
+        packed, index, oldest = self._store.packed, self._store.packed.index, 0
+        while True:
+            disk, dropped_from, packed.dropped_from = packed.disk, packed.dropped_from, NO_BLOCK
+            has_lost, oldest = dropped_from != NO_BLOCK or disk.oldest != oldest, disk.oldest
+            for slot in list(index.leaves):
+                for leaf in index.leaves.get(slot, [])[:]:
+                    before, rows = self._store.expired_before(slot, self._now), 0
+                    is_due = has_lost or leaf.earliest + index.shift_s <= before
+                    if is_due and leaf in index.leaves.get(slot, ()):
+                        end = min(dropped_from, packed.numbers.last + 1)
+                        sure = range(disk.lowest or packed.warm.blocks.first, end)
+                        spares = slot in packed.unchecked
+                        gone = index.prune(slot, leaf, before, sure, packed.is_dead, spares)
+                        self.swept += sum(map(packed.release, gone))
+                        rows = len(leaf.words) + DEAD_ROWS * len(gone)
+                    yield LEAF_ROWS + rows
+            # Rest for a second, in steps: the log cannot shrink until `_release` has had its turn.
+            yield from [ROWS_PER_S // REST_STEPS] * REST_STEPS
+
+
+@dataclass(slots=True)
+class _Job:
+    marks: list[Mark]
+    slots: list[int]
+    position: int = 0
+    has_read_all: bool = True
+
+
+class Purge:
+    """Removes the entries that marks hide (`clears`), and then the marks, in the background.
+
+        mark --a walk of its namespace begins--> counted --nothing was left unread--> gone
+                            ^-------- later, or when marks are scarce --'
+
+    One walk serves all marks that its namespace had when it began. Namespaces take turns, a page
+    each.
+
+    ``waiting`` are called with the time after the next page."""
+
+    def __init__(self, store: EntryStore, walk: Walk) -> None:
+        self._store = store
+        self._walk = walk
+        self._jobs: dict[bytes, _Job] = {}  # by namespace; the next one first
+        self._is_reading = False
+        self.waiting: list[Callable[[float], None]] = []
+
+    @property
+    def is_ready(self) -> bool:
+        return bool(self._jobs) and not (self._is_reading or self._store.is_loading)
+
+    def clear(self, prefix: bytes, slots: Sequence[int], version: int, now: float) -> Mark:
+        """Delete the entries with this prefix in these slots, up to this version, at once."""
+        mark = Mark(prefix, bytearray(SLOTS), version)
+        index, words = self._store.packed.index, self._store.hashes.words_of(prefix)
+        is_whole = prefix == mark.namespace and self._store.trusts_hashes
+        for slot in slots:
+            mark.slots[slot] = 1
+            if is_whole and slot in index.leaves:
+                mark.cut += index.cut(slot, words)
+        if self._store.ledger.is_used:
+            mark.ledger_cut = self._store.ledger.clear(prefix, slots, is_whole)
+        self._store.clears.add(mark)
+        self._begin(now)
+        return mark
+
+    @property
+    def _is_scarce(self) -> bool:
+        """If so, unreadable entries are given up. A local node waits for its disk instead."""
+        store = self._store
+        is_waiting = store.waits_for_ledger and not store.tier_health.tiers[COLD].is_readable
+        return store.clears.count >= MAX_MARKS // 2 and not is_waiting
+
+    def _begin(self, now: float) -> None:
+        due: dict[bytes, list[Mark]] = {}
+        for mark in self._store.clears:
+            if mark.namespace not in self._jobs and (mark.due <= now or self._is_scarce):
+                due.setdefault(mark.namespace, []).append(mark)
+        for namespace, marks in due.items():
+            covered = zip(*{bytes(mark.slots) for mark in marks}, strict=True)
+            self._jobs[namespace] = _Job(marks, [s for s, of in enumerate(covered) if any(of)])
+
+    def tick(self, now: float) -> None:
+        """Go through one page."""
+        if not self._jobs:
+            self._begin(now)
+        if self._store.is_loading:
+            self._notify(now)
+        if not self.is_ready:
+            return
+        namespace = next(iter(self._jobs))
+        job = self._jobs[namespace] = self._jobs.pop(namespace)
+        if mark := next((mark for mark in job.marks if mark.cut or mark.ledger_cut), None):
+            mark.count += self._release(mark, now)
+            self._notify(now)
+            return
+        self._is_reading = True
+        prefix = job.marks[0].prefix if len(job.marks) == 1 else namespace
+        listing = Listing(prefix, job.slots, job.position, enough=PURGED_KEYS, most=PURGED_KEYS)
+        listing.with_copied = True  # a copy may leave hot while the page is read
+        self._walk.read(listing, partial(self._remove, namespace, listing), now)
+
+    def _release(self, mark: Mark, now: float) -> int:
+        """Release some rows that were cut from the index; return how many were alive."""
+        packed, index = self._store.packed, self._store.packed.index
+        count = rows = 0
+        while mark.ledger_cut and rows < STEP_ROWS:
+            rows += len(mark.ledger_cut[-1].leaf.words)
+            count += packed.ledger.release(mark.ledger_cut.pop(), now)
+        while mark.cut and rows < STEP_ROWS:
+            leaf = mark.cut.pop()
+            rows += len(leaf.words)
+            for location, expires in zip(leaf.locations, leaf.expiries, strict=True):
+                count += packed.release(index.address(location)) and expires + index.shift_s > now
+        return count
+
+    def _remove(self, namespace: bytes, listing: Listing, now: float) -> None:
+        store, job = self._store, self._jobs[namespace]
+        for slot, entry in listing.hot:
+            if store.is_cleared(entry.key, slot, entry.version):
+                store.clean(entry.key, slot, now)
+        for slot, address in listing.below:
+            record = listing.fetched[address]
+            if isinstance(record, Record):
+                mark = store.clears.hiding(record.key, slot, record.version)
+                if mark and store.packed.is_at(record.key, slot, address):
+                    mark.count += 1
+                    store.packed.forget(record.key, slot)
+                    store.ledger.forget(record.key, slot)
+            elif record is OUT and self._is_scarce:  # a dead disk must not stop prefix deletes
+                store.discard(slot, address)
+            else:
+                job.has_read_all = False
+        if listing.unloaded and self._is_scarce:
+            store.give_up_unloaded(listing.unloaded)
+        elif listing.unloaded:
+            job.has_read_all = False
+        job.position, self._is_reading = listing.end, False
+        if listing.end == END:
+            del self._jobs[namespace]
+            for mark in job.marks:
+                mark.is_counted, mark.due = True, now + AGAIN_S
+            store.clears.remove(set(job.marks) if job.has_read_all else ())
+            self._begin(now)
+        self._notify(now)
+
+    def _notify(self, now: float) -> None:
+        waiting, self.waiting = self.waiting, []
+        for then in waiting:
+            then(now)

@@ -1,0 +1,494 @@
+"""Where entries go: to the best tier that takes them, down when it is full, up when read often.
+
+    new --> hot --packed--> warm --whole blocks--> cold --the oldest blocks--> evicted
+             ^---------- read again and again -------'
+
+A persistent entry skips warm and the log, as long as the ledger takes it.
+If no lower tier takes an entry, it is dropped, and its slot is incomplete.
+A client's write must be within the `largest` of some tier. An entry that the cluster has already
+accepted may exceed that of the disk, if the disk has room for it.
+The index of the packed entries is charged to the memory tiers: first to warm, then to hot.
+
+Writers may outrun a disk, this node's or a replica's:
+
+    blocks wait for the disk --> answers wait, until it catches up or half the call's time is up
+    half of MAX_LENT_BYTES wait --> writes are refused, and their clients try again
+    more than MAX_LENT_BYTES wait --> blocks are dropped
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from tiercluster.cluster.protocol.messages import Pressure
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.common.blocks import MAX_ENTRIES, Record, record_of
+from tiercluster.node.common.failures import Failure
+from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
+from tiercluster.node.failover.recovery_table import Strategy
+from tiercluster.node.failover.tier_health import NOT_LIVE
+from tiercluster.node.store.changes import Batch, Replication
+from tiercluster.node.store.ledger.table import MAX_LAG_BYTES
+from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, REMOTE, WARM, Entry
+from tiercluster.node.store.tiers.eviction import FOR_WORK, PINNED_SHARE
+from tiercluster.values.serialization import PERSISTENT
+
+from .block_writer import BlockWriter
+from .clears import MAX_MARKS
+from .cold_queue import BATCH_BYTES, TIMEOUT_S, ColdQueue, Excerpts
+from .retention import Retention, pinned_for
+from .store import EntryStore, Found
+
+LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
+FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
+FULL_LEAVING_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
+MAX_DEMOTED = 250  # between two ticks; then writers wait for the next
+DEMOTION_US = 50  # the estimated work of one
+DEMOTED_BYTES = 8192  # of a value count as one more entry
+FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
+WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
+HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
+CLAIMED_SHARE = 4 * PINNED_SHARE  # a claimed value above 1 / CLAIMED_SHARE of hot is not pinned
+
+MAX_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
+LENT_WHILE_OUT_BYTES = 32 * 2**20  # and while the disk is out: what may be on its way then
+MAX_WAIT_S = 1.0  # for a writer without a deadline
+
+STEP_ENTRIES, STEP_BLOCKS = 256, 4096  # one step ends at either, or at BATCH_BYTES
+# The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
+# whose entries were all read would be rewritten completely to make room for one more.
+MAX_KEPT_SHARE = 0.8
+MAX_CREDIT = 100_000  # entries
+
+_Wanted = list[tuple[int, int]]  # serial and ordinal
+_HeldWriter = tuple[float, Callable[[], bool], Callable[[], None]]  # see `hold_writer`
+
+
+class Tiering:
+    """Places entries in tiers, keeps each tier within its size, and slows down writers that outrun
+    the disk.
+
+    The counters count entries. ``was_full``: the last result of `make_room`.
+    """
+
+    def __init__(
+        self, store: EntryStore, writer: BlockWriter, recovery: Recovery, replicas: Replication
+    ) -> None:
+        self._store = store
+        self._packed = store.packed
+        self._tier_health = store.tier_health
+        self._writer = writer
+        self._recovery = recovery
+        self._replicas = replicas
+        self.held_writers: list[_HeldWriter] = []
+        self.retention = Retention(store)
+        self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
+        self.demoted = self.promoted = 0
+        self.was_full = False
+        self._may_demote = MAX_DEMOTED
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return (
+            ("demoted", self.demoted),
+            ("promoted", self.promoted),
+            *self._store.left.items(),
+            ("index_bytes", self._index_bytes),
+            ("index_excess_bytes", self._index_beyond),
+        )
+
+    @property
+    def _index_bytes(self) -> int:
+        packed, others = self._packed, self.retention.size_bytes + self._store.parts.size_bytes
+        return packed.index.size_bytes + packed.disk.table_bytes + packed.ledger.size_bytes + others
+
+    @property
+    def room_bytes(self) -> tuple[int, int]:
+        """The bytes left for entries in hot and in warm, after charging the index."""
+        hot, warm = self._store.hot, self._packed.warm
+        return hot.capacity - self._index_in_hot, warm.capacity - self._index_in_warm
+
+    def _charge_index(self) -> None:
+        hot = self._store.hot
+        left = max(0, self._index_bytes - FREE_INDEX_BYTES)
+        self._index_in_warm = min(left, int(self._packed.warm.capacity * WARM_INDEX_SHARE))
+        left -= self._index_in_warm
+        self._index_in_hot = min(left, int(hot.capacity * HOT_INDEX_SHARE))
+        self._index_beyond = left - self._index_in_hot
+        self._index_in_hot += min(hot.spare_bytes, int(hot.capacity * HOT_SPARE_SHARE))
+
+    def spend(self, work_us: int) -> None:
+        """Count a request's own work against the demotions that are allowed until the next tick."""
+        self._may_demote = max(self._may_demote - work_us // DEMOTION_US, 0)
+
+    def tick(self, now: float) -> None:
+        self._may_demote = MAX_DEMOTED
+        self.rebalance(now)
+
+    def rebalance(self, now: float) -> None:
+        """Enforce the limits, and release the writers that need not wait any longer."""
+        self.retention.tick()
+        self._charge_index()
+        self.make_room(now)
+        held, self.held_writers = self.held_writers, []
+        for until, is_blocked, then in held:
+            if now < until and is_blocked():
+                self.held_writers.append((until, is_blocked, then))
+            else:
+                then()
+
+    # --- new entries ------------------------------------------------------------------------------
+
+    def put_in_hot(self, batch: Batch) -> bool:
+        """Store all of these entries in hot; False, with nothing changed, if each needs `place`."""
+        store = self._store
+        is_hot_well = HOT in self._tier_health.writable and not store.hot.faults.is_on
+        return is_hot_well and store.put_hot(batch) is None
+
+    def place(self, record: Record, slot: int, expires: float, now: float) -> int:
+        """Store an entry in the best tier that takes it. Return its place, GONE if it has none. The
+        key's old value is gone either way."""
+        if self.put_in_hot(Batch.of(record, slot, expires)):
+            return HOT
+        self._forget(record.key, slot)
+        place = self._put_first(record, slot, expires, now, (HOT, WARM, COLD))
+        if self._store.accounts and place in (WARM, COLD):
+            self._store.accounts.charge((record.key,), (record.value,))
+        return place
+
+    def _forget(self, key: bytes, slot: int) -> None:
+        self._store.invalidation.invalidate(key, slot)
+        self._store.forget(key, slot)
+
+    def place_own(self, record: Record, slot: int, expires: float, now: float) -> int:
+        """`place` for a client's write. While the disk is out, replicas alone may keep it."""
+        store, size = self._store, len(record.value)
+        needs_disk = size > max(store.hot.largest, self._packed.warm.largest)
+        if needs_disk and size > store.packed.disk.largest:
+            self._forget(record.key, slot)
+            return GONE
+        place = self.place(record, slot, expires, now)
+        if place != GONE or COLD in store.tier_health.writable:
+            return place
+        if not self._replicas.can_keep(slot, needs_disk):
+            return GONE
+        store.drop(slot, now)
+        return REMOTE
+
+    def place_copy(self, record: Record, slot: int, expires: float, now: float) -> None:
+        """`place` for the copy of an entry that another node has."""
+        if self.place(record, slot, expires, now) == GONE:
+            self._drop(record, slot, now)
+
+    def _drop(self, record: Record, slot: int, now: float) -> None:
+        """No tier took this entry. A later backfill helps, unless a working disk has refused it."""
+        if COLD in self._tier_health.writable and not self._fits_disk(record):
+            self._store.drop_oversized(slot)
+        else:
+            self._store.drop(slot, now)
+
+    def _fits_disk(self, record: Record) -> bool:
+        """An entry above the disk's `largest` must not displace others."""
+        disk, size = self._packed.disk, len(record.value)
+        return size <= disk.largest or disk.has_room(self._packed.leaving.size_bytes + size)
+
+    # --- down -------------------------------------------------------------------------------------
+
+    def make_room(self, now: float) -> bool:
+        """Bring every memory tier below its limit, or have the disk do so. Returns `is_full`."""
+        store, leaving = self._store, self._packed.leaving
+        hot, admission = store.hot, self.retention.admission
+        policy, room = hot.policy, hot.capacity - self._index_in_hot
+        while policy.size_bytes > room and self._may_demote and (row := policy.victim()):
+            victim = hot.entry(row)
+            self._may_demote = max(self._may_demote - 1 - len(victim.value) // DEMOTED_BYTES, 0)
+            slot = slot_of(victim.key)
+            queue = pinned_for(victim.key, victim.flags, victim.value)
+            if queue and row not in policy.pinned and store.is_visible(victim.key, slot, now):
+                policy.pin(row, queue)
+            elif admission and policy.is_new(row) and not admission.admits(victim.key):
+                self._leave_out(victim, slot, now)
+            else:
+                self.demote(victim, slot, now)
+        excess = self._above(LEAVING_SHARE)
+        if excess <= 0 and not leaving.size_bytes:
+            self.was_full = self.is_overfull
+            return self.was_full
+        if COLD in self._tier_health.writable:
+            self._writer.write(excess, now)
+            self._drop_overflow(MAX_LENT_BYTES, "dropped_disk_too_slow")
+        else:
+            # A disk that has entries may return. Until then, allow some overflow, so that incoming
+            # replicas do not displace entries of which this node has the only copy.
+            self._drop_overflow(LENT_WHILE_OUT_BYTES if store.count(COLD) else 0, "dropped")
+            store.lose(None, "dropped", self._packed.drop(leaving, leaving.by_number))
+        self.was_full = self.is_full
+        return self.was_full
+
+    def evict(self, place: int, now: float) -> None:
+        """Enforce a lowered limit. The disk enforces its own with the next write."""
+        if place != COLD:
+            self._charge_index()
+            self.make_room(now)
+        if place == WARM:
+            self._drop_overflow(0, "dropped")
+
+    def _above(self, share: int = 0) -> int:
+        """By how many bytes warm is above its limit, less 1 / ``share`` of it."""
+        warm = self._packed.warm
+        spare = warm.capacity // share if share else 0
+        return warm.blocks.size_bytes + self._index_in_warm - warm.capacity + spare
+
+    def _drop_overflow(self, allowed_bytes: int, reason: str) -> None:
+        blocks, count = self._packed.warm.blocks, 0
+        while blocks.size_bytes and self._above() > allowed_bytes:
+            count += self._packed.drop(blocks, (blocks.first,))
+        self._store.lose(None, reason, count)
+
+    def demote(self, entry: Entry, slot: int, now: float) -> bool:
+        """Move an entry out of hot; False if it is lost."""
+        store = self._store
+        if not store.is_visible(entry.key, slot, now) and store.clean(entry.key, slot, now):
+            return True
+        store.directory.remove(entry.key, slot)
+        value = store.hot.read(entry)
+        if isinstance(value, Failure):
+            self._tier_health.failed(HOT, value, now)
+        if isinstance(value, Failure) or self._tier_health.live[HOT] == NOT_LIVE:
+            store.lose((slot,), "unreadable")
+            return False
+        is_moved = self.move(entry.record, slot, entry.expires, now)
+        self.demoted += is_moved
+        return is_moved
+
+    def _leave_out(self, entry: Entry, slot: int, now: float) -> None:
+        """Evict an entry that was not admitted. Only the owner sees reads, so only it decides,
+        unless its disk has shrunk: that is no reason to take the entry from healthy replicas."""
+        store, is_sick = self._store, self._replicas.is_on and self._packed.disk.is_shrunk
+        may_leave = store.directory.owned[slot] and not (is_sick or entry.flags & PERSISTENT)
+        if not (may_leave and store.is_visible(entry.key, slot, now)):
+            self.demote(entry, slot, now)
+            return
+        self._store.directory.remove(entry.key, slot)
+        self._store.left["not_admitted"] += 1
+        if self._replicas.is_on:
+            self._replicas.drop(slot, entry.key)
+
+    def move(
+        self, record: Record, slot: int, expires: float, now: float, to: Sequence[int] | None = None
+    ) -> bool:
+        """Pack an entry that has left its place; False if it is lost, as no tier takes it."""
+        is_moved = self._put_first(record, slot, expires, now, to or (WARM, COLD)) != GONE
+        if not is_moved:
+            self._drop(record, slot, now)
+        return is_moved
+
+    def _put_first(
+        self, record: Record, slot: int, expires: float, now: float, to: Sequence[int]
+    ) -> int:
+        """Store an entry for an absent key in the first of these places that takes it, and return
+        that place, or GONE."""
+        is_for_ledger = record.flags & PERSISTENT
+        for place in to:
+            if is_for_ledger and place != HOT:
+                if self._store.ledger.keep(record, slot, expires, is_in_hot=False):
+                    return COLD
+                is_for_ledger = False
+            if place in self._tier_health.writable and self._put(place, record, slot, expires, now):
+                return place
+        return GONE
+
+    def _put(self, place: int, record: Record, slot: int, expires: float, now: float) -> bool:
+        if place == COLD:
+            packed = self._packed
+            has_room = packed.leaving.size_bytes < MAX_LENT_BYTES
+            is_taken = has_room and self._fits_disk(record)
+            return is_taken and not packed.add(record, slot, expires, is_for_disk=True)
+        failure = self._try(place, record, slot, expires)
+        # Retry as long as recovery makes room. This ends because shrinks are rate-limited.
+        while failure and (
+            self._recovery.failed(place, failure, now, MEMORY_WRITE) is Strategy.REALLOCATE
+        ):
+            if not (failure := self._try(place, record, slot, expires)):
+                self._recovery.succeeded(place, True, now)
+        return failure is None
+
+    def _try(self, place: int, record: Record, slot: int, expires: float) -> Failure | None:
+        if place == HOT:
+            return self._store.put_hot(Batch.of(record, slot, expires))
+        return self._packed.add(record, slot, expires)
+
+    # --- writers that are faster than the disk ----------------------------------------------------
+
+    def hold_writer(
+        self, is_blocked: Callable[[], bool], then: Callable[[], None], deadline: float, now: float
+    ) -> None:
+        """Call ``then`` once it is not blocked, or halfway to the deadline (0: none)."""
+        until = (now + deadline) / 2 if deadline else now + MAX_WAIT_S
+        self.held_writers.append((until, is_blocked, then))
+
+    @property
+    def is_full(self) -> bool:
+        """Whether memory is full of entries that the next tier has not taken yet."""
+        leaving_bytes = self._packed.leaving.size_bytes
+        is_above = leaving_bytes > FULL_LEAVING_BYTES or self._above(FULL_SHARE) > 0
+        return (is_above and COLD in self._tier_health.writable) or self.is_overfull
+
+    @property
+    def is_overfull(self) -> bool:
+        """Whether hot is above its limit until the next tick: one value may displace thousands."""
+        return not self._may_demote and self._store.hot.size_bytes > self.room_bytes[HOT]
+
+    @property
+    def pressure(self) -> int:
+        """What this node cannot take now, as `Pressure` flags."""
+        writable, leaving = self._tier_health.writable, self._packed.leaving.size_bytes
+        flags = Pressure.MARKS * (self._store.clears.count >= 2 * MAX_MARKS)
+        waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
+        ledger = self._store.ledger
+        is_lagging = ledger.pending_bytes > MAX_LAG_BYTES and ledger.is_open
+        flags |= Pressure.BUSY * (waiting > 0 or is_lagging)
+        if COLD not in writable:
+            flags |= Pressure.NO_ROOM * (not self._has_room())
+        elif (excess := self._above(LEAVING_SHARE)) > 0 or leaving:
+            is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
+            flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)
+            waiting += max(0, self._above()) + leaving
+        if waiting <= MAX_LENT_BYTES // 8:
+            return flags
+        return flags | Pressure.BEHIND | Pressure.FULL * (waiting > MAX_LENT_BYTES // 2)
+
+    def _has_room(self, size_bytes: int = 0) -> bool:
+        """Whether memory takes a copy. Half of a tier is kept for writes and what is on its way."""
+        writable, warm = self._tier_health.writable, self._packed.warm
+        in_hot = HOT in writable and 2 * self._store.hot.size_bytes < self.room_bytes[HOT]
+        return in_hot or (WARM in writable and self._above(2) < 0 and size_bytes <= warm.largest)
+
+    # --- up ---------------------------------------------------------------------------------------
+
+    def promote(self, key: bytes, slot: int, found: Found, now: float) -> None:
+        """Move an entry up to hot, if hot takes it and there is room for what it displaces."""
+        if not self.is_full:
+            self._move_up(key, slot, found, now)
+
+    def pin_claimed(self, key: bytes, slot: int, found: Found, now: float) -> None:
+        """Keep an entry that serves a running function as its claim, until it is overwritten."""
+        store = self._store
+        if len(found.value) * CLAIMED_SHARE > store.hot.capacity:
+            return
+        if found.place != HOT:
+            self._move_up(key, slot, found, now)
+        if row := store.directory.rows[slot].get(key):
+            store.hot.policy.pin(row, FOR_WORK)
+
+    def _move_up(self, key: bytes, slot: int, found: Found, now: float) -> None:
+        store, hot, writable = self._store, self._store.hot, self._tier_health.writable
+        has_room = COLD in writable or self._has_room(hot.largest)
+        if HOT not in writable or len(found.value) > hot.largest or not has_room:
+            return
+        if key in store.directory.rows[slot] and not store.clean(key, slot, now):
+            return
+        batch = Batch.of(found.record(key), slot, found.expires)
+        if failure := store.put_hot(batch, is_promotion=True):
+            self._recovery.failed(HOT, failure, now, MEMORY_WRITE)
+            return
+        self.promoted += 1
+        self.make_room(now)
+
+
+class SecondChance:
+    """Repacks entries shortly before a full disk evicts their blocks.
+
+        oldest block ... hand ... due ......................... newest block <-- warm <--.
+                           '-- still the key's entry, and read since it was packed -----'
+
+    This turns the disk's FIFO order into CLOCK. As long as the disk is not crowded, all live
+    entries are repacked, and writes wait for that: dead bytes leave before live ones.
+
+    One step is under way at a time. ``kept`` counts entries on a crowded disk, ``compacted`` the
+    others. ``is_stopped``: a shutdown needs the disk for the entries in memory."""
+
+    def __init__(
+        self, store: EntryStore, tiering: Tiering, queue: ColdQueue, writer: BlockWriter
+    ) -> None:
+        self._store = store
+        self._disk = store.packed.disk
+        self._tiering = tiering
+        self._queue = queue
+        self._writer = writer
+        self._is_reading = self.is_stopped = False
+        self._credit, self._credited = 0.0, 0
+        self.kept = self.compacted = 0
+
+    @property
+    def is_needed(self) -> bool:
+        return self._disk.waits_for_hand and COLD in self._store.tier_health.writable
+
+    def tick(self, now: float) -> None:
+        disk = self._disk
+        is_calm = self._writer.is_idle and not (self._is_reading or self._store.packed.unreleased)
+        disk.fit(is_calm)
+        if is_calm and disk.is_shared and not self._store.is_sealed:
+            self._writer.make_way_for_files(now)
+        if disk.due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
+            return
+        written, self._credited = self._writer.written - self._credited, self._writer.written
+        self._credit = min(self._credit + MAX_KEPT_SHARE * written, MAX_CREDIT)
+        if disk.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
+            return
+        wanted, end, size_bytes = self._due()
+        if not wanted:
+            disk.pass_to(end)
+            return
+        deliver = partial(self._arrived, wanted, end)
+        serials, ordinals = zip(*wanted, strict=True)
+        self._is_reading = self._queue.read(
+            serials, ordinals, deliver, now, now + TIMEOUT_S, size_bytes
+        )
+
+    def _due(self) -> tuple[_Wanted, int, int]:
+        """The entries to keep in the next blocks, the serial after these, and their size."""
+        disk, wanted, size_bytes = self._disk, _Wanted(), 0
+        serial, left, is_crowded = disk.hand, disk.due_bytes, disk.is_crowded
+        end = min(disk.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)
+        while serial < end and left > 0 and len(wanted) < STEP_ENTRIES and size_bytes < BATCH_BYTES:
+            row = serial - disk.first
+            if bits := disk.live[row] & (disk.read[row] if is_crowded else -1):
+                wanted += [(serial, at) for at in range(bits.bit_length()) if bits >> at & 1]
+                size_bytes += disk.raw_kib[row] * 1024
+            serial, left = serial + 1, left - disk.stored[row]
+        return wanted, serial, size_bytes
+
+    def _arrived(self, wanted: _Wanted, end: int, read: Excerpts | Failure, now: float) -> None:
+        store, disk, self._is_reading = self._store, self._disk, False
+        if isinstance(read, Failure) or COLD not in store.tier_health.writable:
+            return
+        is_crowded = disk.is_crowded
+        for (serial, ordinal), record in zip(wanted, map(record_of, read), strict=True):
+            # 1. The hand reaches the block of x = 1, and the block is read.
+            # 2. Meanwhile a client deletes x, or writes x = 2. That clears the entry's live bit.
+            # 3. The block arrives. Repacked regardless, x = 1 would be found again. So the bit is
+            #    checked here, and the index in `_keep`.
+            if serial >= disk.oldest and disk.live[serial - disk.first] >> ordinal & 1:
+                if record is None:
+                    store.lose(None, "unreadable")
+                else:
+                    self._keep(record, serial, ordinal, is_crowded, now)
+                disk.release(serial - disk.first, 1 << ordinal)
+        disk.pass_to(end)
+        self._tiering.make_room(now)
+
+    def _keep(
+        self, record: Record, serial: int, ordinal: int, is_crowded: bool, now: float
+    ) -> None:
+        store, slot = self._store, slot_of(record.key)
+        address, expires = store.packed.index.find(record.key, slot) or (0, 0.0)
+        if store.packed.locate(address)[1] != serial or address % MAX_ENTRIES != ordinal:
+            return
+        store.packed.forget(record.key, slot)
+        is_expired = expires <= store.expired_before(slot, now)
+        if is_expired or store.is_cleared(record.key, slot, record.version):
+            return
+        self._tiering.move(record, slot, expires, now, None if is_crowded else (COLD,))
+        self.kept, self.compacted = self.kept + is_crowded, self.compacted + (not is_crowded)
+        self._credit -= is_crowded

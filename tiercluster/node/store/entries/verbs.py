@@ -1,0 +1,784 @@
+"""The verbs: what each data request does to this node's entries.
+
+A verb returns its answer, or None if it must wait for a disk or a replica; then it puts the answer
+into the outbox later. Its caller (`shard/requests.py`) has checked lease, ownership, deadline and
+retries, and holds the answer back until the replicas have the change.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate, compress
+
+from tiercluster.cluster.protocol.codec import values_of
+from tiercluster.cluster.protocol.messages import (
+    LEFT_OUT,
+    MAX_INSPECTED_BYTES,
+    MAX_KEPT_ANSWER_BYTES,
+    MAX_READ_BYTES,
+    MISS,
+    OK,
+    UNSTORED,
+    Count,
+    Counter,
+    Delete,
+    DeletePrefix,
+    Flags,
+    Get,
+    Incr,
+    Inspect,
+    Mode,
+    Page,
+    Peek,
+    Peeked,
+    Pressure,
+    Refusal,
+    Request,
+    Result,
+    Scan,
+    Status,
+    Store,
+    Stored,
+    Touch,
+    Values,
+)
+from tiercluster.cluster.protocol.routing import SLOTS, slots_with
+from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.effects import Answer, Origin, Outbox
+from tiercluster.node.common.wall_clock import WallClock
+from tiercluster.node.store.changes import (
+    NO_IDEMPOTENCY_KEY,
+    Batch,
+    Replication,
+    idempotency_key_of,
+)
+from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
+from tiercluster.values.serialization import ENCODING, ENVELOPE, PERSISTENT, TO_ENCODINGS, is_claim
+
+from .block_reads import PORTION_BYTES
+from .clears import MAX_MARKS, Mark
+from .key_hashes import TAG_BITS, WORD_BITS
+from .lookup import MAX_ROUNDS, NOT_NOW, Lookup, Outcome, Query, until_of
+from .reads import ReadCounts
+from .store import LATER, EntryStore, Found, Keys, Unknown
+from .sweep import Purge
+from .tiering import Tiering
+from .walk import END, PAGE, Listing, Walk
+from .watches import Watches
+
+NOT_STORED = 0  # in place of a version
+LAST = -1  # in place of the next cursor
+ROOM_EACH = 128  # keys of one STORE between two checks of the tiers' limits
+STORED_US = 15  # the estimated work for each key
+MAX_PROMOTED = 100  # by one request, as each displaces others; the rest wait for their next read
+INT64 = range(-(2**63), 2**63)
+COUNTER_FLAGS = 0  # used by integers only (values/serialization.py)
+
+_new = tuple.__new__  # half the time of a named tuple's own constructor
+_SET = int(Mode.SET)
+_INTEGER = re.compile(rb"-?[0-9]{1,19}")
+_NOTHING = Found(0, 0, NEVER, b"", 0)
+_UNREAD = Found(0, 0, 0.0, b"", GONE)  # the entry exists, but its content is unknown
+_ABSENT = OK, Counter(False, True, 0, 0), b""
+_OVERFLOW = Status.BAD_REQUEST, Refusal("the counter would overflow 64 bits"), b""
+_NOT_KEPT = Status.RETRY, Refusal("the counter cannot be stored now"), b""
+# Not RETRY: the client would wait for a tier that does not come back within its deadline.
+_NO_TIER = Status.SHED, Refusal("no tier is left to store the counter"), b""
+DISK_BEHIND = Status.RETRY, Refusal("a disk cannot keep up with the writes"), b""
+_NO_CURSOR = Status.BAD_REQUEST, Refusal("no such cursor"), b""
+_MANY_MARKS = Status.RETRY, Refusal("too many prefix deletes are under way"), b""
+
+Change = Callable[[list[Found | None], float], Answer | None]
+Stores = Callable[[Sequence[int]], Answer]  # makes the answer to a write from its versions
+
+
+class Verbs:
+    """Executes the data requests on this node's entries.
+
+    ``hits`` are counted by place; ``misses`` are keys answered without a value. ``reads`` has both
+    by namespace.
+    """
+
+    def __init__(
+        self,
+        store: EntryStore,
+        tiering: Tiering,
+        lookup: Lookup,
+        walk: Walk,
+        purge: Purge,
+        replication: Replication,
+        outbox: Outbox,
+        wall: WallClock,
+    ) -> None:
+        self._store = store
+        self._tiering = tiering
+        self._lookup = lookup
+        self._walk = walk
+        self._purge = purge
+        self._replication = replication
+        self._outbox = outbox
+        self._wall = wall
+        self._counting: dict[int, Mark] = {}  # the newest marks, by version
+        self.watches = Watches(store.directory.next_version)
+        self.hits = [0, 0, 0, 0]
+        self.reads = ReadCounts()
+        self.misses = self._cold_bytes = self._stored = self._not_stored = self._deleted = 0
+
+    def handle(
+        self, request: Request, slots: Sequence[int], origin: Origin, now: float
+    ) -> Answer | None:
+        """``slots``: those of the request's keys."""
+        args = request.fields
+        if type(args) is Get:  # the two most frequent come first, as a class pattern is slow
+            return self.get(args, slots, origin, now)
+        if type(args) is Store:
+            return self.store(args, slots, request.body, origin, now)
+        match args:
+            case Delete():
+                return self.delete(args, slots, origin, now)
+            case Incr():
+                return self.incr(args, slots[0], origin, now)
+            case Touch():
+                return self.touch(args, slots, origin, now)
+            case Peek():
+                return self.peek(args, slots, origin, now)
+            case Inspect():
+                return self.inspect(args, slots, origin, now)
+            case Scan():
+                return self.scan(args, origin, now)
+            case DeletePrefix():
+                return self.delete_prefix(args, request.sender.application, origin, now)
+            case _:
+                return Status.BAD_REQUEST, Refusal(f"{request.kind.name} is not a verb"), b""
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return (
+            ("remote_hits", self.hits[REMOTE]),
+            ("misses", self.misses),
+            ("cold_bytes_read", self._cold_bytes),
+            ("stored", self._stored),
+            ("not_stored", self._not_stored),
+            ("deleted", self._deleted),
+        )
+
+    # --- GET, PEEK, INSPECT -----------------------------------------------------------------------
+
+    def get(self, args: Get, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
+        """Answer a GET. Most reads end in hot; the remaining keys are looked up in all tiers."""
+        count = len(slots)
+        if args.meta:
+            sizes, flags, values = [MISS] * count, [0] * count, [b""] * count
+        else:
+            sizes, flags, values = self._store.read_hot(args.keys, slots, now)
+            misses = sizes.count(MISS)
+            self.hits[HOT] += count - misses
+            if self._store.shares_files and ENVELOPE in bytes(flags).translate(TO_ENCODINGS):
+                for entry in zip(args.keys, flags, values, strict=True):
+                    self._store.parts.note_entry_read(*entry, now)
+            # A miss counts as -1 in the sum.
+            if (not misses or self._store.is_all_in_hot) and sum(sizes) + misses <= MAX_READ_BYTES:
+                self.misses += misses
+                self.reads.note(args.keys, sizes)
+                encodings = bytes(flags).translate(TO_ENCODINGS)
+                return OK, Values(tuple(sizes), encodings), b"".join(values)
+            # Keys of one slot are read at one moment, so all are looked up again after a wait:
+            # 1. We find {t}x = 1 in hot, and wait for the disk because of {t}y.
+            # 2. A transaction sets both to 2.
+            # 3. We find {t}y = 2, and would answer with half of that transaction.
+            if 0 < misses < count == slots.count(slots[0]):
+                self.hits[HOT] -= count - misses
+                sizes, flags, values = [MISS] * count, [0] * count, [b""] * count
+        return self._gather(Gathering(args.meta, sizes, flags, values), args, slots, origin, now)
+
+    def _gather(
+        self, gathering: Gathering, args: Get, slots: Sequence[int], origin: Origin, now: float
+    ) -> Answer | None:
+        """Look up the keys that are missing, then answer the whole request. Those that are not read
+        within half of its time, or for ``at_once`` without a wait, are left out."""
+        holes = [index for index, size in enumerate(gathering.sizes) if size == MISS]
+        wanted = [(args.keys[index], slots[index]) for index in holes]
+
+        def answer(found: list[Outcome], now: float) -> Answer:
+            if not args.at_once and found.count(LATER) == len(slots) > 0:
+                return NOT_NOW
+            max_promoted = self._tiering.promoted + MAX_PROMOTED
+            for index, (key, slot), one in zip(holes, wanted, found, strict=True):
+                if one is LATER:
+                    gathering.sizes[index] = LEFT_OUT
+                    continue
+                if isinstance(one, Found):
+                    gathering.fill(index, one)
+                self._note_read(key, slot, one, max_promoted, now)
+            answered = gathering.answer(now, MAX_READ_BYTES)  # which may leave out more
+            self.reads.note(args.keys, gathering.sizes)
+            return answered
+
+        until, rounds = (now + until_of(origin, now)) / 2, 0 if args.at_once else MAX_ROUNDS
+        query = Query(wanted, answer, origin, until, rounds=rounds, max_bytes=MAX_READ_BYTES)
+        return self._lookup.run(query, now)
+
+    def _note_read(
+        self, key: bytes, slot: int, one: Outcome, max_promoted: int, now: float
+    ) -> None:
+        retention = self._tiering.retention
+        if not isinstance(one, Found):
+            self.misses += 1
+            retention.note_miss(key)
+            return
+        self.hits[one.place] += 1
+        if self._store.shares_files:
+            self._store.parts.note_entry_read(key, one.flags, one.value, now)
+        if one.place == COLD:
+            self._cold_bytes += len(one.value)
+        if one.place == HOT:
+            self._store.directory.hit(key, slot)
+        elif retention.note_hit(key, one) and self._tiering.promoted < max_promoted:
+            self._tiering.promote(key, slot, one, now)
+
+    def peek(self, args: Peek, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
+        def answer(outcomes: list[Outcome], now: float) -> Answer:
+            if LATER in outcomes:
+                return NOT_NOW
+            found = [one if isinstance(one, Found) else _NOTHING for one in outcomes]
+            versions, flags = tuple(one.version for one in found), bytes(one.flags for one in found)
+            ttls = tuple(seconds_left(one.expires, now) for one in found)
+            if args.is_at:
+                ttls = self._wall.unix_times(ttls, now)
+            return OK, Peeked(versions, ttls, flags.translate(TO_ENCODINGS)), b""
+
+        keys = list(zip(args.keys, slots, strict=True))
+        return self._lookup.run(Query(keys, answer, origin, until_of(origin, now), True), now)
+
+    def peek_watched(
+        self, keys: Sequence[bytes], slots: Sequence[int], origin: Origin, now: float
+    ) -> Answer | None:
+        """Answer a `WatchGet` that wants no values."""
+        store, wanted = self._store, list(zip(keys, slots, strict=True))
+        gathering = Gathering(True, [LEFT_OUT] * len(keys), [0] * len(keys), [b""] * len(keys))
+
+        def answer(outcomes: list[Outcome], now: float) -> Answer:
+            for at, (one, (key, slot)) in enumerate(zip(outcomes, wanted, strict=True)):
+                if isinstance(one, Found):
+                    gathering.fill(at, one._replace(value=b""))
+                elif one is None and store.place_of(key, slot, now) == GONE:
+                    is_sure = not store.completeness.may_lack(slot)
+                    gathering.sizes[at] = MISS if is_sure else LEFT_OUT
+            return gathering.answer(now, MAX_READ_BYTES)
+
+        return self._lookup.run(Query(wanted, answer, origin, until_of(origin, now), True), now)
+
+    def inspect(
+        self, args: Inspect, slots: Sequence[int], origin: Origin, now: float
+    ) -> Answer | None:
+        """Answer an `Inspect`: which of the keys exist, with the values of small entries. An entry
+        in a tier that is out may come back, so it is left out, not reported as a miss.
+
+        Large values depend on these entries, so they return to hot, or get a second chance."""
+        store, keys = self._store, list(zip(args.keys, slots, strict=True))
+        gathering = Gathering(False, [0] * len(keys), [0] * len(keys), [b""] * len(keys))
+
+        def answer(outcomes: list[Outcome], now: float) -> Answer:
+            max_promoted = self._tiering.promoted + MAX_PROMOTED
+            for at, one in enumerate(outcomes):
+                if isinstance(one, Found):
+                    is_shown = len(one.value) <= MAX_INSPECTED_BYTES
+                    gathering.fill(at, one if is_shown else one._replace(value=b""))
+                    if one.address:
+                        self._keep_inspected(*keys[at], one, max_promoted, now)
+                else:
+                    is_sure = one is None and store.place_of(*keys[at], now) == GONE
+                    gathering.sizes[at] = MISS if is_sure else LEFT_OUT
+            return gathering.answer(now, MAX_READ_BYTES)
+
+        until = (now + until_of(origin, now)) / 2
+        return self._lookup.run(
+            Query(keys, answer, origin, until, False, max_bytes=PORTION_BYTES), now
+        )
+
+    def _keep_inspected(
+        self, key: bytes, slot: int, found: Found, max_promoted: int, now: float
+    ) -> None:
+        self._store.packed.mark(found.address)
+        tiering = self._tiering
+        if tiering.promoted < max_promoted and tiering.retention.belongs_in_hot(key, found):
+            tiering.promote(key, slot, found, now)
+
+    # --- STORE ------------------------------------------------------------------------------------
+
+    def store(
+        self, args: Store, slots: Sequence[int], body: bytes, origin: Origin, now: float
+    ) -> Answer | None:
+        if self.is_disk_behind(slots):
+            return DISK_BEHIND
+        if args.mode == _SET:
+            batch = self._batch_of(args, slots, body, now)
+            return self._write(batch, _stored, origin, now, args.is_costly)
+        claims = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
+        moves_up = claims and len(slots) == 1  # the values of a whole batch might not fit in memory
+
+        def change(found: list[Found | None], now: float) -> Answer | None:
+            for at, one in enumerate(found if claims else ()):
+                if one and (moves_up or one.place == HOT):  # the caller takes it for its claim
+                    self._tiering.pin_claimed(args.keys[at], slots[at], one, now)
+            return self._store_if(args, self._batch_of(args, slots, body, now), found, origin, now)
+
+        keys = list(zip(args.keys, slots, strict=True))
+        return self._change(keys, change, origin, now, heads=not moves_up)
+
+    def is_disk_behind(self, slots: Sequence[int]) -> bool:
+        """Whether writes must be refused for now, by this node or a replica."""
+        tiering, replication = self._tiering, self._replication
+        if self._store.ledger.deferred and self._store.refuses_changes(slots):
+            return True
+        if not (tiering.was_full or replication.is_pressed):
+            return False
+        return bool((tiering.pressure | replication.pressure(slots)) & Pressure.FULL)
+
+    def _batch_of(self, args: Store, slots: Sequence[int], body: bytes, now: float) -> Batch:
+        """The request's entries, with new versions."""
+        count, ttls = len(slots), self._wall.ttls(args.ttls, now) if args.is_at else args.ttls
+        versions, values = self._store.directory.next_versions(count), values_of(body, args.sizes)
+        if len(ttls) == 1:  # for all keys
+            expiries = [expires_at(ttls[0], now)] * count
+        else:
+            expiries = [expires_at(ttl, now) for ttl in ttls]
+        return _new(Batch, (slots, args.keys, versions, args.flags, expiries, values))
+
+    def _store_if(
+        self, args: Store, batch: Batch, found: list[Found | None], origin: Origin, now: float
+    ) -> Answer | None:
+        """ADD, REPLACE and CAS: write the entries whose condition holds for what was ``found``."""
+        allowed = []
+        for at, old in enumerate(found):
+            if _is_allowed(args, at, old):
+                allowed.append(at)
+            elif old is None:
+                self._remove(batch.keys[at], batch.slots[at])
+        self._not_stored += len(found) - len(allowed)
+
+        def answer(versions: Sequence[int]) -> Answer:
+            of_all = [NOT_STORED] * len(found)
+            for at, version in zip(allowed, versions, strict=True):
+                of_all[at] = version or UNSTORED
+            return _stored(of_all)
+
+        if not allowed:
+            return answer(())
+        return self._write(batch.select(allowed), answer, origin, now, args.is_costly)
+
+    # --- what all writes share --------------------------------------------------------------------
+
+    def _write(
+        self, batch: Batch, answer: Stores, origin: Origin, now: float, is_costly: bool = False
+    ) -> Answer | None:
+        """Store and replicate the entries. ``answer`` gets their versions, NOT_STORED for those
+        that found no place. Costly entries count as read once, so a full disk admits them."""
+        replication, places, is_full = self._replication, [], False
+        idempotency_key = idempotency_key_of(origin, now) if replication.is_on else None
+        if len(batch.keys) > ROOM_EACH:
+            self._tiering.spend(STORED_US * len(batch.keys))
+        for subset in batch.split(ROOM_EACH) if batch.keys else ():
+            places += self._put(subset, idempotency_key, now)
+            if is_costly:
+                for key, slot in zip(subset.keys, subset.slots, strict=True):
+                    self._store.directory.hit(key, slot)
+                    self._store.ledger.note_costly(key, slot)
+            is_full = self._tiering.make_room(now)
+        if is_full or replication.is_pressed or GONE in places or COLD in places:
+            return self._answer_after_disks(batch, places, answer, origin, now)
+        return answer(batch.versions)
+
+    def _put(self, batch: Batch, idempotency_key: bytes | None, now: float) -> list[int]:
+        """Return the place of each entry. ``idempotency_key``: that of the write, None without
+        replicas."""
+        count = len(batch.keys)
+        if self.watches.stamps:
+            self.watches.changed(batch.keys)
+        if self._tiering.put_in_hot(batch):
+            place = HOT
+        elif count > 1:
+            return [self._put(one, idempotency_key, now)[0] for one in batch.split(1)]
+        else:
+            (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
+            place = self._tiering.place_own(Record(key, version, flags, value), slot, expires, now)
+            if place == GONE:  # the old value must go from the replicas, too
+                self._not_stored += 1
+                self._remove(key, slot)
+                return [GONE]
+        self._stored += count
+        if idempotency_key is not None:
+            self._replication.put_all(batch, idempotency_key)
+        return [place] * count
+
+    def _answer_after_disks(
+        self, batch: Batch, places: list[int], answer: Stores, origin: Origin, now: float
+    ) -> Answer | None:
+        """Hold back the answer, and so the client's next write, until the disks have caught up. A
+        value that only cold took is not stored if the disk goes out before it has it."""
+        store, tiering, replication = self._store, self._tiering, self._replication
+        versions = [NOT_STORED if p == GONE else batch.versions[at] for at, p in enumerate(places)]
+        on_disk = [at for at, place in enumerate(places) if place == COLD]
+        keys, slots, newest = batch.keys, batch.slots, store.packed.numbers.last
+
+        def is_blocked() -> bool:
+            if tiering.is_full or (on_disk and store.packed.leaving.first <= newest):
+                return True
+            return bool(replication.pressure(slots) & Pressure.BEHIND)
+
+        def result() -> Answer:
+            for at in on_disk if COLD not in store.tier_health.writable else ():
+                is_gone = store.place_of(keys[at], slots[at], now) == GONE
+                if is_gone and not replication.can_keep(slots[at], False):
+                    versions[at] = NOT_STORED
+            return answer(versions)
+
+        if not any(versions) or not is_blocked():
+            return result()
+        tiering.hold_writer(
+            is_blocked, lambda: self._outbox.answer(origin, result()), origin.deadline, now
+        )
+        return None
+
+    def _change(
+        self,
+        keys: Keys,
+        change: Change,
+        origin: Origin,
+        now: float,
+        *,
+        heads: bool = True,
+        is_blind: bool = False,
+    ) -> Answer | None:
+        """Apply a change that depends on the current entries. It is refused if one is unknown; with
+        ``is_blind``, only if it is unknown whether there is one."""
+
+        def act(outcomes: list[Outcome], now: float) -> Answer | None:
+            found = [_UNREAD if isinstance(one, Unknown) else one for one in outcomes]
+            unread = [key for key, one in zip(keys, found, strict=True) if one is _UNREAD]
+            if unread and (not is_blind or GONE in [self._store.place_of(*k, now) for k in unread]):
+                return NOT_NOW
+            return change(found, now)
+
+        if self._store.ledger.deferred and self._store.refuses_changes(slot for _, slot in keys):
+            return DISK_BEHIND
+        # For a local node, an entry on a disk that is out must not count as absent:
+        # 1. A client stores a value with a tag. It finds no token, and adds a new one.
+        # 2. The disk returns, and all other values with that tag have become invalid.
+        query = Query(keys, act, origin, until_of(origin, now), heads)
+        query.shows_out = self._store.waits_for_ledger and self._store.ledger.is_used
+        return self._lookup.run(query, now)
+
+    def _remove(
+        self,
+        key: bytes,
+        slot: int,
+        was_there: bool = False,
+        idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
+    ) -> None:
+        """Remove the key everywhere. A change that finds a key absent does so, too."""
+        # 1. The owner evicts x, or x is in a tier that is out. A replica still has it.
+        # 2. A client deletes x. The owner finds nothing, and acknowledges.
+        # 3. The replica becomes the owner, or the tier returns. Had nothing been removed in step 2,
+        #    x would be read again.
+        self._store.invalidation.invalidate(key, slot)
+        self._store.forget(key, slot)
+        if self._replication.is_on:
+            self._replication.drop(slot, key, was_there, idempotency_key)
+
+    # --- DELETE, TOUCH ----------------------------------------------------------------------------
+
+    def delete(
+        self, args: Delete, slots: Sequence[int], origin: Origin, now: float
+    ) -> Answer | None:
+        """Delete the keys; with a version, only entries of that version."""
+        keys = list(zip(args.keys, slots, strict=True))
+        idempotency_key = (
+            idempotency_key_of(origin, now) if self._replication.is_on else NO_IDEMPOTENCY_KEY
+        )
+
+        def change(found: list[Found | None], now: float) -> Answer:
+            deleted: dict[bytes, bool] = {}
+            for (key, slot), one in zip(keys, found, strict=True):
+                if one is not None and args.version not in (None, one.version):
+                    self._store.invalidation.invalidate(key, slot)
+                elif key not in deleted:
+                    deleted[key] = one is not None
+                    self._remove(key, slot, one is not None, idempotency_key)
+            self._deleted += sum(deleted.values())
+            return OK, Flags(tuple([deleted.pop(key, False) for key in args.keys])), b""
+
+        return self._change(keys, change, origin, now, is_blind=args.version is None)
+
+    def touch(self, args: Touch, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
+        keys = list(zip(args.keys, slots, strict=True))
+
+        def change(found: list[Found | None], now: float) -> Answer:
+            ttls = args.ttls or (args.ttl,) * len(keys)
+            if args.is_at:
+                ttls = self._wall.ttls(ttls, now)
+            for (key, slot), one, ttl in zip(keys, found, ttls, strict=True):
+                expires = expires_at(ttl, now)
+                if one is None or expires <= now:
+                    self._remove(key, slot)
+                else:
+                    self._retime(key, slot, one.version, expires)
+            return OK, Flags(tuple([one is not None for one in found])), b""
+
+        return self._change(keys, change, origin, now)
+
+    def _retime(self, key: bytes, slot: int, version: int, expires: float) -> None:
+        self.watches.changed((key,))
+        self._store.invalidation.invalidate(key, slot)
+        self._store.retime(key, slot, expires)
+        if self._replication.is_on:
+            self._replication.touch(slot, key, version, expires)
+
+    # --- TRANSACT: for `redis/owner.py` -----------------------------------------------------------
+
+    def note_reads(self, read: Mapping[bytes, Found | None], slot: int, now: float) -> None:
+        """Count these entries as a GET would. That may promote them, so it precedes `commit`."""
+        max_promoted = self._tiering.promoted + MAX_PROMOTED
+        for key, found in read.items():
+            self._note_read(key, slot, found, max_promoted, now)
+        self.reads.note([*read], [len(one.value) if one else MISS for one in read.values()])
+
+    def send_again(self, entries: Mapping[bytes, Found | None], slot: int) -> None:
+        """Make the replicas' entries of these keys the same as these; None: absent."""
+        with self._replication.together(slot):
+            for key, one in entries.items():
+                if one is None:
+                    self._remove(key, slot)
+                else:
+                    copy = Batch.of(one.record(key), slot, one.expires)
+                    self._replication.put_all(copy, NO_IDEMPOTENCY_KEY)
+
+    def commit(
+        self,
+        changes: Mapping[bytes, Found | None],
+        absent: Sequence[bytes],
+        slot: int,
+        answer: Answer,
+        failures: tuple[Result, Result],
+        origin: Origin,
+        now: float,
+    ) -> Answer | None:
+        """Apply the ``changes`` of a `View` together, and give ``answer``. ``absent``: the other
+        keys that it found absent. If no tier takes one of the values, all keys that were to change
+        are removed, and the answer is the first of the ``failures``. It is the second if a disk
+        took a value and then failed: by then others may have read or changed the other keys."""
+        if not (changes or absent):
+            return answer
+        new = [(key, one) for key, one in changes.items() if one and one.place == GONE]
+        batch = Batch(
+            [slot] * len(new),
+            [key for key, _ in new],
+            self._store.directory.next_versions(len(new)),
+            [one.flags for _, one in new],
+            [one.expires for _, one in new],
+            [one.value for _, one in new],
+        )
+        replication, body = self._replication, answer[2]
+        self.watches.changed(changes)
+        with replication.together(slot):
+            places = (
+                self._put(batch, NO_IDEMPOTENCY_KEY if replication.is_on else None, now)
+                if new
+                else []
+            )
+            # The old values cannot be put back: they are overwritten, and no tier may take them.
+            if GONE in places:
+                changes, places, body = dict.fromkeys(changes), [GONE] * len(places), b""
+            for key, one in [*changes.items(), *dict.fromkeys(absent).items()]:
+                if one is None:
+                    self._remove(key, slot)
+                elif one.place != GONE:
+                    self._retime(key, slot, one.version, one.expires)
+            kept = body if len(body) <= MAX_KEPT_ANSWER_BYTES else b""
+            replication.answered(slot, origin.keys[0], idempotency_key_of(origin, now), kept)
+        self._deleted += list(changes.values()).count(None)
+        self._tiering.make_room(now)
+
+        def whole(versions: Sequence[int]) -> Answer:
+            not_stored, lost = failures
+            return answer if all(versions) else (OK, not_stored if GONE in places else lost, b"")
+
+        return self._answer_after_disks(batch, places, whole, origin, now)
+
+    # --- INCR -------------------------------------------------------------------------------------
+
+    def incr(self, args: Incr, slot: int, origin: Origin, now: float) -> Answer | None:
+        def change(found: list[Found | None], now: float) -> Answer | None:
+            return self._incr(args, slot, found[0], origin, now)
+
+        return self._change([(args.key, slot)], change, origin, now, heads=False)
+
+    def _incr(
+        self, args: Incr, slot: int, found: Found | None, origin: Origin, now: float
+    ) -> Answer | None:
+        flags = COUNTER_FLAGS | PERSISTENT * args.persist
+        if found is not None:
+            if found.flags & ENCODING != COUNTER_FLAGS or not _INTEGER.fullmatch(found.value):
+                return OK, Counter(True, False, 0, found.version), b""
+            self._store.directory.hit(args.key, slot)
+            total, expires = int(found.value) + args.delta, found.expires
+            flags |= found.flags
+        elif args.initial is not None:
+            total, expires = args.initial + args.delta, expires_at(args.ttl, now)
+        else:
+            self._remove(args.key, slot)
+            return _ABSENT
+        if total not in INT64:
+            return _OVERFLOW
+        if args.most is not None and total > args.most:
+            return OK, Counter(True, True, total, NOT_STORED), b""
+
+        def answer(versions: Sequence[int]) -> Answer:
+            if versions[0]:
+                return OK, Counter(True, True, total, versions[0]), b""
+            return _NO_TIER if self._store.tier_health.is_emergency else _NOT_KEPT
+
+        version = self._store.directory.next_version()
+        record = Record(args.key, version, flags, b"%d" % total)
+        return self._write(Batch.of(record, slot, expires), answer, origin, now)
+
+    # --- SCAN, DELETE_PREFIX: for the slots that this node owns -----------------------------------
+
+    def _owned(self, prefix: bytes) -> list[int]:
+        slots = slots_with(prefix)
+        return list(compress(slots, self._store.directory.owned[slots.start : slots.stop]))
+
+    def scan(self, args: Scan, origin: Origin, now: float) -> Answer | None:
+        """A page of keys; it may be longer than ``limit``, or empty. A cursor is a position without
+        the namespace: ``slot << 24 | hash``."""
+        if not 0 <= args.cursor < SLOTS << TAG_BITS:
+            return _NO_CURSOR
+        slot, tag = divmod(args.cursor, 1 << TAG_BITS)
+        owned = self._store.directory.owned
+
+        def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
+            if page is None or owned != self._store.directory.owned:
+                self._outbox.answer(origin, NOT_NOW)
+                return
+            keys, end = page
+            if args.to_delete:
+                # A key that is read from a near cache looks unused here, and may be evicted. The
+                # page then lacks the key, so no delete follows that would invalidate the client's
+                # copy.
+                covered = range(slot, min((end >> WORD_BITS) + 1, SLOTS))
+                self._store.invalidation.invalidate_prefix(args.prefix, covered)
+            after = end >> WORD_BITS << TAG_BITS | end % (1 << TAG_BITS)
+            self._outbox.answer(origin, (OK, Page(tuple(keys), LAST if end == END else after), b""))
+
+        first = slot << WORD_BITS | self._store.hashes.words_of(args.prefix)[tag]
+        listing = Listing(
+            args.prefix, self._owned(args.prefix), first, enough=min(max(args.limit, 1), PAGE)
+        )
+        listing.gives_up = not (args.to_delete and self._store.waits_for_ledger)
+        # A replica may still have what was evicted, here or by an earlier process or owner, and
+        # would serve it after a failover.
+        self._walk.keys(listing, listed, now, everywhere=args.to_delete)
+        return None
+
+    def delete_prefix(
+        self, args: DeletePrefix, application: int, origin: Origin, now: float
+    ) -> Answer | None:
+        """With cursor 0, delete the keys here and on the replicas. With the cursor that this
+        returns, count them, a page at a time. Entries that cannot be read are not counted."""
+        if args.cursor:
+            return self._count(args, origin, now) if args.cursor > 0 else _NO_CURSOR
+        store, slots = self._store, self._owned(args.prefix)
+        has_room = store.clears.has_room(application)
+        if not has_room or self._replication.pressure(slots) & Pressure.MARKS:
+            return _MANY_MARKS
+        version = store.directory.next_version()
+        self._counting[version] = mark = self._purge.clear(args.prefix, slots, version, now)
+        mark.application = application
+        if len(self._counting) > 2 * MAX_MARKS:
+            del self._counting[next(iter(self._counting))]
+        store.invalidation.invalidate_prefix(args.prefix, slots)
+        self._replication.clear(args.prefix, slots, version)
+        return OK, Count(0, version), b""
+
+    def _count(self, args: DeletePrefix, origin: Origin, now: float) -> Answer | None:
+        mark = self._counting.get(version := args.cursor)
+        if mark is None or mark.prefix != args.prefix:  # the sender has a right to that prefix only
+            return OK, Count(0, LAST), b""
+
+        def answer(now: float) -> None:
+            count, mark.count = mark.count, 0
+            self._outbox.answer(
+                origin, (OK, Count(count, LAST if mark.is_counted else version), b"")
+            )
+
+        if mark.is_counted:
+            answer(now)
+        else:
+            self._purge.waiting.append(answer)
+            self._purge.tick(now)
+        return None
+
+
+class Gathering:
+    """The values of a GET that are known so far."""
+
+    __slots__ = ("values", "entries", "flags", "meta", "sizes")
+
+    def __init__(self, meta: bool, sizes: list[int], flags: list[int], values: list[bytes]) -> None:
+        self.meta = meta
+        self.sizes, self.flags, self.values = sizes, flags, values
+        self.entries: dict[int, Found] = {}
+
+    def fill(self, index: int, found: Found) -> None:
+        self.sizes[index] = len(found.value)
+        self.flags[index] = found.flags
+        self.values[index] = found.value
+        if self.meta:
+            self.entries[index] = found
+
+    def answer(self, now: float, max_bytes: int) -> Answer:
+        """Values beyond ``max_bytes``, which is at least the largest value, are left out."""
+        for index, total in enumerate(accumulate(map(len, self.values))):
+            if total > max_bytes and self.sizes[index] > 0:
+                self.sizes[index], self.values[index] = LEFT_OUT, b""
+        body = b"".join(self.values)
+        sizes, flags = tuple(self.sizes), bytes(self.flags)
+        if not self.meta:
+            return OK, Values(sizes, flags.translate(TO_ENCODINGS)), body
+        found = [self.entries.get(i, _NOTHING) for i in range(len(sizes))]
+        versions, places = tuple(one.version for one in found), bytes(one.place for one in found)
+        ttls = tuple(seconds_left(one.expires, now) for one in found)
+        return OK, Values(sizes, flags, versions, ttls, places), body
+
+
+def seconds_left(expires: float, now: float) -> float | None:
+    """The remaining time to live; None if the entry never expires."""
+    return None if expires == NEVER else max(expires - now, 0.0)
+
+
+def expires_at(ttl: float | None, now: float) -> float:
+    """When an entry with this ``ttl`` in seconds expires; at once if it is not above 0."""
+    if ttl is None:
+        return NEVER
+    return now + ttl if ttl > 0 else now
+
+
+def integer_of(value: bytes) -> int | None:
+    """The integer in a counter's value; None for any other value."""
+    if not _INTEGER.fullmatch(value):
+        return None
+    return int(value) if int(value) in INT64 else None
+
+
+def _stored(versions: Sequence[int]) -> Answer:
+    return OK, Stored(tuple(versions)), b""
+
+
+def _is_allowed(args: Store, index: int, found: Found | None) -> bool:
+    match args.mode:
+        case Mode.ADD:
+            return found is None
+        case Mode.REPLACE:
+            return found is not None
+        case _:
+            return found is not None and found.version == args.versions[index]

@@ -1,0 +1,132 @@
+"""The versions of the entries on disk, a page at a time, for a check (`replication/check`).
+
+The index has no versions. That of a large value is in the table of the disk. A block of several
+entries is read once, when a page first needs it, and all its versions are remembered until no
+page has been asked for in a while. Of the ledger's rows, only the large ones have known versions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from itertools import islice
+
+from tiercluster.node.common.blocks import MAX_ENTRIES, record_of
+from tiercluster.node.common.failures import Failure
+from tiercluster.node.failover.tier_health import NOT_LIVE
+from tiercluster.node.store.ledger.table import id_at
+from tiercluster.node.store.tiers.entry import COLD
+
+from .cold_queue import BATCH_BYTES, SHED, TIMEOUT_S, ColdQueue, Excerpts
+from .key_hashes import ALL_WORDS, WORD_BITS
+from .store import EntryStore
+from .walk import PAGE
+
+REMEMBERED_S = 60.0  # after the last page
+
+
+def spans(slots: Iterable[int], first: int, end: int) -> Iterator[tuple[int, range]]:
+    """The words of each of these slots that lie between two positions (`walk`)."""
+    for slot in slots:
+        base = slot << WORD_BITS
+        if words := range(max(first - base, 0), min(end - base, ALL_WORDS.stop)):
+            yield slot, words
+
+
+class Versions:
+    """Learns and remembers the versions of entries on disk. No version is known while the disk is
+    out, or for a block that could not be read."""
+
+    def __init__(self, store: EntryStore, queue: ColdQueue) -> None:
+        self._store = store
+        self._packed = store.packed
+        self._queue = queue
+        self._forget_at = 0.0
+
+    def tick(self, now: float) -> None:
+        if now >= self._forget_at:
+            self._packed.disk.forget_versions()
+
+    def read(
+        self,
+        slots: list[int],
+        first: int,
+        until: int,
+        then: Callable[[int, float], None],
+        now: float,
+    ) -> None:
+        """Learn the versions in a page of ``slots`` (ascending), with at most one message to the
+        disk. ``then`` gets the position at which the page ends, and may be called at once."""
+        self._forget_at = now + REMEMBERED_S
+        end, counts, size_bytes = self._choose(slots, first, until)
+        if not counts:
+            then(end, now)
+            return
+        serials = [serial for serial, count in counts.items() for _ in range(count)]
+        ordinals = [ordinal for count in counts.values() for ordinal in range(count)]
+        deliver = partial(self._arrived, counts, partial(then, end))
+        if not self._queue.read(serials, ordinals, deliver, now, now + TIMEOUT_S, size_bytes, True):
+            deliver(SHED, now)
+
+    def _choose(self, slots: list[int], first: int, until: int) -> tuple[int, dict[int, int], int]:
+        """The end of the page, the blocks to read with their numbers of entries, and their size."""
+        packed, disk, counts = self._packed, self._packed.disk, dict[int, int]()
+        rows = heads = size_bytes = 0
+        for slot, words in spans(slots if self._is_readable else (), first, until):
+            if rows >= PAGE:
+                return slot << WORD_BITS, counts, size_bytes
+            last = -1
+            for word, address, _ in packed.index.rows(slot, words):
+                if word != last and (max(rows, heads) >= PAGE or size_bytes >= BATCH_BYTES):
+                    return slot << WORD_BITS | word, counts, size_bytes
+                rows, last = rows + 1, word
+                _, serial, block_bytes = packed.locate(address)
+                if serial and serial not in counts and not disk.knows_versions(serial):
+                    counts[serial] = disk.counts[serial - disk.first]
+                    heads, size_bytes = heads + counts[serial], size_bytes + block_bytes
+            if packed.ledger.versions:
+                rows += sum([len(leaf.words) for leaf in packed.ledger.index.leaves.get(slot, ())])
+        return until, counts, size_bytes
+
+    def _arrived(
+        self,
+        counts: dict[int, int],
+        then: Callable[[float], None],
+        read: Excerpts | Failure,
+        now: float,
+    ) -> None:
+        heads = map(record_of, () if isinstance(read, Failure) else read)
+        for serial, count in counts.items():
+            versions = [head.version for head in islice(heads, count) if head]
+            if len(versions) == count:
+                self._packed.disk.learn_versions(serial, versions)
+        then(now)
+
+    @property
+    def _is_readable(self) -> bool:
+        return self._store.tier_health.live[COLD] != NOT_LIVE
+
+    def _at(self, address: int) -> int:
+        """The version of a live entry on disk; 0 for any other, or if it is not known."""
+        serial = self._packed.locate(address)[1]
+        return serial and self._packed.disk.version_of(serial, address % MAX_ENTRIES)
+
+    def rows(self, slot: int, words: range) -> Iterator[tuple[int, int, float, int]]:
+        """Word, address, expiry and version of the entries whose versions are known. They may be
+        expired, unchecked, or under a mark."""
+        for row in self._packed.index.rows(slot, words) if self._is_readable else ():
+            if version := self._at(row[1]):
+                yield *row, version
+        ledger = self._packed.ledger
+        for row in ledger.rows(slot, words, True) if self._is_readable and ledger.versions else ():
+            if version := ledger.versions.get(id_at(row[1]), 0):
+                yield *row, version
+
+    def confirm(self, slot: int, words: range, expiries: Mapping[int, float]) -> int:
+        """The entries of these versions are current, and expire then. Returns how many are here."""
+        rows = self.rows(slot, words)
+        found = {address: expiries[one] for _, address, _, one in rows if one in expiries}
+        self._packed.index.confirm(slot, words, found)
+        if in_ledger := {address: one for address, one in found.items() if address < 0}:
+            self._packed.ledger.confirm(slot, words, in_ledger)
+        return len(found)

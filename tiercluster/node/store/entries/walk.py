@@ -1,0 +1,214 @@
+"""Goes through the keys of some slots, a page at a time: for scans, backfills and prefix deletes.
+
+The order is by *position*: the slot, then the key's word in the index. That does not depend on the
+tier or the node, so a key that exists throughout is on exactly one page, however it moves. Only the
+entries of the prefix's namespace are read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Sequence
+from dataclasses import dataclass, field
+from heapq import merge, nsmallest
+from operator import itemgetter
+
+from tiercluster.node.common.blocks import Record
+from tiercluster.node.failover.tier_health import NOT_LIVE
+from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, Entry
+from tiercluster.node.store.tiers.hot import bucket_of
+
+from .block_reads import PORTION_BYTES, BlockReads, Reading
+from .cold_queue import TIMEOUT_S
+from .key_hashes import WORD_BITS
+from .lookup import MAX_ROUNDS, Listed, Replicas
+from .store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
+
+END = 1 << 80  # the position after all slots
+PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read
+PAGE_CHECKS = 20_000  # keys of hot whose prefix is checked; a page completes its last bucket
+
+_Row = tuple[int, bytes | int, float]  # word; a key of hot, or an address and its expiry
+
+
+@dataclass(slots=True)
+class Listing:
+    """A page of ``slots`` (ascending), from the position ``first`` up to ``end``. It ends after the
+    slot in which it has ``enough`` entries, or at ``most``. ``hot`` and ``below`` are its entries
+    at one moment, including garbage; ``fetched`` is what was read of the latter."""
+
+    prefix: bytes
+    slots: Sequence[int]
+    first: int
+    heads: bool = True
+    enough: int = PAGE
+    most: int = PAGE
+    gives_up: bool = True  # entries in a tier that is out; else the page is not known
+    until: int = END  # the latest end
+    skips: Container[object] = ()  # addresses
+    with_copied: bool = False  # also the ledger's rows of the entries in hot
+    end: int = END
+    rounds: int = MAX_ROUNDS
+    hot: list[tuple[int, Entry]] = field(default_factory=list)  # with their slots
+    below: list[NeedsFetch] = field(default_factory=list)
+    fetched: Fetched = field(default_factory=dict)
+    unloaded: list[int] = field(default_factory=list)  # slots whose rows in the ledger are unknown
+
+
+class Walk:
+    """`read` gives a page's entries here, `keys` its keys here and on the replicas."""
+
+    def __init__(self, store: EntryStore, reads: BlockReads, replicas: Replicas) -> None:
+        self._store = store
+        self._reads = reads
+        self._replicas = replicas
+
+    def read(self, listing: Listing, then: Callable[[float], None], now: float) -> None:
+        """Fill in the page from this node's tiers."""
+
+        def arrived(now: float) -> None:
+            # An entry that is gone from its address may be at another one now.
+            results = [(below.address, listing.fetched[below.address]) for below in listing.below]
+            again = [at for at, one in results if not isinstance(one, Record) and one is not OUT]
+            listing.rounds -= 1
+            if again and listing.rounds:
+                for address in again:
+                    del listing.fetched[address]
+                self.read(listing, then, now)
+            else:
+                then(now)
+
+        self._choose(listing, now)
+        listing.end = min(listing.end, listing.until)
+        unread = [below for below in listing.below if below.address not in listing.fetched]
+        until = now + TIMEOUT_S
+        self._reads.start(Reading(unread, listing.fetched, arrived, until, listing.heads), now)
+
+    def _choose(self, listing: Listing, now: float) -> None:
+        store, prefix = self._store, listing.prefix
+        words, word_of = store.hashes.words_of(prefix), store.hashes.word_of
+        listing.hot, listing.below, listing.unloaded, listing.end = [], [], [], END
+        ledger = store.ledger
+        with_copied = listing.with_copied or store.tier_health.live[HOT] == NOT_LIVE
+        count = size_bytes = checked = 0
+        for slot in listing.slots:
+            base, rows = slot << WORD_BITS, store.directory.rows[slot]
+            is_unloaded = slot in ledger.unloaded
+            is_below = (
+                slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
+            )
+            if listing.first >= base + words.stop or not (rows or is_below):
+                continue
+            is_enough = count >= listing.enough or checked >= PAGE_CHECKS
+            if is_enough or (is_unloaded and store.is_loading and base > listing.first):
+                listing.end = base
+                return
+            listing.unloaded += [slot] * is_unloaded
+            start, last = max(words.start, listing.first - base), -1
+            keys, span = bucket_of(store.directory.rows, slot, range(start, words.stop), word_of)
+            checked += len(keys)
+            hot: list[_Row] = [(word_of(key), key, 0.0) for key in keys if key.startswith(prefix)]
+            hot = nsmallest(2 * listing.most, [one for one in hot if one[0] >= start])
+            packed: Iterable[_Row] = store.packed.index.rows(slot, span)
+            persistent: Iterable[_Row] = ledger.rows(slot, span, with_copied)
+            for word, which, expires in merge(hot, packed, persistent, key=itemgetter(0)):
+                is_full = word != last and (count >= listing.most or size_bytes >= PORTION_BYTES)
+                if is_full or base + word >= listing.until:
+                    listing.end = base + word
+                    return
+                if which in listing.skips:
+                    continue
+                count, last = count + 1, word
+                if isinstance(which, bytes):
+                    listing.hot.append((slot, entry := store.hot.entry(rows[which])))
+                    size_bytes += 0 if listing.heads else len(entry.value)
+                elif expires > store.expired_before(slot, now):
+                    place, _, block_bytes = store.packed.locate(which)
+                    size_bytes += block_bytes
+                    listing.below += [NeedsFetch(slot, which)] * (place != GONE)
+            if span.stop < words.stop:
+                listing.end = base + span.stop
+                return
+
+    def keys(self, listing: Listing, then: Listed, now: float, everywhere: bool = False) -> None:
+        """``then`` gets the page's keys and its end; None if that cannot be known now. The replicas
+        add their keys in incomplete slots, or with ``everywhere`` in all."""
+
+        def arrived(now: float) -> None:
+            mine = self._own_keys(listing, everywhere or not listing.prefix, now)
+            incomplete.update(completeness.lost_since(ticket))
+            lacking = incomplete | completeness.oversized.keys()
+            doubtful = [
+                slot
+                for slot in (listing.slots if everywhere or lacking else ())
+                if listing.first >> WORD_BITS <= slot and slot << WORD_BITS < listing.end
+                if (everywhere or slot in lacking) and self._replicas.exist(slot)
+            ]
+            if mine is None or not doubtful:
+                finish(None if mine is None else (mine, listing.end), now)
+                return
+
+            def joined(theirs: tuple[list[bytes], int] | None, now: float) -> None:
+                if theirs is not None:
+                    end, keys = min(listing.end, theirs[1]), dict.fromkeys(mine + theirs[0])
+                    theirs = [key for key in keys if self._store.hashes.position_of(key) < end], end
+                finish(theirs, now)
+
+            self._replicas.keys(listing.prefix, doubtful, listing.first, joined, now)
+
+        def finish(page: tuple[list[bytes], int] | None, now: float) -> None:
+            # 1. The page is chosen while its slot lacks x. Then a backfill brings x.
+            # 2. This node says that it lacks nothing, so the replica's drain leaves x behind.
+            # 3. The replica is asked. Unless the page is chosen again, x is on neither list.
+            if page is None or not incomplete or completeness.incomplete:
+                then(page, now)
+            elif listing.rounds:
+                self.keys(listing, then, now, everywhere)
+            else:
+                then(None, now)
+
+        # A slot counts as incomplete if it was so at any moment from now on:
+        # 1. The page is chosen while its slot lacks x. Some of it must be read from disk.
+        # 2. Meanwhile a backfill brings x, and completes the slot.
+        # 3. By the state of the slot then, no replica would be asked, and x would be on no page.
+        completeness = self._store.completeness
+        incomplete, ticket = set(completeness.incomplete), completeness.ticket
+        self.read(listing, arrived, now)
+
+    def _own_keys(self, listing: Listing, is_final: bool, now: float) -> list[bytes] | None:
+        """Entries in a tier that is out are given up. Else they could return with it, after a scan
+        and a delete of all that it found, or beside a replica that was backfilled without them.
+        Persistent ones go only for those two purposes (``is_final``), not for any scan."""
+        store, keys = self._store, []
+        is_hot_out = listing.hot and store.tier_health.live[HOT] == NOT_LIVE
+        if not listing.gives_up and (is_hot_out or OUT in listing.fetched.values()):
+            return None
+        if listing.unloaded and (store.tier_health.live[COLD] != NOT_LIVE or not listing.gives_up):
+            store.ledger.wanted |= store.ledger.unloaded.intersection(listing.unloaded)
+            return None
+        if listing.unloaded and is_final:
+            store.give_up_unloaded(listing.unloaded)
+        slots, hot_keys = [slot for slot, _ in listing.hot], [one.key for _, one in listing.hot]
+        rows = store.visible_rows(hot_keys, slots, now)
+        for (slot, entry), row in zip(listing.hot, rows, strict=True):
+            # Only its place now counts. While the page was read, the entry may have got a new
+            # expiry and been demoted, also by a drain that has closed hot since.
+            place = HOT if row else store.place_of(entry.key, slot, now)
+            if row or (place != HOT and self._exists(entry.record, slot, now)):
+                keys.append(entry.key)
+            elif place == HOT and is_hot_out:
+                store.directory.remove(entry.key, slot)
+                store.lose((slot,), "unreadable")
+        for slot, address in listing.below:
+            record = listing.fetched[address]
+            if record is OUT:
+                if is_final or address > 0:
+                    store.discard(slot, address)
+            elif record is None or isinstance(record, Unknown):
+                return None
+            elif record.key.startswith(listing.prefix) and self._exists(record, slot, now):
+                keys.append(record.key)
+        return [*dict.fromkeys(keys)]  # a persistent entry may be in two places
+
+    def _exists(self, record: Record, slot: int, now: float) -> bool:
+        is_cleared = self._store.is_cleared(record.key, slot, record.version)
+        return not is_cleared and self._store.place_of(record.key, slot, now) != GONE

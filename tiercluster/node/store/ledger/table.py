@@ -1,0 +1,415 @@
+"""The persistent entries of this node: an index of the ledger, and the changes that it lacks.
+
+    new --> pending, in memory --a commit--> on disk --changed, expired or evicted--> gone
+
+The ledger is the home of a persistent entry, and part of the cold tier. Hot may have a *copy*,
+which is dropped instead of being demoted. While the ledger takes nothing, persistent entries move
+through the tiers like others, and their keys are *displaced* until `writer.py` brings them home.
+
+Invariant I8: no answer shows a change while a valid ledger still has the value before it. So a row
+leaves the index only after the disk has removed it, or by a change that makes its key *dirty*
+until the next commit. Answers about dirty keys are held (`writer.py`).
+
+A new process reads the index back a few slots at a time. Changes to the other slots are *deferred*.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from math import ceil
+
+from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.node.common.blocks import MAX_ENTRIES, Record
+from tiercluster.node.store.entries.key_hashes import ALL_WORDS, KeyHashes
+from tiercluster.node.store.entries.packed_index import Leaf, PackedIndex, size_of
+from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
+from tiercluster.node.store.tiers.warm import Numbers
+from tiercluster.values.keys import TAGS_MARK
+from tiercluster.values.serialization import is_manifest
+
+from .batches import CHECKED_BYTES, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
+
+MAX_PENDING_BYTES = 16 * 2**20  # further entries are displaced
+MAX_LAG_BYTES = MAX_PENDING_BYTES // 4  # above this, writers of new keys and backfills wait
+MAX_DISPLACED = 2**20  # keys; further entries are not persistent until they leave hot
+MAX_DEFERRED = 2**18  # keys; then the slots that are not read back yet are given up
+MAX_READ = 8192  # rows whose reads wait for the next commit; further reads do not count
+PUT_BYTES = 400  # of memory for a pending entry, beside its key and value
+KEY_BYTES = 110  # of memory for a copy, a displaced key or a version
+PLAIN_LIVES, COSTLY_LIVES, POINTER_LIVES = 1, 8, 64  # pointers: manifests, and tokens of tags
+
+# The last bits of a row's number say how large it is at most: 512 B, 2 KiB, and so on to 8 MiB.
+_SIZE_BITS, _SMALLEST_BITS = 3, 9
+_SIZE_MASK = (1 << _SIZE_BITS) - 1
+
+
+def address_of(id: int) -> int:
+    """Reads treat a row as the first entry of a block with a negative number."""
+    return -id * MAX_ENTRIES
+
+
+def id_at(address: int) -> int:
+    return -address // MAX_ENTRIES
+
+
+@dataclass(slots=True)
+class Cut:
+    """Rows of a cleared namespace that the disk still has. ``copied``: the ids of those in hot."""
+
+    slot: int
+    leaf: Leaf
+    copied: set[int]
+
+
+@dataclass(slots=True)
+class Rows:
+    """What a ledger may hold: the rows of ``index``, and anything in the slots ``unloaded``."""
+
+    index: PackedIndex
+    unloaded: set[int] = field(default_factory=set)
+
+    def may_have(self, key: bytes, slot: int) -> bool:
+        return slot in self.unloaded or self.index.find(key, slot) is not None
+
+    def may_have_any(self, words: range, slots: Iterable[int]) -> bool:
+        return any(slot in self.unloaded or any(self.index.rows(slot, words)) for slot in slots)
+
+
+class LedgerTable:
+    """Times are in monotonic seconds, except in `Put` and ``expiries``: on the ledger's clock.
+
+    Attributes:
+        is_used: Whether this node has had a ledger or a persistent entry. If not, skip all calls.
+        is_open: Whether new entries are taken; the writer decides.
+        is_evicting: Whether a commit is under way that may remove live rows.
+        commit: The number of the next commit. Each of these four says in which it is due.
+        dirty: The keys whose older values the disk may have.
+        cleared: The prefixes for which that is so.
+        expiries: By id, the new expiry of a row, or None to delete it.
+        gaps: The slots whose rows become unchecked.
+        hidden_in: The last commit that ends rows which were given up with their keys unknown.
+        pending: By id, the rows that the disk may lack.
+        deferred: By slot and key, a new expiry, or None for any other change.
+        wanted: The unloaded slots for which requests wait.
+        former: What a ledger may hold that was given up, until the map says that it is void.
+        lifetime: Counts the ledgers that were given up.
+    """
+
+    def __init__(self, disk: ColdTier, hashes: KeyHashes) -> None:
+        self._disk, self._hashes = disk, hashes
+        self.is_used = self.is_open = self.is_evicting = False
+        self.commit, self.lifetime = 1, 0
+        self.last_row = self.last_sent = self.hidden_in = 0
+        self.dirty: dict[bytes, int] = {}
+        self.cleared: dict[bytes, int] = {}
+        self.displaced: dict[bytes, None] = {}
+        self.former: Rows | None = None
+        self.counts = Counter[str]()
+        self._begin()
+
+    def _begin(self) -> None:
+        self._rows = Rows(PackedIndex(_all_numbers(), self._hashes))
+        self.index, self.unloaded = self._rows.index, self._rows.unloaded
+        self.pending: dict[int, Put] = {}
+        self.expiries: dict[int, tuple[int, float | None]] = {}
+        self.gaps: dict[int, int] = {}
+        self.deferred = defaultdict[int, dict[bytes, float | None]](dict)
+        self.wanted: set[int] = set()
+        self.read: set[int] = set()
+        self.versions: dict[int, int] = {}  # of the large rows, by id
+        self._copies = defaultdict[int, dict[int, bytes]](dict)  # by slot and id, the key
+        self.pending_bytes = self._copy_count = self._deferred_count = self._found_count = 0
+        self._disk.ledger_bytes = 0
+
+    def adopt(self, found: FoundLedger, count: int, shift_s: float) -> None:
+        """Take over an earlier process's ledger of about so many rows."""
+        self.is_used, self._found_count, self.index.shift_s = True, count, shift_s
+        self.commit, self._disk.ledger_bytes = found.commit + 1, found.size_bytes
+        self.last_row = self.last_sent = found.last_row
+        self.hidden_in = 0  # its commits have other numbers
+        self.unloaded.update(range(SLOTS))
+        self._disk.restored()
+
+    def abandon(self) -> None:
+        """Give up the ledger, because its disk was emptied or is no longer trusted."""
+        if self.is_used:
+            for copies in self._copies.values():
+                for key in copies.values():
+                    self.displace(key)
+            self.former, self.is_open = self.former or self._rows, False
+            self.lifetime, self.hidden_in = self.lifetime + 1, self.commit
+            self._begin()
+
+    @property
+    def row_count(self) -> int:
+        """An estimate while the index is being read back."""
+        return self.index.count + ceil(self._found_count * len(self.unloaded) / SLOTS)
+
+    @property
+    def count(self) -> int:
+        """The entries without a copy in hot."""
+        return self.row_count - self._copy_count if self.is_used else 0
+
+    @property
+    def size_bytes(self) -> int:
+        """Of memory, without the pending entries."""
+        keys = self._copy_count + len(self.displaced) + len(self.versions)
+        return self.index.size_bytes + keys * KEY_BYTES
+
+    # --- reading ----------------------------------------------------------------------------------
+
+    def find(self, key: bytes, slot: int) -> tuple[int, float] | None:
+        """The id and the expiry of the key's row."""
+        found = self.index.find(key, slot)
+        return (slot << ROW_BITS | found[0], found[1]) if found else None
+
+    def rows(self, slot: int, words: range, with_copied: bool) -> Iterator[tuple[int, int, float]]:
+        """Like `PackedIndex.rows`. ``with_copied``: also those that have a copy in hot."""
+        for word, number, expires in self.index.rows(slot, words):
+            id = slot << ROW_BITS | number
+            if with_copied or not self.is_copied(id):
+                yield word, address_of(id), expires
+
+    def is_copied(self, id: int) -> bool:
+        return id in self._copies.get(id >> ROW_BITS, ())
+
+    def locate(self, address: int) -> tuple[int, int, int]:
+        """Like `PackedEntries.locate`, except that only a read tells if the row has gone."""
+        id = id_at(address)
+        return COLD, 0 if id in self.pending else -id, 1 << _SMALLEST_BITS + 2 * (id & _SIZE_MASK)
+
+    def pending_record(self, address: int) -> Record:
+        return Record(*self.pending[id_at(address)][-4:])
+
+    def note_read(self, address: int) -> None:
+        if len(self.read) < MAX_READ:
+            self.read.add(id_at(address))
+
+    # --- new entries ------------------------------------------------------------------------------
+
+    def keep(self, record: Record, slot: int, expires: float, is_in_hot: bool) -> bool:
+        """Give the key's current entry a row, unless it has one. Return whether the entry can be
+        read from there; otherwise a tier must hold it."""
+        self.is_used = True
+        if len(record.value) > self._disk.largest:
+            self.counts["not_persisted"] += 1
+            return False
+        id, its_expiry = self.find(record.key, slot) or (0, UNCHECKED)
+        if its_expiry == UNCHECKED:
+            is_taken = self.is_open and slot not in self.unloaded
+            has_room = self.pending_bytes < MAX_PENDING_BYTES
+            if id:
+                self.forget(record.key, slot)
+            id = self._add(record, slot, expires) if is_taken and has_room else 0
+        if id and is_in_hot:
+            self._copy_count += id not in self._copies[slot]
+            self._copies[slot][id] = record.key
+        elif not (id and self.is_open):
+            self.displace(record.key)
+            return False
+        return True
+
+    def _add(self, record: Record, slot: int, expires: float) -> int:
+        key, version, flags, value = record
+        size_bytes = len(key) + len(value)
+        size = min(max(size_bytes.bit_length() - _SMALLEST_BITS + 1, 0) // 2, _SIZE_MASK)
+        self.last_row = number = (self.last_row | _SIZE_MASK) + 1 | size
+        id, is_pointer = slot << ROW_BITS | number, key.startswith(TAGS_MARK, 1)
+        lives = POINTER_LIVES if is_pointer or is_manifest(value, flags) else PLAIN_LIVES
+        self.index.put(key, slot, number, expires, size_bytes)
+        word, check = self._hashes.word_and_check(key)
+        row = id, word, check, size_of(size_bytes), expires - self.index.shift_s
+        self.pending[id] = Put(*row, lives, *record)
+        self.pending_bytes += size_bytes + PUT_BYTES
+        if len(value) >= CHECKED_BYTES:
+            self.versions[id] = version
+        return id
+
+    def note_costly(self, key: bytes, slot: int) -> None:
+        """The entry that was just stored took long to compute, so a full ledger keeps it longer."""
+        if (found := self.find(key, slot)) and (put := self.pending.get(found[0])):
+            self.pending[put.id] = put._replace(lives=max(put.lives, COSTLY_LIVES))
+
+    def displace(self, key: bytes) -> None:
+        if len(self.displaced) < MAX_DISPLACED:
+            self.displaced[key] = None
+        else:
+            self.counts["not_persisted"] += key not in self.displaced
+
+    def copy_left(self, key: bytes, slot: int) -> None:
+        if found := self.find(key, slot):
+            self._drop_copy(found[0])
+
+    def forget_copies(self, slots: Iterable[int]) -> None:
+        """The entries of these slots in hot can never be read again."""
+        for slot in self._copies.keys() & slots:
+            self._copy_count -= len(self._copies.pop(slot))
+
+    def _drop_copy(self, id: int) -> bytes:
+        key = self._copies[id >> ROW_BITS].pop(id, b"")
+        self._copy_count -= bool(key)
+        return key
+
+    # --- changes ----------------------------------------------------------------------------------
+
+    def forget(self, key: bytes, slot: int) -> None:
+        """The key's value has ended."""
+        if self.unloaded or self.former:
+            self._change_unseen(key, slot, None)
+        if (number := self.index.remove(key, slot)) and self._release(slot << ROW_BITS | number):
+            self.dirty[key] = self.commit
+
+    def _release(self, id: int) -> bool:
+        """Delete a row that has left the index; return whether the disk may have it."""
+        self._drop_copy(id)
+        self._drop_pending(id)
+        self.versions.pop(id, None)
+        if is_sent := id & ROW_MASK <= self.last_sent:
+            self.expiries[id] = self.commit, None
+        return is_sent
+
+    def _drop_pending(self, id: int) -> None:
+        if put := self.pending.pop(id, None):
+            self.pending_bytes -= len(put.key) + len(put.value) + PUT_BYTES
+
+    def retime(self, key: bytes, slot: int, expires: float) -> None:
+        if self.unloaded or self.former:
+            self._change_unseen(key, slot, expires)
+        id, before = self.find(key, slot) or (0, UNCHECKED)
+        if before != UNCHECKED:
+            self.index.put(key, slot, id & ROW_MASK, expires)
+            if self._write_expiry(id, expires):
+                self.dirty[key] = self.commit
+        elif id in self.expiries or (id and slot in self.gaps):  # hidden, but not yet on the disk
+            self.dirty[key] = self.commit
+
+    def _write_expiry(self, id: int, expires: float) -> bool:
+        """Return whether the disk may have the row."""
+        expires -= self.index.shift_s
+        if put := self.pending.get(id):
+            self.pending[id] = put._replace(expires=expires)
+        if is_sent := id & ROW_MASK <= self.last_sent:
+            self.expiries[id] = self.commit, expires
+        return is_sent
+
+    def _change_unseen(self, key: bytes, slot: int, expires: float | None) -> None:
+        """Handle the change of a key that may have a row which is not in the index."""
+        if slot in self.unloaded:
+            changes = self.deferred[slot]
+            self._deferred_count += key not in changes
+            changes[key] = None if changes.get(key, 0.0) is None else expires
+        if slot in self.unloaded or (self.former and self.former.may_have(key, slot)):
+            self.dirty[key] = self.commit
+
+    @property
+    def defers_many(self) -> bool:
+        return self._deferred_count > MAX_DEFERRED // 2
+
+    @property
+    def defers_too_many(self) -> bool:
+        return self._deferred_count > MAX_DEFERRED
+
+    def clear(self, prefix: bytes, slots: Sequence[int], is_whole: bool) -> list[Cut]:
+        """A mark now hides the keys with this prefix; the next header will have it. If they are a
+        whole namespace, their rows leave the index at once, to be given to `release`."""
+        words, cuts = self._hashes.words_of(prefix), list[Cut]()
+        if any(rows and rows.may_have_any(words, slots) for rows in (self._rows, self.former)):
+            self.cleared[prefix] = self.commit
+        for slot in self.index.leaves.keys() & slots if is_whole else ():
+            if leaves := self.index.cut(slot, words):
+                copied = {id for id, key in self._copies[slot].items() if key.startswith(prefix)}
+                cuts += [Cut(slot, leaf, copied) for leaf in leaves]
+                for id in copied:
+                    self._drop_copy(id)
+        return cuts
+
+    def release(self, cut: Cut, now: float) -> int:
+        """Delete these rows; return how many were alive, and not in hot."""
+        count = 0
+        for location, expires in zip(cut.leaf.locations, cut.leaf.expiries, strict=True):
+            self._release(id := cut.slot << ROW_BITS | location & ROW_MASK)
+            count += id not in cut.copied and expires + self.index.shift_s > now
+        return count
+
+    def discard(self, slot: int, address: int, words: range = ALL_WORDS) -> bool:
+        """Hide a row among these words, and have it swept; False if no entry is lost with it."""
+        id = id_at(address)
+        if not self.index.hide(slot, id & ROW_MASK, words):
+            return False
+        self._write_expiry(id, UNCHECKED)
+        self.hidden_in = self.commit
+        self.versions.pop(id, None)
+        if key := self._drop_copy(id):
+            self.displace(key)
+        return not key
+
+    def doubt(self, slots: Iterable[int]) -> set[int]:
+        """Make the rows of these slots unchecked, and return the slots that may have any."""
+        doubted = (self.index.leaves.keys() | self.unloaded) & set(slots)
+        if not doubted:
+            return doubted
+        self.forget_copies(doubted)
+        # The gap and these changes may be in one commit, where the changes would count as later.
+        for id, put in list(self.pending.items()):
+            if id >> ROW_BITS in doubted:
+                self.forget(put.key, id >> ROW_BITS)
+                self._release(id)  # if a prefix delete has cut it from the index
+        for id, (_, expires) in list(self.expiries.items()):
+            if id >> ROW_BITS in doubted and expires is not None:
+                del self.expiries[id]
+        for slot in doubted:
+            self.index.doubt(slot)
+            self.gaps[slot] = self.hidden_in = self.commit
+            self._deferred_count -= len(self.deferred.pop(slot, ()))
+        return doubted
+
+    def confirm(self, slot: int, words: range, expiries: dict[int, float]) -> None:
+        """The owner says that the rows at these addresses are current, and expire then."""
+        by_id = {id_at(address): expires for address, expires in expiries.items()}
+        self.index.confirm(slot, words, {id & ROW_MASK: one for id, one in by_id.items()})
+        for id, expires in by_id.items():
+            self._write_expiry(id, expires)
+
+    # --- the disk's answers -----------------------------------------------------------------------
+
+    def loaded(self, rows: SlotRows) -> None:
+        slot = rows.slot
+        self.unloaded.remove(slot)
+        self.wanted.discard(slot)
+        self.index.load(slot, rows.columns)
+        self.versions.update(rows.versions)
+        for id in rows.replaced:
+            self._release(id)
+        if slot in self.gaps:
+            self.index.doubt(slot)
+        for key, expires in self.deferred.pop(slot, {}).items():
+            self._deferred_count -= 1
+            if expires is None:
+                self.forget(key, slot)
+            else:
+                self.retime(key, slot, expires)
+
+    def committed(self, number: int) -> None:
+        """The commit that was sent last is durable."""
+        for id in [id for id in self.pending if id & ROW_MASK <= self.last_sent]:
+            self._drop_pending(id)
+        self.dirty = {key: due for key, due in self.dirty.items() if due > number}
+        self.cleared = {prefix: due for prefix, due in self.cleared.items() if due > number}
+        self.expiries = {id: one for id, one in self.expiries.items() if one[0] > number}
+        self.gaps = {slot: due for slot, due in self.gaps.items() if due > number}
+
+    def removed(self, id: int, word: int) -> tuple[float, bytes]:
+        """The disk has removed this row. Return its expiry, which is UNCHECKED if the index had no
+        such row, and the key of its copy in hot, if any."""
+        self.versions.pop(id, None)
+        return self.index.pop(id >> ROW_BITS, word, id & ROW_MASK), self._drop_copy(id)
+
+
+def _all_numbers() -> Numbers:
+    """With these the index takes each address as it is."""
+    numbers = Numbers()
+    numbers.last = ROW_MASK // MAX_ENTRIES
+    return numbers

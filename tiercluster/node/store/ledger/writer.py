@@ -1,0 +1,495 @@
+"""Brings changes to the ledger in commits, and holds back the answers that depend on them.
+
+One command is under way at a time, so the changes that come meanwhile share the next fsync. A
+commit begins at once if an answer waits for it, and otherwise after at most BATCH_S.
+
+Each commit has a *header* with the map under which the ledger is complete. The next process trusts
+the ledger unless its own map *voids* that header (`TierMap.voids_ledger`). That is how a sick disk
+is left behind:
+
+    valid --an answer waits, and the disk fails--> VoidLedger is proposed --applied--> void
+      ^-------- a commit has brought the ledger up to date; the next one has a new header --'
+
+While the ledger is void no answer waits for it. See docs/decisions/0061-persistent-entries.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from math import inf
+
+import cbor2
+from xxhash import xxh32_intdigest
+
+from tiercluster.cluster.protocol.messages import OK, Ack, Kind, Refusal, Status
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.common.cold_messages import ColdCommit, ColdLedgerDone, ColdLoad
+from tiercluster.node.common.effects import Answer, Origin, Outbox
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.wall_clock import WallClock
+from tiercluster.node.failover.recovery import FailedOperation, Recovery
+from tiercluster.node.failover.recovery_table import TRIM_AFTER_S, shrunk_capacity
+from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
+from tiercluster.node.store.entries.cold_queue import (
+    SLOWEST_BYTES_PER_S,
+    SYNC_S,
+    TIMEOUT_S,
+    ColdQueue,
+    ColdResult,
+)
+from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
+from tiercluster.node.store.entries.store import GRACE_S, EntryStore, Found, Keys, Unknown
+from tiercluster.node.store.tiers.entry import COLD, GONE, HOT
+from tiercluster.tiermap import TierMap
+from tiercluster.values.serialization import PERSISTENT
+
+from .batches import ROW_BITS, ROW_MASK, Commit, Committed, FoundLedger, SlotRows
+from .table import MAX_LAG_BYTES
+
+BATCH_S = 0.2  # between two commits for which nobody waits
+MAX_LAG_S = 0.6  # writers of new keys wait while a commit has been under way for longer
+ROW_S = 0.0005  # added to a commit's deadline for each row
+PAUSE_S = 0.1  # after a failure
+TRIP_FAILURES = 3  # in a row; reads and probes may succeed on a disk whose syncs do not
+SWEEP_S = 5.0  # for which rows that may be removed wait for others
+SHRUNK_S = 300.0  # for which a full file system lowers the ledger's limit
+CLOCK_STEP_S = 0.5  # of the wall clock; a larger one is recorded at once
+MAX_HELD, MAX_HELD_BYTES = 2**14, 64 * 2**20  # answers
+HELD_S = 30.0  # for a request without a deadline
+LAST_ROW = ROW_MASK - 2**32  # 137 billion writes; then the ledger is replaced by a new one
+
+_ABOUT_ALL_KEYS = Kind.SCAN, Kind.DELETE_PREFIX
+_HAVE_REMEDY = FailureKind.NO_SPACE, FailureKind.READ_ONLY
+_LATE = Refusal("the disk has not recorded a change of a persistent key in time")
+_NOT_SYNCED: Answer = Status.REFUSED, Refusal("the disk takes no writes"), b""
+
+
+@dataclass(slots=True)
+class _Held:
+    """An answer that waits for a commit. Unless it ``is_needed`` for I8, it only slows a writer."""
+
+    origin: Origin
+    answer: Answer
+    commit: int
+    is_needed: bool
+    until: float
+
+
+class LedgerWriter:
+    """``header`` makes a header from the time, and returns it after the map that it names; None
+    if this node has held no slots yet. ``is_starting``: whether the disk's fate is still open."""
+
+    def __init__(
+        self,
+        view: MapView,
+        store: EntryStore,
+        queue: ColdQueue,
+        recovery: Recovery,
+        lookup: Lookup,
+        wall: WallClock,
+        outbox: Outbox,
+        token: str,
+        deadline_s: float,
+        header: Callable[[float], tuple[TierMap, bytes] | None],
+        is_starting: Callable[[], bool],
+    ) -> None:
+        self._view, self._store, self._queue, self._recovery = view, store, queue, recovery
+        self._lookup, self._wall, self._outbox, self._token = lookup, wall, outbox, token
+        self._table, self._disk = store.ledger, store.packed.disk
+        self._deadline_s, self._header, self._is_starting = deadline_s + SYNC_S, header, is_starting
+        # A new ledger numbers its commits unlike any other, so that the number identifies it.
+        self._table.commit = xxh32_intdigest(token.encode()) << 30 | 1
+        self._durable = 0  # the number of the last commit that is known to be
+        self._found_commits = 0, 0
+        self._lifetime = -1  # of the table, when the disk last took a commit
+        self._claim: TierMap | None = None  # of the newest header that the disk may have
+        self._result = Committed((), (), (), inf, 0)
+        self._held: list[_Held] = []
+        self._syncs: list[tuple[Origin, int, float]] = []  # with their commits, and since when
+        self._held_bytes = self._failures = self._map_version = self.commits = 0
+        self._is_busy = self._is_fetching = self._is_trimming = self.is_stopped = False
+        self._is_proven = True  # no fault since the last commit
+        self._sent_at = self._pause_until = self._fetch_at = self._shrunk_until = -inf
+        self._full_since, self._shrunk_bytes, self._offset_s = inf, 0, 0.0
+
+    def note_found(self, found: FoundLedger) -> None:
+        """Until `adopt`, a cold process that replaces a dead one must keep this ledger."""
+        self._found_commits = found.commit, found.commit + 1
+
+    def adopt(self, found: FoundLedger, claim: TierMap | None, count: int, shift_s: float) -> None:
+        """Continue an earlier process's ledger. ``claim``: the map in its header."""
+        self._table.adopt(found, count, shift_s)
+        self._found_commits = 0, 0
+        self._claim, self._durable, self._lifetime = claim, found.commit, self._table.lifetime
+        self._store.parts.begin_records(found.parts)
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        table = self._table
+        return (
+            ("persistent_entries", table.row_count),
+            ("persistent_entries_waiting", len(table.pending) + len(table.displaced)),
+            ("not_persisted", table.counts["not_persisted"]),
+            ("ledger_bytes", self._disk.ledger_bytes),
+            ("ledger_commits", self.commits),
+            ("ledger_void", int(table.is_used and self._is_void)),
+        )
+
+    # --- states -----------------------------------------------------------------------------------
+
+    @property
+    def commits_on_disk(self) -> tuple[int, int]:
+        """The range in which the last commit of our ledger lies; empty if there is no ledger."""
+        return (self._durable, self._table.commit) if self._exists else self._found_commits
+
+    @property
+    def _exists(self) -> bool:
+        return self._lifetime == self._table.lifetime
+
+    @property
+    def _is_void(self) -> bool:
+        return self._claim is None or self._view.map.voids_ledger(self._view.node, self._claim)
+
+    @property
+    def _is_failing(self) -> bool:
+        is_out = COLD not in self._store.tier_health.writable
+        return is_out or self._failures > 0 or self._table.former is not None
+
+    @property
+    def version_to_void(self) -> int:
+        """That of the map in the header, if `VoidLedger` must be proposed; otherwise 0."""
+        if self._claim is None or not self._is_failing or self._is_void:
+            return 0
+        is_awaited = not self._store.waits_for_ledger and any(held.is_needed for held in self._held)
+        return self._claim.version if is_awaited or self._table.former else 0
+
+    @property
+    def has_stale_rows(self) -> bool:
+        """Whether the disk may have rows that this process has changed or given up."""
+        table = self._table
+        return self._exists and bool(table.expiries or table.gaps or table.deferred)
+
+    @property
+    def is_flushed(self) -> bool:
+        table = self._table
+        is_due = table.pending or table.displaced or table.cleared or self._store.parts.unrecorded
+        return not (is_due or self._is_busy or self.has_stale_rows)
+
+    @property
+    def is_idle(self) -> bool:
+        if not self._table.is_used:
+            return True
+        is_out = COLD not in self._store.tier_health.writable
+        return not (self._held or self._syncs) and (is_out or self.is_flushed)
+
+    # --- answers ----------------------------------------------------------------------------------
+
+    def holds(self, origin: Origin, answer: Answer, now: float) -> bool:
+        """Whether the answer has to wait. If so, it comes back as a `LateAnswer`."""
+        if origin.has_awaited_ledger:
+            return False
+        commit = self._needed_commit(origin)
+        is_needed = commit > 0 and not self._is_void
+        if not (is_needed or (origin.client and self._must_slow_down(origin, now))):
+            return False
+        until = origin.deadline or now + HELD_S
+        if not is_needed:
+            commit, until = self._table.commit, (now + until) / 2
+        held, origin.has_awaited_ledger = _Held(origin, answer, commit, is_needed, until), True
+        if len(self._held) < MAX_HELD and self._held_bytes < MAX_HELD_BYTES:
+            self._held.append(held)
+            self._held_bytes += len(answer[2])
+        else:
+            self._give_up(held)
+        return True
+
+    def _needed_commit(self, origin: Origin) -> int:
+        """The commit that makes the changes of the request's keys durable; 0 if they are."""
+        # Reads wait, too:
+        # 1. Client A deletes x. The commit is under way, and A's answer is held.
+        # 2. Client B reads x, and misses at once.
+        # 3. The power fails. After the start B reads the value that it has seen gone.
+        dirty, cleared, keys = self._table.dirty, self._table.cleared, origin.keys
+        if origin.kind in _ABOUT_ALL_KEYS:
+            # A scan lists no hidden row, so no delete follows that would wait for its removal.
+            last = max((*dirty.values(), *cleared.values(), self._table.hidden_in))
+            return last if last > self._durable else 0
+        if not (dirty or cleared):
+            return 0
+        marks = [due for one, due in cleared.items() if any(key.startswith(one) for key in keys)]
+        return max([dirty.get(key, 0) for key in keys] + marks, default=0)
+
+    def _must_slow_down(self, origin: Origin, now: float) -> bool:
+        """Whether this write has added entries to a ledger that is too far behind."""
+        table = self._table
+        is_slow = self._is_busy and now > self._sent_at + MAX_LAG_S
+        if not (is_slow or table.pending_bytes > MAX_LAG_BYTES) or self._is_failing:
+            return False
+        return any(key in table.displaced or table.find(key, slot_of(key)) for key in origin.keys)
+
+    def sync(self, origin: Origin, now: float) -> Answer | None:
+        """Answer a SYNC once all that was accepted before it would survive a power cut."""
+        if not self._table.is_used:
+            return OK, Ack(), b""
+        if len(self._syncs) >= MAX_HELD:
+            return Status.SHED, _LATE, b""
+        self._syncs.append((origin, 0, now))
+        return None
+
+    def _release(self, now: float) -> None:
+        is_void, is_failing = self._is_void, self._is_failing
+        waiting, self._held = self._held, []
+        for held in waiting:
+            if held.commit <= self._durable or (is_void if held.is_needed else is_failing):
+                self._outbox.answer(held.origin, held.answer)
+            elif now > held.until:
+                self._give_up(held)
+            else:
+                self._held.append(held)
+        self._held_bytes = sum([len(held.answer[2]) for held in self._held])
+
+    def _give_up(self, held: _Held) -> None:
+        held.origin.withheld = held.answer[1] if held.is_needed else None
+        status = Status.UNKNOWN_OUTCOME if held.origin.client else Status.RETRY
+        self._outbox.answer(held.origin, (status, _LATE, b"") if held.is_needed else held.answer)
+
+    def _release_syncs(self, now: float) -> None:
+        waiting, self._syncs, table = self._syncs, [], self._table
+        gives_up = self._is_failing and not self._store.waits_for_ledger
+        for origin, commit, since in waiting:
+            is_valid = self._view.map.has_ledgers and not self._is_void
+            if 0 < commit <= self._durable and is_valid and self._store.parts.synced_until > since:
+                self._outbox.answer(origin, (OK, Ack(), b""))
+            elif gives_up or now > (origin.deadline or since + HELD_S):
+                self._outbox.answer(origin, _NOT_SYNCED)
+            else:
+                is_all_pending = not (table.displaced or self._is_fetching)
+                self._syncs.append((origin, commit or table.commit * is_all_pending, since))
+
+    # --- commands ---------------------------------------------------------------------------------
+
+    def tick(self, now: float) -> None:
+        """Release the answers that need not wait any longer, and send the next command."""
+        table, health = self._table, self._store.tier_health
+        table.is_used |= self._view.map.has_ledgers
+        if table.is_used:
+            self._enforce_limits()
+        is_ours = not (self._is_starting() or self.is_stopped)
+        table.is_open = is_ours and not self._is_failing
+        self._is_proven &= table.is_open or not self.commits
+        if not table.is_used:
+            return
+        if table.displaced and table.is_open and not self._is_fetching and now >= self._fetch_at:
+            self._fetch_displaced(now)
+        elif table.displaced and not self._is_fetching and now >= self._fetch_at:
+            self._prune_displaced(now)
+        if self._held or self._syncs:
+            self._release(now)
+            self._release_syncs(now)
+        if self._is_busy or now < self._pause_until or not is_ours or table.former:
+            return
+        # No commit leaves while a change is deferred, as its header would vouch for the old row.
+        may_commit = (COLD in health.writable or self._is_trimming) and not table.deferred
+        may_load = bool(table.unloaded) and health.tiers[COLD].is_readable
+        if may_commit and not (may_load and table.wanted) and self._is_commit_due(now):
+            self._commit(now)
+        elif may_load and (table.deferred or table.wanted or not self._store.is_sealed):
+            self._load(now)
+
+    def _enforce_limits(self) -> None:
+        table = self._table
+        if table.defers_too_many:
+            self._store.give_up_unloaded(list(table.deferred))
+        if table.last_row > LAST_ROW:
+            self._store.lose(None, "tier_lost", table.count)
+            table.abandon()
+            table.last_row = table.last_sent = 0
+        if (table.former or table.dirty or table.cleared) and self._is_void:
+            table.former, table.dirty, table.cleared = None, {}, {}
+
+    def _is_commit_due(self, now: float) -> bool:
+        table, result = self._table, self._result
+        is_awaited = self._held or any(commit > self._durable for _, commit, _ in self._syncs)
+        is_too_large = self._disk.ledger_bytes > self._max_bytes(now) and table.row_count > 0
+        is_behind = table.pending_bytes > MAX_LAG_BYTES or len(table.expiries) > PORTION
+        is_new_map = self._map_version != self._view.version and self._holds_slots
+        if is_awaited or is_too_large or is_behind or is_new_map or self._failures:
+            return True
+        if now < self._sent_at + BATCH_S and not self._store.is_sealed:
+            return False
+        if table.read and self._store.is_sealed:  # a process that only reads has no other commit
+            return True
+        # A key is dirty without any row if it changed before its slot was read back.
+        has_changes = table.pending or table.cleared or table.dirty
+        if has_changes or self._store.parts.unrecorded or self.has_stale_rows:
+            return True
+        return (
+            self._exists
+            and not self._store.is_sealed
+            and (
+                result.earliest + table.index.shift_s < now - GRACE_S - SWEEP_S
+                or not self._store.packed.unchecked.issuperset(result.gaps)
+                or abs(self._wall.offset_s - self._offset_s) > CLOCK_STEP_S
+            )
+        )
+
+    @property
+    def _holds_slots(self) -> bool:
+        return bool(self._store.directory.kept) and not self._store.is_sealed
+
+    def _max_bytes(self, now: float) -> int:
+        most = self._disk.max_ledger_bytes
+        return min(most, self._shrunk_bytes) if now < self._shrunk_until else most
+
+    def shrink(self, now: float) -> None:
+        """Evict a tenth, in service or not, because the file system has stayed full."""
+        self._shrunk_bytes = shrunk_capacity(self._disk.ledger_bytes)
+        self._shrunk_until, self._is_trimming = now + SHRUNK_S, self._exists
+
+    def _commit(self, now: float) -> None:
+        table, parts = self._table, self._store.parts
+        if not self._exists:
+            parts.begin_records(())
+        commit = Commit(
+            number=table.commit,
+            is_new=not self._exists,
+            header=self._next_header(now),
+            process=self._token,
+            gaps=[*table.gaps],
+            puts=[*table.pending.values()],
+            expiries={id: expires for id, (_, expires) in table.expiries.items()},
+            parts=parts.records(table.commit),
+            read=[*table.read],
+            spared=[*self._store.packed.unchecked],
+            expired_before=now - GRACE_S - table.index.shift_s,
+            max_bytes=self._max_bytes(now),
+            is_retry=table.commit > self._durable + 1,
+        )
+        table.commit, table.last_sent, table.read = table.commit + 1, table.last_row, set()
+        table.is_evicting = self._disk.ledger_bytes + table.pending_bytes > commit.max_bytes
+        self._sent_at, self._offset_s, self._is_trimming = now, self._wall.offset_s, False
+        rows, data = len(commit.puts) + len(commit.expiries), cbor2.dumps(commit)
+        more_s = rows * ROW_S + len(data) / SLOWEST_BYTES_PER_S
+        self._send(partial(ColdCommit, data=data), commit.number, now, more_s)
+
+    def _next_header(self, now: float) -> bytes:
+        # Answers wait from the moment that a new header may be on the disk. If each attempt on a
+        # sick disk had one, they would wait for each to fail, and for the map to void it again.
+        if self._is_void and not self._is_proven:
+            self._map_version = 0
+            return b""
+        self._map_version = self._view.version
+        self._claim, header = self._header(now) or (self._claim, b"")
+        return header
+
+    def _load(self, now: float) -> None:
+        table = self._table
+        slots = dict.fromkeys((*table.wanted, *table.deferred, *sorted(table.unloaded)))
+        self._send(partial(ColdLoad, slots=cbor2.dumps([*slots])), 0, now, 0.0)
+
+    def _send(
+        self,
+        command: Callable[[int], ColdCommit | ColdLoad],
+        commit: int,
+        now: float,
+        more_s: float,
+    ) -> None:
+        """``commit``: its number; 0 for a load."""
+        table, breaker = self._table, self._store.tier_health.tiers[COLD].breaker
+        operation = FailedOperation(commit > 0, breaker.epoch, self._recovery.begun(COLD), True)
+        lifetime, self._is_busy = table.lifetime, True
+
+        def finish(outcome: ColdResult, now: float) -> None:
+            self._is_busy = table.is_evicting = False
+            if lifetime == table.lifetime and isinstance(outcome, Failure):
+                self._failed(outcome, operation, now)
+            elif lifetime == table.lifetime and isinstance(outcome, ColdLedgerDone):
+                result = cbor2.loads(outcome.data)
+                if commit:
+                    self._committed(commit, Committed(*result), now)
+                else:
+                    for rows in result:
+                        table.loaded(SlotRows(*rows))
+            self.tick(now)
+
+        self._queue.submit(command, finish, now, self._deadline_s + more_s)
+
+    def _failed(self, failure: Failure, operation: FailedOperation, now: float) -> None:
+        self._failures, self._pause_until = self._failures + 1, now + PAUSE_S
+        if failure.kind is FailureKind.TIMEOUT and self._store.waits_for_ledger:
+            return  # taking the tier out would release no answer, and make all reads miss
+        is_hopeless = self._failures >= TRIP_FAILURES or failure.kind is FailureKind.CORRUPT
+        is_in_use = self._store.tier_health.tiers[COLD].is_readable
+        if is_hopeless and is_in_use and failure.counts and failure.kind not in _HAVE_REMEDY:
+            self._store.tier_health.trip(COLD, failure, now)
+        else:
+            self._recovery.failed(COLD, failure, now, operation)
+        if failure.kind is FailureKind.NO_SPACE:
+            self._full_since = min(self._full_since, now)
+            if now > self._full_since + TRIM_AFTER_S:
+                self.shrink(now)
+
+    def _committed(self, number: int, result: Committed, now: float) -> None:
+        store, table = self._store, self._table
+        self._durable, self._lifetime, self._is_proven = number, table.lifetime, True
+        self._failures, self._full_since, self.commits = 0, inf, self.commits + 1
+        self._result = result._replace(evicted=(), swept=())
+        self._disk.ledger_bytes = result.size_bytes
+        self._recovery.succeeded(COLD, True, now)
+        table.committed(number)
+        store.parts.recorded(number)
+        for id, word in result.evicted:
+            self._evicted(id >> ROW_BITS, *table.removed(id, word), now)
+        for id, word in result.swept:
+            if table.removed(id, word)[0] > now:  # a check has confirmed it meanwhile
+                store.completeness.lose((id >> ROW_BITS,))
+
+    def _evicted(self, slot: int, expires: float, copied: bytes, now: float) -> None:
+        """The disk knows nothing of reads in hot, so an entry that had any gets a new row."""
+        store, policy = self._store, self._store.hot.policy
+        row = store.directory.rows[slot].get(copied, 0)
+        is_shrunk = now < self._shrunk_until  # a sick disk takes nothing from hot, or from replicas
+        if is_shrunk and row:
+            self._table.counts["not_persisted"] += 1
+        elif is_shrunk and expires > now:
+            store.drop(slot, now)
+        elif row and policy.freq[row]:
+            policy.freq[row] = 0
+            self._table.displace(copied)
+        else:
+            store.directory.remove(copied, slot)
+            store.left["evicted"] += expires > now
+
+    # --- displaced entries ------------------------------------------------------------------------
+
+    def _fetch_displaced(self, now: float) -> None:
+        table = self._table
+        if table.pending_bytes > MAX_LAG_BYTES:
+            return
+        keys = [(key, slot_of(key)) for key in islice(table.displaced, PORTION)]
+        self._is_fetching, act = True, partial(self._bring_home, keys)
+        self._lookup.run(Query(keys, act, None, now + TIMEOUT_S, max_bytes=PORTION_BYTES), now)
+
+    def _prune_displaced(self, now: float) -> None:
+        """Forget some keys whose entries have gone: in a long outage they would crowd out hot."""
+        displaced, self._fetch_at = self._table.displaced, now + PAUSE_S
+        for key in [*islice(displaced, PORTION)]:
+            del displaced[key]
+            if self._store.place_of(key, slot_of(key), now) != GONE:
+                displaced[key] = None
+
+    def _bring_home(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
+        store, table, self._is_fetching = self._store, self._table, False
+        for (key, slot), one in zip(keys, outcomes, strict=True):
+            del table.displaced[key]
+            if isinstance(one, Unknown):
+                table.displace(key)
+            if not (isinstance(one, Found) and one.flags & PERSISTENT):
+                continue
+            if table.keep(one.record(key), slot, one.expires, one.place == HOT):
+                store.packed.forget(key, slot)
+        if all(key in table.displaced for key, _ in keys):
+            self._fetch_at = now + PAUSE_S

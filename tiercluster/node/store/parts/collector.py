@@ -1,0 +1,203 @@
+"""Finds the large values that have ended, whatever has ended them, and removes their parts.
+
+Nobody is told when a manifest goes. Instead each node asks about the values of which it holds
+parts, a few at a time and for ever, and removes its own parts if nobody can read them any more:
+
+    the writer's lease --is there--> kept
+      '--> the manifest --is gone, or another--> ended
+             '--> the tokens of its tags --one has changed--> ended
+                    '--> some of its other parts --no member has one--> lost
+
+Only sure answers end a value, and each of these is final. So a node may ask late, or be away for
+any time. The reasons are in docs/decisions/0035-large-values.md.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from itertools import islice
+from math import inf
+
+from tiercluster.cluster.protocol.codec import values_of
+from tiercluster.cluster.protocol.messages import (
+    MAX_REQUEST_KEYS,
+    MISS,
+    Inspect,
+    Kind,
+    PartState,
+    Values,
+)
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.errors import SerializationError
+from tiercluster.large.parts import Manifest, Part, lease_key, read_manifest
+from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.values.keys import Space
+from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal
+
+from .files import PartFiles
+from .replicator import Replicator
+from .table import LargeValue, PartTable
+from .tasks import Steps, Task, ask
+
+ROUND_VALUES = 128  # checked in one round
+BUSY_PAUSE_S, QUIET_PAUSE_S = 1.0, 10.0  # between two rounds
+BUSY_S = 60.0  # after a part has come or gone
+READER_S = 5.0  # for which a value stays after a read, so that an overwrite does not cut it short
+SAMPLES = 2  # parts of a value that are looked for in a round
+
+Entry = tuple[int, bytes] | None  # flags and value; None: it is gone
+
+
+class Collector:
+    """Checks this node's values in rounds: routinely, and at once when room is needed.
+    ``owner_of``: the owner of a slot, "" if there is none."""
+
+    def __init__(
+        self,
+        table: PartTable,
+        files: PartFiles,
+        replicator: Replicator,
+        peers: PeerRequests,
+        owner_of: Callable[[int], str],
+    ) -> None:
+        self._table, self._files, self._replicator = table, files, replicator
+        self._peers, self._owner_of = peers, owner_of
+        self._routine, self._hurried = Task(), Task()
+        self._changes, self._changed_at = 0, -inf
+        self._clean_since = -inf
+
+    def tick(self, now: float) -> None:
+        table = self._table
+        for value in [one for one in table.ended if now >= one.read_at + READER_S]:
+            table.remove_value(value)
+        if self._changes != table.changes:
+            self._changes, self._changed_at = table.changes, now
+        pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_S else QUIET_PAUSE_S
+        if self._routine.is_idle and table.values and now >= self._routine.now + pause_s:
+            self._routine.start(self._routine_round(), now)
+
+    def has_looked(self, since: float, now: float) -> bool:
+        """Whether a round that began at this time or later has found no value that had ended. If
+        not, begin one: live values are evicted only after that."""
+        if self._clean_since < since and self._hurried.is_idle:
+            self._hurried.start(self._hurried_round(now), now)
+        return self._clean_since >= since
+
+    # --- rounds -----------------------------------------------------------------------------------
+
+    def _hurried_round(self, began: float) -> Steps[None]:
+        before = self._table.counts["large_values_collected"]
+        yield from self._check(self._next_values())
+        if self._table.counts["large_values_collected"] == before:
+            self._clean_since = began
+
+    def _routine_round(self) -> Steps[None]:
+        alive = yield from self._check(self._next_values())
+        samples = [part for value, manifest in alive.items() for part in _samples(value, manifest)]
+        for value in alive:
+            self._replicator.recheck(value)
+        yield from self._look_for(samples)
+
+    def _next_values(self) -> list[LargeValue]:
+        """The newest values, those that they overwrite, and those that have waited longest."""
+        table = self._table
+        new = list(islice(reversed(table.unfinished), ROUND_VALUES))
+        overwritten = filter(None, [table.values.get(value.previous) for value in new])
+        values = dict.fromkeys((*new, *overwritten, *islice(table.values.values(), ROUND_VALUES)))
+        for value in values:
+            table.values.move_to_end(value.id)
+        return [value for value in values if value not in table.ended]
+
+    def _check(self, values: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
+        """End those of the values that nobody can read any more; return those with a manifest."""
+        # The lease is asked for before the manifest. The other way round:
+        # 1. We find no manifest, because the writer is still at work.
+        # 2. It stores the manifest, and gives up its lease.
+        # 3. We find no lease, and remove a value that has just been acknowledged.
+        values = yield from self._without_lease(values)
+        entries = yield from self._inspect(value.key for value in values)
+        opened = {one: _opened(one, entries[one.key]) for one in values if one.key in entries}
+        tokens = yield from self._inspect(key for its in opened.values() if its for key in its[1])
+        alive = {}
+        for value, its in opened.items():
+            if its is None or _has_changed(its[1], tokens):
+                self._end(value.id, "large_values_collected")
+            else:
+                alive[value] = its[0]
+        return alive
+
+    def _without_lease(self, values: list[LargeValue]) -> Steps[list[LargeValue]]:
+        unfinished = {lease_key(one.id, one.key): one for one in values if not one.is_finished}
+        for key, lease in (yield from self._inspect(unfinished)).items():
+            if lease is None:
+                self._table.note_finished(unfinished[key])
+        return [value for value in values if value.is_finished]
+
+    def _look_for(self, parts: list[Part]) -> Steps[None]:
+        """End the values of which a part is nowhere, as after the loss of all its holders."""
+        placement = self._files.placement
+        if placement.map.is_stopped or not placement.up:  # members come back with their disks
+            return
+        orders = {part: placement.search_order(part) for part in parts}
+        while any(orders.values()):
+            asked = [(order.pop(0), part) for part, order in orders.items()]
+            states = yield from self._replicator.find(asked, placement)
+            for node, part in asked:
+                if states.get((node, part)) not in (PartState.ABSENT, PartState.NO_DISK):
+                    del orders[part]
+        for part in orders:
+            self._end(part.id, "large_values_lost")
+
+    def _end(self, id: bytes, counter: str) -> None:
+        self._table.counts[counter] += not self._table.has_ended(id)
+        self._table.end(id)
+
+    def _inspect(self, keys: Iterable[bytes]) -> Steps[dict[bytes, Entry]]:
+        """The entries of those keys for which their owners have given a sure answer."""
+        by_owner = defaultdict[str, list[bytes]](list)
+        for key in dict.fromkeys(keys):
+            by_owner[self._owner_of(slot_of(key))].append(key)
+        asked = [
+            (owner, Inspect(tuple(its[at : at + MAX_REQUEST_KEYS])))
+            for owner, its in by_owner.items()
+            for at in range(0, len(its) if owner else 0, MAX_REQUEST_KEYS)
+        ]
+        replies = yield [ask(self._peers, owner, Kind.INSPECT, fields) for owner, fields in asked]
+        entries: dict[bytes, Entry] = {}
+        for (_, fields), reply in zip(asked, replies, strict=True):
+            if reply is not None and isinstance(found := reply.fields, Values):
+                datas = values_of(reply.body, [max(size, 0) for size in found.sizes])
+                rows = zip(fields.keys, found.sizes, found.flags, datas, strict=False)
+                for key, size, flags, data in rows:
+                    if size >= MISS:
+                        entries[key] = None if size == MISS else (flags, data)
+        return entries
+
+
+def _opened(value: LargeValue, entry: Entry) -> tuple[Manifest, dict[bytes, bytes]] | None:
+    """The value's manifest, and the token that each of its tags must have, by the tag's key. None
+    if the entry is anything else."""
+    if entry is None or entry[0] != ENVELOPE:
+        return None
+    try:
+        envelope = unseal(entry[1])
+        manifest = read_manifest(envelope.data)
+    except SerializationError:
+        return None
+    if envelope.flags != MANIFEST or manifest.id != value.id:
+        return None
+    tags = Space(value.key[1 : 1 + value.key[0]]).tags().prefix
+    return manifest, {tags + tag: token for tag, token in envelope.metadata.tokens}
+
+
+def _has_changed(tokens: dict[bytes, bytes], found: dict[bytes, Entry]) -> bool:
+    known = [(found[key], token) for key, token in tokens.items() if key in found]
+    return any(entry is None or entry[1] != token for entry, token in known)
+
+
+def _samples(value: LargeValue, manifest: Manifest) -> list[Part]:
+    """Each part has its turn. A lost node has taken many, so one of them is soon met."""
+    first, value.sampled = value.sampled, value.sampled + SAMPLES
+    numbers = {at % len(manifest.numbers) for at in range(first, value.sampled)}
+    return [manifest.part(value.key, number) for number in sorted(numbers - value.parts.keys())]

@@ -1,0 +1,262 @@
+"""The shard's orders to the cold process about the files of parts, and what their outcomes mean.
+
+Each outcome counts for or against the cold tier, like that of a block. A failure of the network
+does not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from itertools import islice
+from math import inf
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.messages import UNBOUND, PartState, Sender
+from tiercluster.large.parts import Part
+from tiercluster.large.placement import Placement, takes_parts
+from tiercluster.node.access.admitted import Admitted
+from tiercluster.node.access.rights import Right
+from tiercluster.node.common.cold_messages import (
+    ColdCreatePart,
+    ColdCutChannels,
+    ColdListParts,
+    ColdMovePart,
+    ColdPartDone,
+    ColdRemoveParts,
+    ColdSyncParts,
+)
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.failover.recovery import FailedOperation, Recovery
+from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.tiers.entry import COLD
+
+from .table import HeldPart
+from .tasks import Done
+
+# The cold process itself notices a read or write that hangs, and a peer that is idle. These are
+# only for a process that has stopped answering.
+DIRECTORY_S, TRANSFER_S = 30.0, 3600.0
+LISTING_AGAIN_S = 5.0
+SYNCED_PARTS = 16  # by one command
+SYNC_LAG_S = 0.7  # a local client begins no file while one has been unsynced for longer
+ABANDONED_S = 10.0  # without a write; then the reservation of a part ends
+
+
+class Moving(NamedTuple):
+    """A transfer that the cold process is carrying out, and the right that its sender needs."""
+
+    sender: Sender
+    needed: Right
+    part: Part
+
+
+class PartFiles:
+    """Keeps the table of parts and the files on the disk in step.
+
+    ``is_starting``: whether it is still open what the disk holds. ``moving``: the transfers
+    under way, by token. ``are_shared``: clients write and map the files themselves."""
+
+    def __init__(
+        self,
+        view: MapView,
+        store: EntryStore,
+        queue: ColdQueue,
+        recovery: Recovery,
+        is_starting: Callable[[], bool],
+        are_shared: bool,
+    ) -> None:
+        self._view, self._store, self._queue, self._recovery = view, store, queue, recovery
+        self._table, self._tier = store.parts, store.tier_health.tiers[COLD]
+        self.is_starting, self._are_shared = is_starting, are_shared
+        self._placement: Placement | None = None
+        self._list_at, self._is_syncing = 0.0, False
+        self.moving: dict[int, Moving] = {}
+
+    # --- what this node can do now ----------------------------------------------------------------
+
+    @property
+    def placement(self) -> Placement:
+        if self._placement is None or self._placement.map is not self._view.map:
+            self._placement = Placement(self._view.map)
+        return self._placement
+
+    @property
+    def is_readable(self) -> bool:
+        return self._tier.is_readable and not self._store.is_sealed
+
+    @property
+    def takes_parts(self) -> bool:
+        me = self._view.me
+        is_member = me is not None and bool(self._view.incarnation) and takes_parts(me)
+        return is_member and self._tier.is_usable and self.is_readable and not self.is_starting()
+
+    def state_of(self, part: Part) -> PartState:
+        held = self._table.held.get(part)
+        if self.is_starting() and not self._tier.is_barred:
+            return PartState.BUSY
+        if held is None:
+            return PartState.ENDED if self._table.has_ended(part.id) else PartState.ABSENT
+        if not self.is_readable:
+            return PartState.OUT
+        return PartState.STORED if held.is_stored else PartState.ARRIVING
+
+    # --- one part ---------------------------------------------------------------------------------
+
+    def create(self, held: HeldPart, done: Done, now: float, sender: Sender) -> None:
+        """Create the file of a part that was just reserved. ``done`` is as for `move`."""
+        self.unlink(now)
+        self._submit(ColdCreatePart(0, held.part.pack()), held, True, done, now, sender)
+
+    def move(
+        self, held: HeldPart, order: ColdMovePart, done: Done, now: float, sender: Sender = UNBOUND
+    ) -> bool:
+        """A `Call` that reads or writes. Its result is a `ColdPartDone`; None if the disk has
+        failed, or the part was removed meanwhile."""
+        if is_possible := held in self._table and self.is_readable:
+            self._submit(order, held, order.is_write, done, now, sender)
+        return is_possible
+
+    def keep_only(self, admitted: Admitted, now: float) -> None:
+        """Cut the channels that these credentials could not open."""
+        revoked = [
+            token
+            for token, (sender, needed, part) in self.moving.items()
+            if not admitted.allows(sender, needed, part.key)
+        ]
+        if revoked:
+            cut = partial(ColdCutChannels, transfers=tuple(revoked))
+            self._queue.submit(cut, lambda *_: None, now, DIRECTORY_S)
+
+    def _submit(
+        self,
+        order: ColdCreatePart | ColdMovePart,
+        held: HeldPart,
+        is_write: bool,
+        done: Done,
+        now: float,
+        sender: Sender,
+    ) -> None:
+        epoch, shrinks = self._tier.breaker.epoch, self._recovery.begun(COLD)
+        operation = FailedOperation(is_write, epoch, shrinks, isinstance(order, ColdCreatePart))
+
+        def finish(outcome: ColdResult, now: float) -> None:
+            del self.moving[token]
+            held.writes -= is_write
+            held.written_at = now if is_write else held.written_at
+            if held in self._table and isinstance(outcome, Failure):
+                self._failed(held, outcome, operation, now)
+            elif held in self._table and isinstance(outcome, ColdPartDone):
+                self._succeeded(held, order, outcome, operation, now)
+                return done(outcome, now)
+            return done(None, now)
+
+        held.writes += is_write
+        has_channel = isinstance(order, ColdMovePart) and order.ticket
+        deadline_s = TRANSFER_S if has_channel else DIRECTORY_S
+        token = self._queue.submit(lambda its: replace(order, token=its), finish, now, deadline_s)
+        self.moving[token] = Moving(sender, Right.WRITE if is_write else Right.READ, held.part)
+
+    def _succeeded(
+        self,
+        held: HeldPart,
+        order: ColdCreatePart | ColdMovePart,
+        outcome: ColdPartDone,
+        operation: FailedOperation,
+        now: float,
+    ) -> None:
+        is_write, held.has_file = operation.is_write, True
+        # A disk that creates files and then cannot write them must not look half healthy.
+        if isinstance(order, ColdCreatePart):
+            self._recovery.succeeded(COLD, is_write, now)
+        elif outcome.is_complete:
+            self._recovery.succeeded(COLD, is_write, now)
+            self._store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
+            way = "part_bytes_direct" if order.ticket else "part_bytes_relayed"
+            self._table.counts[way] += order.end - order.start
+            if is_write:
+                self._table.note_written(held, order.end)
+
+    def _failed(
+        self, held: HeldPart, failure: Failure, operation: FailedOperation, now: float
+    ) -> None:
+        """The part goes first, so that a full disk is not credited with the room that it lacked."""
+        if not held.is_stored or failure.kind is FailureKind.CORRUPT:
+            self._table.counts["parts_lost"] += held.is_stored
+            self._table.remove(held)
+        # We use a shared file only after a client has failed to, so the breaker would see no
+        # successes. A few files that the user has deleted would trip it, and empty the whole disk.
+        if not (self._are_shared and failure.kind is FailureKind.CORRUPT):
+            self._recovery.failed(COLD, failure, now, operation)
+
+    # --- the directory ----------------------------------------------------------------------------
+
+    def tick(self, now: float) -> None:
+        table = self._table
+        for held in [one for one in table.arriving if not one.is_active(now, ABANDONED_S)]:
+            table.remove(held)
+        self.unlink(now)
+        self.sync(now)
+        if not self.is_readable:  # anything may happen to the files meanwhile
+            table.needs_listing = True
+        elif table.needs_listing and now >= self._list_at and not self.is_starting():
+            table.needs_listing, self._list_at = False, now + LISTING_AGAIN_S
+            self._list(now)
+
+    def unlink(self, now: float) -> None:
+        """Have the files of all removed parts unlinked, also on a disk that is out: it may be out
+        because it is full."""
+        table = self._table
+
+        def finish(outcome: ColdResult, now: float) -> None:
+            table.needs_listing |= isinstance(outcome, Failure)
+
+        if names := " ".join(table.unlinked):
+            table.unlinked = []
+            self._queue.submit(lambda token: ColdRemoveParts(token, names), finish, now, TRANSFER_S)
+
+    def is_behind(self, now: float) -> bool:
+        """Whether clients write their files so much faster than the disk that a power cut would
+        take values from before the last two seconds. The cold process paces its own writes."""
+        return self._are_shared and -inf < self._table.synced_until < now - SYNC_LAG_S
+
+    def sync(self, now: float) -> None:
+        """Make the next files durable. One whose sync has failed is left to its checksums."""
+        table = self._table
+        if self._is_syncing or not table.unsynced or not self.is_readable:
+            return
+        some, self._is_syncing = [*islice(table.unsynced, SYNCED_PARTS)], True
+        operation = FailedOperation(True, self._tier.breaker.epoch, self._recovery.begun(COLD))
+
+        def finish(outcome: ColdResult, now: float) -> None:
+            self._is_syncing = False
+            if isinstance(outcome, Failure):
+                self._recovery.failed(COLD, outcome, now, operation)
+                return
+            for held in some:
+                table.note_synced(held)
+            self.sync(now)
+
+        names = " ".join([held.part.name for held in some])
+        self._queue.submit(lambda token: ColdSyncParts(token, names), finish, now, TRANSFER_S)
+
+    def _list(self, now: float) -> None:
+        """Remove the files that the table lacks, and the parts whose files are missing."""
+        table = self._table
+        arriving, before = set(table.arriving), list(table.held.values())
+
+        def finish(outcome: ColdResult, now: float) -> None:
+            if not isinstance(outcome, ColdPartDone):
+                table.needs_listing = True
+                return
+            names = set(outcome.data.decode().split())
+            for held in before:
+                if held.part.name not in names and held not in arriving and held in table:
+                    table.counts["parts_lost"] += 1
+                    table.remove(held)
+            table.unlinked += sorted(names - {part.name for part in table.held})
+
+        self._queue.submit(ColdListParts, finish, now, DIRECTORY_S)

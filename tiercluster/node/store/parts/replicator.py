@@ -1,0 +1,363 @@
+"""Sees to it that each part on this node is also on the other members that should have it.
+
+    unverified --all holders have it--> verified; dropped here if this node is not one of them
+       ^   '--one lacks it--> copied there, from disk process to disk process --.
+       '--- a new map, or the part's turn has come again <----------------------'
+
+Whoever has a part pushes it, as in OpenStack Swift's replicator. So backfill, handoff and drain are
+one mechanism, and a node without parts sends nothing. A node or disk leaves only when each of its
+parts is on a member that stays (`sole_parts`).
+
+A second copy takes only free room: evicting for it would turn the loss of a node into the loss of
+values. The last copy of a part is worth as much as a new write.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import islice
+
+from tiercluster.cluster.protocol.messages import (
+    MAX_FOUND_PARTS,
+    Evicts,
+    FindParts,
+    Kind,
+    MovePart,
+    PartMoved,
+    PartState,
+    PartStates,
+    Use,
+    Via,
+)
+from tiercluster.large.parts import Part, bytes_of
+from tiercluster.large.placement import Placement, slot_of_part, takes_parts
+from tiercluster.large.tickets import Detours
+from tiercluster.node.common.cold_messages import ColdMovePart
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.peer_requests import PeerRequests
+
+from .files import PartFiles
+from .table import HeldPart, LargeValue, PartTable
+from .tasks import Steps, Task, ask
+
+ROUND_PARTS = 64
+MARKED_PARTS = 1024  # as unverified in one turn, after a new map
+MAX_COPIES = 2  # under way; they compete with clients for the disk and the network
+RETRY_S = 0.2  # after a round without progress
+WRITER_S = 0.5  # after a part has come: its writer is probably sending the other copies
+NEW_S = 2.0  # after which a part that is still unverified is reported
+MAX_SENT_HITS = 2**31 - 1
+
+_FULL = PartState.NO_ROOM, PartState.OVER_QUOTA
+
+UsualHolders = Callable[[float], Sequence[tuple[str, ...]]]
+States = dict[tuple[str, Part], int]  # by member and part; no key: not known
+
+
+class Replicator:
+    """Looks for the other copies of this node's parts, in rounds, and sends those that are missing.
+    ``usual_holders``: see `TemporaryReplicas`."""
+
+    def __init__(
+        self,
+        view: MapView,
+        table: PartTable,
+        files: PartFiles,
+        peers: PeerRequests,
+        usual_holders: UsualHolders,
+    ) -> None:
+        self._view, self._table, self._files, self._peers = view, table, files, peers
+        self._usual_holders = usual_holders
+        self._task, self._round_at = Task(), 0.0
+        self._copiers = [Task() for _ in range(MAX_COPIES)]
+        self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}
+        self._unmarked: list[HeldPart] = []  # unverified since the last map, but not marked yet
+        self._rechecks: dict[HeldPart, None] = {}  # verified, but their turn has come again
+        self._deferred: dict[HeldPart, None] = {}  # their targets were busy in this round
+        self._full: dict[HeldPart, set[str]] = {}  # the members that have had no room for it
+        self._stranded: set[HeldPart] = set()  # last copies that no member takes
+        self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
+        self._detours = Detours()
+        self._version, self._ticked_at = 0, 0.0
+
+    # --- what others want to know -----------------------------------------------------------------
+
+    @property
+    def _is_leaving(self) -> bool:
+        return self._view.me is None or not takes_parts(self._view.me)
+
+    @property
+    def sole_parts(self) -> int:
+        """How many parts might be lost if this node's disk left now. That is found out only once
+        the map says that it is leaving; until then all parts count."""
+        return self.pending + self.stranded if self._is_leaving else len(self._table)
+
+    @property
+    def pending(self) -> int:
+        """The parts that may still have to be copied."""
+        return self._unverified + self._is_leaving * len(self._table.arriving)
+
+    @property
+    def _unverified(self) -> int:
+        """Too many while parts are being marked, but never too few."""
+        table = self._table
+        return min(len(table.unverified) + len(self._unmarked), len(table) - len(table.arriving))
+
+    @property
+    def missing(self) -> int:
+        """The parts that may lack a copy, apart from those whose writers have just brought them."""
+        unverified, newest = self._table.unverified, self._ticked_at - NEW_S
+        recent = islice(reversed(unverified), MAX_FOUND_PARTS)
+        return self._unverified - sum(
+            [held.written_at > max(newest, self._view.applied_at) for held in recent]
+        )
+
+    @property
+    def stranded(self) -> int:
+        return len(self._stranded)
+
+    @property
+    def without_room(self) -> int:
+        """The parts that lack a copy because its holder is full, or no member takes them."""
+        return len(self._stranded.union(self._full))
+
+    @property
+    def is_idle(self) -> bool:
+        """False while rounds follow each other at once. A retry can wait for a routine tick."""
+        has_work = (self._table.unverified or self._rechecks) and self._files.is_readable
+        return not self._unmarked and (not has_work or self._round_at > self._ticked_at)
+
+    # --- what sets it to work ---------------------------------------------------------------------
+
+    def use_map(self) -> None:
+        """Any change of the map may have cost a copy, or moved a slot."""
+        if self._version != self._view.version:
+            self._version = self._view.version
+            self._start_over()
+
+    def _start_over(self) -> None:
+        """Verify all parts again. Those that are still unverified stay ahead, or frequent changes
+        would keep the last ones from their turn."""
+        self._awaited, self._unmarked = (), [*reversed(self._table.held.values())]
+        self._mark_some()
+        self._to_copy, self._full, self._stranded, self._round_at = {}, {}, set(), 0.0
+
+    def _mark_some(self) -> None:
+        for _ in range(min(len(self._unmarked), MARKED_PARTS)):
+            if (held := self._unmarked.pop()).is_stored and held in self._table:
+                self._table.unverified[held] = None
+
+    def recheck(self, value: LargeValue) -> None:
+        """Look for the other copies of the value's parts again, and tell them of its hits."""
+        if self._view.others_up:
+            self._rechecks |= {
+                held: None
+                for held in value.parts.values()
+                if held.is_stored and held in self._table
+            }
+
+    def tick(self, now: float) -> None:
+        self._ticked_at = now
+        if self._awaited and self._awaited != self._usual_holders(now):
+            self._start_over()
+        self._mark_some()
+        self._start_copies(now)
+        is_copying = not all(copier.is_idle for copier in self._copiers)
+        if is_copying or not self._task.is_idle or now < self._round_at:
+            return
+        table, self._round_at = self._table, now + RETRY_S
+        if not self._view.others_up and not self._is_leaving:
+            table.unverified.clear()
+        due = (held for held in table.unverified if not held.is_active(now, WRITER_S))
+        # Deferred parts do not wait for their next turn. Otherwise:
+        # 1. A full member says BUSY, and looks for ended values before it evicts or refuses.
+        # 2. We offer it all our other parts, and it forgets that this one has waited (`POLL_S`).
+        # 3. It says BUSY again, for ever.
+        queues, self._deferred = (self._deferred, due, self._rechecks), {}
+        batch = dict.fromkeys(held for queue in queues for held in islice(queue, ROUND_PARTS))
+        if batch and self._view.incarnation and not self._view.map.is_stopped:
+            self._task.start(self._verify(list(batch)), now)
+
+    def forget(self, held: HeldPart) -> None:
+        """The part was removed from the table."""
+        self._rechecks.pop(held, None)
+        self._deferred.pop(held, None)
+        self._full.pop(held, None)
+        self._stranded.discard(held)
+
+    # --- verifying --------------------------------------------------------------------------------
+
+    def find(self, asked: Iterable[tuple[str, Part]], placement: Placement) -> Steps[States]:
+        """Ask these members for these parts. Only answers under the placement's map count, and only
+        while that is ours. A member that lacks a part and would not take it says NO_DISK."""
+        by_node, table = defaultdict[str, list[Part]](list), self._table
+        for node, part in asked:
+            by_node[node].append(part)
+        me = self._view.node
+        states: States = {(me, part): self._files.state_of(part) for part in by_node.pop(me, ())}
+        batches = [
+            (node, parts[at : at + MAX_FOUND_PARTS])
+            for node, parts in by_node.items()
+            for at in range(0, len(parts), MAX_FOUND_PARTS)
+        ]
+        replies = yield [
+            ask(self._peers, node, Kind.FIND_PARTS, self._query(parts)) for node, parts in batches
+        ]
+        for (node, parts), reply in zip(batches, replies, strict=True):
+            found = reply.fields if reply and reply.map_version == placement.map.version else None
+            if not isinstance(found, PartStates):
+                continue
+            for part, state in zip(parts, found.states, strict=False):
+                is_closed = state == PartState.ABSENT and not found.takes_parts
+                states[node, part] = PartState.NO_DISK if is_closed else state
+                if state == PartState.ENDED:
+                    table.end(part.id)
+        return states if placement.map.version == self._view.version else {}
+
+    def _query(self, parts: list[Part]) -> FindParts:
+        values = [self._table.values.get(part.id) for part in parts]
+        hits = tuple([min(value.hits, MAX_SENT_HITS) if value else 0 for value in values])
+        return FindParts(tuple(map(Part.pack, parts)), Use.NONE, hits)
+
+    def _verify(self, batch: list[HeldPart]) -> Steps[None]:
+        table, placement, states = self._table, self._files.placement, States()
+        for held in batch:
+            if held in table.unverified:  # to the end, so that one silent member holds up no others
+                table.unverified[held] = table.unverified.pop(held)
+            else:  # a member may have room by now
+                self._full.pop(held, None)
+            self._rechecks.pop(held, None)
+        # A member that turns out to take no parts may make another the target.
+        while asked := [
+            (node, held.part)
+            for held in batch
+            for node in self._targets(held, placement, states)
+            if (node, held.part) not in states
+        ]:
+            states |= dict.fromkeys(asked, PartState.BUSY)
+            states |= yield from self.find(asked, placement)
+        for held in batch if placement.map.version == self._view.version else ():
+            if held not in table:
+                continue
+            self._stranded.discard(held)
+            if table.has_ended(held.part.id) or self._order_copies(held, placement, states):
+                table.unverified.pop(held, None)
+                self._round_at = 0.0
+            else:
+                table.unverified[held] = None
+        self._start_copies(self._task.now)
+
+    def _targets(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
+        """The other members that should have the part: its holders, as far as they take it. If none
+        does and this node is leaving, the next member stands in."""
+        part, full = held.part, self._full.get(held, ())
+        takers = [
+            node
+            for node in placement.takers(part)
+            if node != self._view.node and node not in full
+            if states.get((node, part)) not in (PartState.NO_DISK, PartState.OUT)
+        ]
+        holders = [node for node in takers if node in placement.holders(part)]
+        return holders or (takers[:1] if self._is_leaving else [])
+
+    def _order_copies(self, held: HeldPart, placement: Placement, states: States) -> bool:
+        """Order the copies that the part lacks. True if nothing more is to be done for it here."""
+        part, targets = held.part, self._targets(held, placement, states)
+        lacking = [node for node in targets if states[node, part] != PartState.STORED]
+        if self._is_leaving:
+            # One copy that stays is enough: its node makes the others.
+            if not targets:
+                self._stranded.add(held)
+            lacking, evicts = lacking[:1] if lacking == targets else [], Evicts.ALWAYS
+        else:
+            is_replaced = not lacking and len(targets) >= placement.map.copies
+            if is_replaced and self._is_surplus(part, placement):
+                self._table.remove(held)
+            lacking, evicts = [n for n in lacking if not self._is_put_off(n, part)], Evicts.NEVER
+        for node in lacking if self._files.is_readable else ():
+            if states[node, part] in (PartState.ABSENT, PartState.ARRIVING):
+                self._to_copy[node, held] = evicts
+        return not lacking
+
+    def _is_surplus(self, part: Part, placement: Placement) -> bool:
+        return self._view.node not in placement.holders(part) and self._files.takes_parts
+
+    def _is_put_off(self, node: str, part: Part) -> bool:
+        """Whether the member holds the part's slot only until another is back from a restart."""
+        usual = self._usual_holders(self._task.now)
+        self._awaited = self._awaited or usual
+        return bool(usual) and node not in usual[slot_of_part(part)]
+
+    # --- copying ----------------------------------------------------------------------------------
+
+    def _start_copies(self, now: float) -> None:
+        for copier in self._copiers:
+            if self._to_copy and copier.is_idle:
+                copier.start(self._copy_all(copier), now)
+
+    def _copy_all(self, task: Task) -> Steps[None]:
+        while self._to_copy:
+            node, held = next(iter(self._to_copy))
+            evicts, version = self._to_copy.pop((node, held)), self._view.version
+            state = yield from self._copy(task, node, held, evicts)
+            if state in _FULL and held in self._table:
+                self._full.setdefault(held, set()).add(node)
+            elif state == PartState.BUSY and held in self._table:
+                self._deferred[held] = None
+            elif state == PartState.STORED and self._is_leaving and version == self._view.version:
+                # Not only at its next turn: a stop gives up unless `sole_parts` keeps falling.
+                self._table.unverified.pop(held, None)
+            elif state == PartState.FAILED:  # each of the others would wait for a timeout, too
+                self._to_copy = {to: how for to, how in self._to_copy.items() if to[0] != node}
+            if state in (PartState.STORED, *_FULL):
+                self._round_at = 0.0
+
+    def _copy(self, task: Task, node: str, held: HeldPart, evicts: Evicts) -> Steps[int]:
+        """Write the part to a member as a client would, and return its `PartState` there."""
+        if held not in self._table:
+            return PartState.ABSENT
+        packed, size_bytes = held.part.pack(), held.part.size_bytes
+        cost = self._table.values[held.part.id].cost
+
+        def write(start: int, end: int, via: Via, body: bytes = b"") -> Steps[PartMoved]:
+            fields = MovePart(packed, start, end, via, True, evicts, cost)
+            (reply,) = yield [ask(self._peers, node, Kind.MOVE_PART, fields, body)]
+            answer = reply.fields if reply else None
+            if not isinstance(answer, PartMoved):
+                return PartMoved(PartState.FAILED)
+            self._table.counts["large_values_displaced"] += answer.evicted
+            return answer
+
+        if not self._detours.is_needed(node, task.now):
+            answer = yield from write(0, size_bytes, Via.CHANNEL)
+            if answer.state != PartState.READY:
+                return answer.state
+            if (state := (yield from self._send(task, node, held, answer.ticket))) is not None:
+                return state
+        answer, end = (yield from write(0, 0, Via.RELAY)), 0
+        while answer.state == PartState.READY and end <= (start := answer.written) < size_bytes:
+            end = min(start + bytes_of(1), size_bytes)
+            (read,) = yield [partial(self._files.move, held, ColdMovePart(0, packed, start, end))]
+            if read is None:
+                return PartState.ABSENT
+            answer = yield from write(start, end, Via.RELAY, read.data)
+        self._table.counts["parts_copied"] += end == size_bytes == answer.written
+        return answer.state
+
+    def _send(self, task: Task, node: str, held: HeldPart, ticket: bytes) -> Steps[int | None]:
+        """Have the cold process send the part over a channel; None if none could be opened."""
+        part, member, sent = held.part, self._view.members.get(node), None
+        if ticket and member is not None:
+            order = ColdMovePart(
+                0, part.pack(), 0, part.size_bytes, ticket=ticket, to=member.address
+            )
+            (sent,) = yield [partial(self._files.move, held, order)]
+            if sent is None:
+                return PartState.ABSENT
+        self._detours.note(node, task.now, was_opened=sent is not None and sent.was_opened)
+        if sent is None or not sent.was_opened:
+            return None
+        self._table.counts["parts_copied"] += sent.is_complete
+        return PartState.STORED if sent.is_complete else PartState.FAILED

@@ -1,0 +1,309 @@
+"""Makes room on the disk for a part. What is worth least goes first, and values go whole.
+
+1. values that have ended: those known as such, then those that the collector finds at once
+2. the log's dead bytes, and what it has beyond its share (`ColdTier.log_share`)
+3. live values, by their priority (`table.py`); the other members are told, and drop them too
+
+A value that is being written is spared, unless there is no other way and its writer has reserved
+more than the one that asks (`node/access/shares.py`).
+
+Before that, a namespace with a quota makes room within its share, from its own values.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from math import inf
+from operator import attrgetter
+
+from tiercluster.cluster.protocol.messages import (
+    MAX_FOUND_PARTS,
+    DropValues,
+    Evicts,
+    Kind,
+    PartState,
+)
+from tiercluster.large.parts import Part
+from tiercluster.large.placement import slot_of_part
+from tiercluster.node.access.shares import holding_more, may_take
+from tiercluster.node.common.effects import Outbox, ToPeer
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.store.entries.accounts import Account
+from tiercluster.node.store.entries.store import NOBODYS, EntryStore
+
+from .collector import Collector
+from .replicator import Replicator
+from .table import LargeValue, room_for
+
+COLLECTOR_S = 0.5  # the longest that a writer waits for the collector
+LOADING_S = 5.0  # and before that, for the ledger to be read back
+POLL_S = 1.0  # a writer that waits for room asks again within this time
+MAX_WAITING = 1024  # parts
+# An optional value may take 1 / HUGE_SHARE of the disk whatever it is worth, so that a cheap
+# function is cached, too. Beyond that it evicts nothing that is worth WORTH_FACTOR times as much.
+HUGE_SHARE = WORTH_FACTOR = 8
+
+
+class Room:
+    """Decides whether a part fits, and evicts for it.
+    ``full_bytes``: the configured size of the disk tier. ``are_moving``: whether parts may have
+    yet to go to other members."""
+
+    def __init__(
+        self,
+        view: MapView,
+        store: EntryStore,
+        collector: Collector,
+        outbox: Outbox,
+        full_bytes: int,
+        are_moving: Callable[[], bool],
+    ) -> None:
+        self._view, self._collector, self._outbox = view, collector, outbox
+        self._table, self._disk, self._full_bytes = store.parts, store.packed.disk, full_bytes
+        self._store, self._are_moving = store, are_moving
+        # The times of the first and the last request for room; None stands for the log.
+        self._waiting = OrderedDict[Part | None, tuple[float, float]]()
+        self._wanted_until = self._loading_at = 0.0
+        self._is_loan_ending = False
+
+    @property
+    def is_idle(self) -> bool:
+        """False while a part waits for the log to shrink, or the log for parts to go."""
+        return not self._disk.wanted_bytes and None not in self._waiting
+
+    def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
+        """READY if the part fits now; otherwise why not."""
+        disk, needed = self._disk, room_for(part)
+        disk.fit(is_calm=False, more_bytes=needed)
+        max_bytes = disk.capacity - disk.log_share(value.size_bytes + needed) - needed
+        if value.size_bytes > max_bytes:
+            return PartState.NO_ROOM
+        account = self._store.accounts.get(value.namespace)
+        if account and (refusal := self._make_in_share(account, value, part, evicts, now)):
+            return refusal
+        if not self._remove_ended(max_bytes):
+            if not self._has_waited(part, now):
+                return PartState.BUSY
+            if refusal := self._evict_for(value, needed, max_bytes, evicts, now):
+                return refusal
+        if disk.used_bytes + needed > disk.capacity:  # the log has to shrink first
+            disk.want(needed, value.size_bytes + needed)
+            self._wanted_until = now + POLL_S
+            return PartState.BUSY
+        self._waiting.pop(part, None)
+        disk.want(0, 0)
+        return PartState.READY
+
+    def tick(self, now: float) -> None:
+        """Give way to a log that has grown within its share, or to a limit that has sunk."""
+        disk = self._disk
+        if now >= self._wanted_until:
+            disk.want(0, 0)
+        # A local node has the only copies, and its file system may be full for just a moment.
+        capacity = max(disk.capacity, self._full_bytes * self._store.waits_for_ledger)
+        if disk.used_bytes <= capacity:
+            self._waiting.pop(None, None)
+            return
+        max_bytes = capacity - min(disk.size_bytes + disk.ledger_bytes, disk.log_share())
+        is_urgent = disk.is_shrunk or self._store.is_sealed
+        if self._remove_ended(max_bytes) or is_urgent or self._has_waited(None, now):
+            self._waiting.pop(None, None)
+            self.shrink(max_bytes, now)
+
+    def lend(self, max_bytes: int) -> None:
+        """`ColdTier.lend`, but a loan that parts still need ends only when they have moved. The
+        supervisor goes by the map, which changes as soon as the entries have."""
+        disk = self._disk
+        is_needed = disk.file_bytes + disk.log_share() > self._full_bytes
+        self._is_loan_ending = not max_bytes and bool(self._table) and is_needed
+        if not self._is_loan_ending:
+            disk.lend(max_bytes)
+
+    def end_loan_if_due(self, replicator: Replicator) -> None:
+        if self._is_loan_ending and not (self._view.map.old_ring or replicator.missing):
+            self._is_loan_ending = False
+            self._disk.lend(0)
+
+    def shrink(self, max_bytes: int, now: float) -> None:
+        """Evict until the parts take no more than this. Other copies stay: their disks may not be
+        short of room."""
+        if not self._remove_ended(max_bytes):
+            self._evict(self._table.victims(self._disk.file_bytes - max_bytes, now))
+
+    def _remove_ended(self, max_bytes: int) -> bool:
+        """Remove ended values, even under their readers; True once the parts are within a size."""
+        for value in sorted(self._table.ended, key=lambda value: value.read_at):
+            if self._disk.file_bytes > max_bytes:
+                self._table.remove_value(value)
+        return self._disk.file_bytes <= max_bytes
+
+    def _has_waited(self, part: Part | None, now: float) -> bool:
+        """Whether the collector has had its chance since the part's writer began to wait."""
+        since, last = self._waiting.pop(part, (now, now))
+        since = since if now < last + POLL_S else now
+        self._waiting[part] = since, now
+        if len(self._waiting) > MAX_WAITING:
+            self._waiting.popitem(last=False)
+        # The collector cannot tell that a value has ended while its manifest's slot is unread.
+        if self._store.is_loading and now < since + LOADING_S:
+            self._loading_at = now
+            return False
+        since = min(max(since, self._loading_at), since + LOADING_S)
+        return self._collector.has_looked(since, now) or now >= since + COLLECTOR_S
+
+    def _evict_for(
+        self, value: LargeValue, needed: int, max_bytes: int, evicts: int, now: float
+    ) -> PartState | None:
+        """Evict live values for a part of this one, or say why not."""
+        table, excess = self._table, self._disk.file_bytes - max_bytes
+        victims = self._victims(value, needed, max_bytes, now) if evicts != Evicts.NEVER else []
+        if _size_of(victims) < excess:
+            return PartState.NO_ROOM
+        is_huge = HUGE_SHARE * (value.size_bytes + needed) > self._disk.capacity
+        worths = [table.worth(one) for one in victims if not one.is_being_written(now)]
+        is_cheap = max(worths, default=0.0) > WORTH_FACTOR * table.new_worth(value)
+        # The clock does not pass the newcomer, which by its priority should have gone instead:
+        # 1. A cheap value evicts one of many equally costly ones, and the clock rises to theirs.
+        # 2. The next cheap value ranks above all of them, and evicts another. And so on.
+        table.age(min(value.priority, max([one.priority for one in victims])))
+        if evicts == Evicts.IF_WORTH_IT and is_huge and is_cheap:
+            table.counts["large_values_not_admitted"] += 1
+            return PartState.NOT_WORTH_IT
+        self._evict(victims)
+        if not self._disk.is_shrunk:  # a sick disk must not empty the healthy ones
+            self._drop_everywhere([victim.id for victim in victims])
+        return None
+
+    def _victims(
+        self, value: LargeValue, needed: int, max_bytes: int, now: float
+    ) -> list[LargeValue]:
+        """The values that a part of this one may displace. They may not free enough."""
+        table, excess = self._table, self._disk.file_bytes - max_bytes
+        uploads = [
+            one for one in table.unfinished if one is not value and one.is_being_written(now)
+        ]
+        reserved = Counter[int]()
+        for upload in uploads:
+            reserved[upload.writer] += upload.size_bytes
+        wanted = value.size_bytes + needed
+        victims = table.victims(excess, now, value)
+        if not may_take(reserved, value.writer, max_bytes + needed, wanted):
+            victims = [one for one in victims if one.writer == value.writer]
+        if _size_of(victims) >= excess:
+            return victims
+        larger = holding_more(reserved, value.writer, wanted)
+        theirs = [one for writer in larger for one in reversed(uploads) if one.writer == writer]
+        return _first_of(theirs + victims, excess)
+
+    def _evict(self, victims: list[LargeValue]) -> None:
+        self._table.counts["large_values_evicted"] += len(victims)
+        for victim in victims:
+            self._table.remove_value(victim)
+
+    def _drop_everywhere(self, ids: list[bytes]) -> None:
+        """A member that misses this learns it when it next looks for a part of the value."""
+        for id in ids:
+            self._table.end(id)
+        for at in range(0, len(ids), MAX_FOUND_PARTS):
+            drop = DropValues(tuple(ids[at : at + MAX_FOUND_PARTS]))
+            for node in self._view.others_up:
+                self._outbox.append(ToPeer(node, Kind.DROP_VALUES, drop, b"", 0))
+
+    # --- quotas -----------------------------------------------------------------------------------
+
+    def exceeds_limit(self, value: LargeValue, value_bytes: int) -> bool:
+        """Whether a value of this size could never fit, so that nothing is evicted for it."""
+        account = self._store.accounts.get(value.namespace)
+        if account and value_bytes > account.limit_bytes:
+            account.refused += 1
+            return True
+        return False
+
+    def _make_in_share(
+        self, account: Account, value: LargeValue, part: Part, evicts: int, now: float
+    ) -> PartState | None:
+        """Evict values of the part's namespace until it fits the share, or say why not."""
+        held, needed = self._table.bytes_by_namespace, room_for(part)
+        max_bytes = account.max_part_bytes(value.size_bytes + needed) - needed
+        values = self._live_values(account) if held[account.name] > max_bytes else []
+        # Later parts always count, or a writer could fill this node with those of other slots.
+        counted = self._counted(values, account.resized_at)
+        if (excess := sum(counted.values()) - max_bytes) <= 0:
+            return None
+        if not self._has_waited(part, now):
+            return PartState.BUSY
+        if evicts == Evicts.NEVER:
+            return PartState.OVER_QUOTA
+        sizes = {v: n for v, n in counted.items() if v is not value and not v.is_being_written(now)}
+        if sum(sizes.values()) < excess:
+            account.refused += 1
+            return PartState.OVER_QUOTA
+        self._evict_own(account, sizes, excess, value.priority)
+        return None
+
+    def _counted(self, values: list[LargeValue], moving_until: float) -> dict[LargeValue, int]:
+        """The bytes of each value that count against the share, if any. While parts are moving,
+        those of slots that have left this node do not, if they were written by this time: the
+        share has left with the slots, and planned work must evict nothing."""
+        if not (values and self._are_moving()):
+            return {value: value.size_bytes for value in values}
+        min_epochs = self._store.directory.min_epochs
+
+        def size_of(value: LargeValue) -> int:
+            parts = (held.part for held in value.parts.values() if held.written_at <= moving_until)
+            gone = (part for part in parts if min_epochs[slot_of_part(part)] == NOBODYS)
+            return value.size_bytes - sum(map(room_for, gone))
+
+        return {value: size for value in values if (size := size_of(value))}
+
+    def trim(self, account: Account, now: float) -> float:
+        """Evict large values down to their part of the share, and return the bytes that count."""
+        values = sorted(self._live_values(account), key=lambda one: one.is_being_written(now))
+        sizes = self._counted(values, inf)
+        fitting = [size for size in sizes.values() if size <= account.max_part_bytes(size)]
+        excess = sum(sizes.values()) - account.max_part_bytes(max(fitting, default=0))
+        since = min(account.over_since, now)
+        if excess > 0 and not (self._collector.has_looked(since, now) or now > since + COLLECTOR_S):
+            account.over_since = since  # ended values go first, so this is left to the next round
+            return sum(sizes.values()) - excess
+        account.over_since = inf
+        return sum(sizes.values()) - self._evict_own(account, sizes, excess, inf)
+
+    def _live_values(self, account: Account) -> list[LargeValue]:
+        """Remove the namespace's ended values, and return the others by priority."""
+        table = self._table
+        for value in [one for one in table.ended if one.namespace == account.name]:
+            table.remove_value(value)
+        its = [one for one in dict.values(table.values) if one.namespace == account.name]
+        return sorted(its, key=attrgetter("priority"))
+
+    def _evict_own(
+        self, account: Account, sizes: dict[LargeValue, int], excess: float, newcomer: float
+    ) -> int:
+        """Evict the first of these values until ``excess`` is free, and return their bytes.
+        ``newcomer``: the priority of the value that needs the room."""
+        victims, freed = [], 0
+        for value, size_bytes in sizes.items():
+            if freed < excess:
+                victims.append(value)
+                freed += size_bytes
+        if victims:
+            self._table.age_only(sizes, min(newcomer, victims[-1].priority))
+            account.evicted += len(victims)
+            self._evict(victims)
+            self._drop_everywhere([victim.id for victim in victims])
+        return freed
+
+
+def _size_of(values: list[LargeValue]) -> int:
+    return sum([value.size_bytes for value in values])
+
+
+def _first_of(values: list[LargeValue], size_bytes: int) -> list[LargeValue]:
+    """As many as it takes to reach this size, or all."""
+    for count, value in enumerate(values, 1):
+        size_bytes -= value.size_bytes
+        if size_bytes <= 0:
+            return values[:count]
+    return values

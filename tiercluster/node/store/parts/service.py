@@ -1,0 +1,374 @@
+"""The requests about parts. The shard decides whether and where; the cold process moves the bytes.
+
+    MovePart --a write of a new part--> room is made --> its file is created --.
+        |<---------------------------------------------------------------------'
+        |--by CHANNEL--> a ticket --its connection arrives--> the cold process takes that over
+        |--by RELAY--> the cold process reads or writes one piece --> the answer
+        '--by FILE--> the client of a local node has written the pieces itself
+
+These requests need no lease and no ownership: a part never changes, so any copy of it is right.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.messages import (
+    TRUSTED,
+    Ack,
+    DropValues,
+    Evicts,
+    FindParts,
+    MovePart,
+    PartMoved,
+    PartState,
+    PartStates,
+    Refusal,
+    Sender,
+    Status,
+    Use,
+    Via,
+)
+from tiercluster.errors import SerializationError
+from tiercluster.large.parts import PART_PIECES, Part, bytes_of, read_part
+from tiercluster.large.tickets import NUMBER_BYTES, ChannelTicket
+from tiercluster.node.access.admitted import Admitted
+from tiercluster.node.access.shares import may_take
+from tiercluster.node.common.cold_messages import MAX_TRANSFERS, ColdMovePart, ColdPartDone
+from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.settings import NodeSettings
+from tiercluster.node.store.entries.accounts import Account
+from tiercluster.node.store.entries.store import EntryStore
+
+from .collector import Collector
+from .files import PartFiles
+from .replicator import WRITER_S, Replicator, UsualHolders
+from .room import Room
+from .table import HeldPart, LargeValue
+
+TICKET_S = 3.0  # within which its connection must arrive
+COUNTERS = (
+    *("large_values_evicted", "large_values_collected", "large_values_lost"),
+    *("large_values_not_admitted", "parts_copied", "parts_lost"),
+    *("part_bytes_direct", "part_bytes_relayed", "transfers_deferred"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ChannelOffer:
+    """What the shell knows about channels. ``port``: the direct port; 0: no channels are offered.
+    ``secret``: random, for tickets. ``identity``: the certificate and its key in PEM, and
+    ``fingerprint``, are empty without TLS."""
+
+    port: int = 0
+    secret: bytes = field(default=b"", repr=False)
+    fingerprint: bytes = b""
+    identity: bytes = field(default=b"", repr=False)
+
+
+class _Ticket(NamedTuple):
+    """A transfer whose connection has yet to arrive."""
+
+    expires: float
+    held: HeldPart
+    order: ColdMovePart
+    sender: Sender
+
+
+class PartService:
+    """All that a shard does with parts. ``owner_of`` is for `Collector`, ``usual_holders`` for
+    `Replicator`."""
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        view: MapView,
+        store: EntryStore,
+        files: PartFiles,
+        peers: PeerRequests,
+        outbox: Outbox,
+        owner_of: Callable[[int], str],
+        usual_holders: UsualHolders,
+    ) -> None:
+        self._settings, self._store, self._files, self._outbox = settings, store, files, outbox
+        self._table = table = store.parts
+        self.replicator = Replicator(view, table, files, peers, usual_holders)
+        table.on_removal = self.replicator.forget
+        self._collector = Collector(table, files, self.replicator, peers, owner_of)
+        self._room = Room(
+            view, store, self._collector, outbox, settings.cold.capacity_bytes, self._are_moving
+        )
+        self._offer = ChannelOffer()
+        self._tickets: dict[bytes, _Ticket] = {}  # the oldest first
+        self._issued = 0
+
+    @property
+    def hits(self) -> int:
+        """The reads of large values that have found parts here."""
+        return self._table.counts["hits"]
+
+    def use_offer(self, offer: ChannelOffer) -> None:
+        """Earlier tickets become void, because their holders' credentials may have been revoked."""
+        self._offer, self._tickets = offer, {}
+
+    def keep_only(self, admitted: Admitted, now: float) -> None:
+        """End the transfers and the uploads that these credentials could not begin."""
+        self._files.keep_only(admitted, now)
+        for value in list(self._table.unfinished):
+            if not (admitted.knows(value.writer) and admitted.may_write(value.writer, value.key)):
+                self._end_upload(value)
+        self._files.unlink(now)
+
+    def _end_upload(self, value: LargeValue) -> None:
+        """Disregard its lease. Its stored parts are left to the collector, because its manifest may
+        have been stored a moment ago."""
+        self._table.note_finished(value)
+        for held in [one for one in value.parts.values() if not one.is_stored]:
+            self._table.remove(held)
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return (
+            ("parts_held", len(self._table)),
+            ("parts_to_copy", self.replicator.missing if self._files.is_readable else 0),
+            ("parts_without_room", self.replicator.without_room),
+            *((name, self._table.counts[name]) for name in COUNTERS),
+        )
+
+    @property
+    def sole_parts(self) -> int:
+        """The parts for which a handover must wait; none if they cannot be read anyway."""
+        return self.replicator.sole_parts if self._table.held and self._files.is_readable else 0
+
+    @property
+    def moving(self) -> int:
+        """The transfers that the cold process is carrying out."""
+        return len(self._files.moving)
+
+    @property
+    def is_idle(self) -> bool:
+        return self._room.is_idle and (not self._table.held or self.replicator.is_idle)
+
+    def tick(self, now: float) -> None:
+        if self._table.changes or self._store.packed.disk.wanted_bytes:
+            if not self._store.is_sealed:
+                self._collector.tick(now)
+                self.replicator.tick(now)
+                self._room.end_loan_if_due(self.replicator)
+            self._room.tick(now)
+            self._files.tick(now)
+
+    def trim(self, account: Account, now: float) -> float:
+        """See `Room.trim`."""
+        return self._room.trim(account, now)
+
+    def _are_moving(self) -> bool:
+        return self.replicator.missing > 0 or not self._files.takes_parts
+
+    def lend(self, max_bytes: int) -> None:
+        self._room.lend(max_bytes)
+
+    def shrink(self, max_bytes: int, now: float) -> None:
+        """Evict until the parts take no more than this, and free their space."""
+        self._room.shrink(max_bytes, now)
+        self._files.unlink(now)
+
+    # --- requests ---------------------------------------------------------------------------------
+
+    def handle(
+        self,
+        args: FindParts | MovePart | DropValues,
+        body: bytes,
+        sender: Sender,
+        origin: Origin,
+        now: float,
+    ) -> Answer | None:
+        """None if the answer will follow."""
+        try:
+            match args:
+                case FindParts():
+                    return self._find(args, list(map(read_part, args.parts)), now)
+                case MovePart():
+                    return self._move(args, self._checked(args, body), body, sender, origin, now)
+        except SerializationError as error:
+            return Status.BAD_REQUEST, Refusal(str(error)), b""
+        for id in args.ids:
+            self._table.end(id)
+        return Status.OK, Ack(), b""
+
+    def _find(self, args: FindParts, parts: list[Part], now: float) -> Answer:
+        table = self._table
+        for part, hits in zip(parts, args.hits, strict=False):
+            if (value := table.values.get(part.id)) and value.key == part.key:
+                table.note_hits(value, hits)
+        ids = dict.fromkeys(part.id for part in parts if args.use and part in table.held)
+        for value in map(table.values.__getitem__, ids):
+            value.read_at = now
+            if args.use == Use.HIT and not self._store.shares_files:
+                table.note_read(value, now)
+                self.replicator.recheck(value)
+        states = bytes(map(self._files.state_of, parts))
+        return Status.OK, PartStates(states, self._files.takes_parts), b""
+
+    def _checked(self, args: MovePart, body: bytes) -> Part:
+        """The request's part; SerializationError if no client of ours would send this."""
+        part, size_bytes = read_part(args.part), args.end - args.start
+        is_relayed, is_shared = args.via == Via.RELAY, self._settings.shares_files
+        if not part.has_range(args.start, args.end) or (is_relayed and size_bytes > bytes_of(1)):
+            raise SerializationError("not a range of whole pieces, or too many for one message")
+        if len(body) != (size_bytes if is_relayed and args.is_write else 0):
+            raise SerializationError("the body does not match the range of the part")
+        if args.via == Via.FILE and not (is_shared and args.is_write):
+            raise SerializationError("this node does not share its files")
+        if args.is_write and part.size_bytes > bytes_of(PART_PIECES) and not is_shared:
+            raise SerializationError(f"a part has at most {bytes_of(PART_PIECES)} bytes")
+        value = self._table.values.get(part.id)
+        is_new = args.is_write and part not in self._table.held
+        if is_new and value and (value.key != part.key or part.number in value.parts):
+            raise SerializationError("the part contradicts another of the same value")
+        return part
+
+    def _move(
+        self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
+    ) -> Answer | None:
+        state, held = self._files.state_of(part), self._table.held.get(part)
+        if args.is_write:
+            state = self._state_for_writer(args, state, held, now)
+        if state not in ((PartState.ABSENT, PartState.ARRIVING) if args.is_write else _STORED):
+            return _moved(state, held)
+        needs_disk = held is None or args.via != Via.FILE
+        if needs_disk and not self._has_place(sender, now):
+            self._table.counts["transfers_deferred"] += 1
+            return _moved(PartState.BUSY)
+        if held is None:
+            return self._reserve(args, part, body, sender, origin, now)
+        return self._transfer(args, held, body, sender, origin, now)
+
+    def _state_for_writer(
+        self, args: MovePart, state: PartState, held: HeldPart | None, now: float
+    ) -> PartState:
+        if state is PartState.OUT or (state is PartState.ABSENT and not self._files.takes_parts):
+            return PartState.NO_DISK
+        if held is None or state is not PartState.ARRIVING:
+            return state
+        # Writers of one part do no harm to each other, but a second copy need not race the first.
+        is_beginning = args.via == Via.CHANNEL or not args.end
+        is_raced = args.evicts == Evicts.NEVER and is_beginning and held.is_active(now, WRITER_S)
+        return PartState.BUSY if is_raced or not held.has_file else state
+
+    def _reserve(
+        self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
+    ) -> Answer | None:
+        if args.via == Via.FILE and args.end:  # they were written to a file that is gone
+            return _moved(PartState.ABSENT)
+        if self._files.is_behind(now):
+            return _moved(PartState.BUSY)
+        value, counts = self._table.value_for(part, args.cost), self._table.counts
+        _note_writer(value, sender)
+        if self._room.exceeds_limit(value, args.value_bytes):
+            return _moved(PartState.OVER_QUOTA)
+        before = counts["large_values_evicted"]
+        state = self._room.make(value, part, args.evicts, now)
+        evicted = counts["large_values_evicted"] - before
+        if state is not PartState.READY:
+            return _with_evicted(_moved(state), evicted)
+        held = self._table.reserve(value, part, now)
+
+        def created(outcome: ColdPartDone | None, now: float) -> None:
+            failed = _moved(PartState.FAILED)
+            answer = self._transfer(args, held, body, sender, origin, now) if outcome else failed
+            if answer:
+                self._answer_late(origin, _with_evicted(answer, evicted))
+
+        self._files.create(held, created, now, sender)
+        return None
+
+    def _transfer(
+        self,
+        args: MovePart,
+        held: HeldPart,
+        body: bytes,
+        sender: Sender,
+        origin: Origin,
+        now: float,
+    ) -> Answer | None:
+        def answer(data: bytes = b"") -> Answer:
+            is_done = args.is_write and held.is_stored
+            return _moved(PartState.STORED if is_done else PartState.READY, held, data)
+
+        def moved(outcome: ColdPartDone | None, now: float) -> None:
+            self._answer_late(origin, answer(outcome.data) if outcome else _moved(PartState.FAILED))
+
+        if args.is_write:
+            held.written_at = now
+            _note_writer(self._table.values[held.part.id], sender)
+        else:
+            self._table.values[held.part.id].read_at = now
+        if args.start == args.end or args.start > held.written:  # tell the writer where to go on
+            return answer()
+        if args.via == Via.FILE:
+            self._table.note_written(held, args.end)
+            self._files.sync(now)
+            return answer()
+        order = ColdMovePart(0, args.part, args.start, args.end, args.is_write, body)
+        if args.via == Via.CHANNEL:
+            ticket = self._ticket(held, order, sender, now)
+            return Status.OK, PartMoved(PartState.READY, 0, ticket), b""
+        is_begun = self._files.move(held, order, moved, now, sender)
+        return None if is_begun else _moved(PartState.FAILED)
+
+    def _answer_late(self, origin: Origin, answer: Answer) -> None:
+        """It concerns no key, so it waits for no replica, and holds whoever owns a slot by now."""
+        self._outbox.append(Release(origin, answer, True))
+
+    # --- channels ---------------------------------------------------------------------------------
+
+    def _has_place(self, sender: Sender, now: float) -> bool:
+        """Whether one more transfer may begin. A ticket holds a place until it expires."""
+        for number in [number for number, its in self._tickets.items() if its.expires <= now]:
+            del self._tickets[number]
+        places = Counter([one.sender.application for one in self._tickets.values()])
+        places.update([one.sender.application for one in self._files.moving.values()])
+        return may_take(places, sender.application, MAX_TRANSFERS)
+
+    def _ticket(self, held: HeldPart, order: ColdMovePart, sender: Sender, now: float) -> bytes:
+        offer, self._issued = self._offer, self._issued + 1
+        if not offer.port:
+            return b""
+        drawn = hmac.digest(offer.secret, b"%d" % self._issued, "sha256")
+        ticket = ChannelTicket(
+            offer.port, drawn[:NUMBER_BYTES], drawn[NUMBER_BYTES:], offer.fingerprint
+        )
+        order = replace(order, ticket=ticket.pack(), identity=offer.identity)
+        self._tickets[ticket.number] = _Ticket(now + TICKET_S, held, order, sender)
+        return order.ticket
+
+    def connected(self, number: bytes, descriptor: int, now: float) -> None:
+        """A connection has shown this number. If it is that of a ticket, the transfer begins."""
+        if (found := self._tickets.pop(number, None)) and now < found.expires:
+            order = replace(found.order, descriptor=descriptor)
+            self._files.move(found.held, order, lambda *_: None, now, found.sender)
+
+
+_STORED = (PartState.STORED,)
+
+
+def _note_writer(value: LargeValue, sender: Sender) -> None:
+    """A part that another member copies here does not make the value that member's."""
+    if sender.application != TRUSTED:
+        value.writer = sender.application
+
+
+def _with_evicted(answer: Answer, count: int) -> Answer:
+    status, fields, body = answer
+    assert isinstance(fields, PartMoved)
+    return status, replace(fields, evicted=count), body
+
+
+def _moved(state: PartState, held: HeldPart | None = None, data: bytes = b"") -> Answer:
+    return Status.OK, PartMoved(state, held.written if held else 0), data

@@ -1,0 +1,394 @@
+"""The parts that this node holds, by value, and which values a full disk gives up first.
+
+    reserved --its file is created--> being written --all bytes are there--> stored --> removed
+
+The table alone says which files count. Their space is accounted for from the reservation on, and is
+free at the removal; the cold process unlinks files before it creates later ones.
+
+Live values are ranked by GreedyDual-Size-Frequency (L. Cherkasova: Improving WWW Proxies
+Performance with Greedy-Dual-Size-Frequency Caching Policy. HP Labs, 1998):
+
+    priority = clock + (1 + hits) * seconds to compute / bytes
+
+The clock rises to the priority of each victim, so a value that is no longer read falls behind.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any
+
+from xxhash import xxh32_intdigest
+
+from tiercluster.cluster.protocol.messages import TRUSTED
+from tiercluster.large.part_files import file_bytes
+from tiercluster.large.parts import ID_BYTES, Part, bytes_of, read_part
+from tiercluster.node.store.ledger.batches import PartRow
+from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.values.keys import scope_of
+from tiercluster.values.serialization import is_manifest
+
+ROW_BYTES = 1200  # of memory for a part and its value
+# A part counts as at least this share of a piece, so that the disk's size limits the table's.
+MIN_PIECE_SHARE = 8
+BASE_COST = 1e-8  # seconds per byte, added to each cost: any value must be made and sent again
+MAX_HITS = 255  # that count; a value that was read a million times must be able to age
+WRITER_S = 5.0  # for which an unfinished value is safe from eviction after a sign of its writer
+MAX_TOMBSTONES = 4096
+
+
+@dataclass(slots=True, eq=False)
+class LargeValue:
+    """What this node knows of a large value. Times are in monotonic seconds.
+
+    Attributes:
+        key: The encoded key of its manifest.
+        namespace: That of the user to which the key belongs.
+        cost: The seconds that each of its bytes took to compute.
+        size_bytes: The room that its parts take here.
+        is_finished: Its writer has no lease any more.
+        previous: The id of the value that its key had before, which is about to end.
+        sampled: How many of all its parts the collector has looked for.
+        writer: The application that last wrote to it here.
+    """
+
+    id: bytes
+    key: bytes
+    cost: float
+    namespace: bytes | None = None
+    parts: dict[int, HeldPart] = field(default_factory=dict)
+    size_bytes: int = 0
+    hits: int = 0
+    priority: float = 0.0
+    read_at: float = -inf
+    is_finished: bool = False
+    previous: bytes = b""
+    sampled: int = 0
+    writer: int = TRUSTED
+
+    def is_being_written(self, now: float) -> bool:
+        parts = self.parts.values()
+        return not self.is_finished and any(one.is_active(now, WRITER_S) for one in parts)
+
+
+@dataclass(slots=True, eq=False)
+class HeldPart:
+    """A part on this node. ``written``: its bytes that are in the file. ``writes``: those under
+    way; ``written_at``: when the last began or ended."""
+
+    part: Part
+    written_at: float
+    has_file: bool = False
+    written: int = 0
+    writes: int = 0
+
+    @property
+    def is_stored(self) -> bool:
+        return self.written == self.part.size_bytes
+
+    def is_active(self, now: float, within_s: float) -> bool:
+        return self.writes > 0 or now < self.written_at + within_s
+
+
+def room_for(part: Part) -> int:
+    """The bytes of the disk that a part is charged."""
+    return max(file_bytes(part), bytes_of(1) // MIN_PIECE_SHARE)
+
+
+class PartTable:
+    """The parts on this node's disk.
+
+    Attributes:
+        values: By id, in the order in which the collector is to check them.
+        arriving: The parts that are not stored yet.
+        unverified: The stored parts whose other copies the replicator has yet to look for.
+        unfinished: The values whose writers may still be at work.
+        ended: The values that stay only for their last readers, or until their room is needed.
+        unlinked: The names of the files that the cold process has yet to be told to remove.
+        unrecorded: The parts that have changed since the ledger recorded them, each with the number
+            of the commit that is to tell it, or 0. Empty if there is no ledger.
+        unsynced: The stored parts that a power cut may tear, the oldest first; likewise.
+        needs_listing: The disk may have other files than the table, or lack some.
+        changes: Counts the parts that have come or gone; 0 if this disk has never had one.
+    """
+
+    def __init__(self, disk: ColdTier) -> None:
+        self._disk = disk
+        self.changes = 0
+        self.counts = Counter[str]()
+        self._tombstones = OrderedDict[bytes, None]()
+        self.on_removal: Callable[[HeldPart], None] = lambda held: None
+        self.held: dict[Part, HeldPart] = {}
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget all parts: the disk has been emptied, or is no longer trusted."""
+        while self.held:
+            self.on_removal(self.held.popitem()[1])
+        self.values = OrderedDict[bytes, LargeValue]()
+        self.arriving: dict[HeldPart, None] = {}
+        self.unverified: dict[HeldPart, None] = {}
+        self.unfinished: dict[LargeValue, None] = {}
+        self.ended: dict[LargeValue, None] = {}
+        self.bytes_by_namespace = Counter[bytes | None]()
+        self.unlinked: list[str] = []
+        self.unrecorded: dict[Part, int] = {}
+        self.unsynced: dict[HeldPart, None] = {}
+        self._is_recorded = False
+        self.needs_listing = self.changes > 0
+        self._newest: dict[bytes, bytes] = {}  # the id of the last value that came, by key
+        self._heap: list[tuple[float, bytes]] = []  # priorities, perhaps outdated, and ids
+        self._clock = 0.0
+        self._largest: LargeValue | None = None
+        self._disk.file_bytes = self._disk.largest_value_bytes = 0
+
+    def __len__(self) -> int:
+        return len(self.held)
+
+    def __contains__(self, held: HeldPart) -> bool:
+        """False once it was removed, even if the same part has come again since."""
+        return self.held.get(held.part) is held
+
+    @property
+    def size_bytes(self) -> int:
+        """Of memory."""
+        return len(self.held) * ROW_BYTES
+
+    def has_ended(self, id: bytes) -> bool:
+        return id in self._tombstones
+
+    def value_for(self, part: Part, cost: float) -> LargeValue:
+        """The part's value; if it has no part here yet, a new one, which `reserve` enters."""
+        if (value := self.values.get(part.id)) is None:
+            value = LargeValue(
+                part.id,
+                part.key,
+                cost,
+                scope_of(part.key),
+                previous=self._newest.get(part.key, b""),
+            )
+            self._rank(value)
+        return value
+
+    # --- changes ----------------------------------------------------------------------------------
+
+    def reserve(self, value: LargeValue, part: Part, now: float) -> HeldPart:
+        if value.id not in self.values:
+            self.values[value.id], self._newest[value.key] = value, value.id
+            self.unfinished[value] = None
+            heapq.heappush(self._heap, (value.priority, value.id))
+        value.parts[part.number] = self.held[part] = held = HeldPart(part, now)
+        self.arriving[held] = None
+        self._account(value, room_for(part))
+        return held
+
+    def note_written(self, held: HeldPart, end: int) -> None:
+        """The part's file has all bytes up to this position."""
+        held.written = max(held.written, end)
+        if held.is_stored and held in self.arriving:
+            del self.arriving[held]
+            self.unverified[held] = None
+            if self._is_recorded:
+                self.unrecorded[held.part], self.unsynced[held] = 0, None
+
+    def note_finished(self, value: LargeValue) -> None:
+        value.is_finished = True
+        self.unfinished.pop(value, None)
+
+    def note_deleted(self, key: bytes) -> None:
+        """This key's entry was removed here. If it had a large value, that is checked next."""
+        if id := self._newest.get(key):
+            self.values.move_to_end(id, last=False)
+
+    def note_read(self, value: LargeValue, now: float) -> None:
+        """A client has begun to read the value here."""
+        value.read_at = now
+        self.counts["hits"] += 1
+        self.note_hits(value, value.hits + 1)
+
+    def note_entry_read(self, key: bytes, flags: int, data: bytes, now: float) -> None:
+        """`note_read` if this entry is the manifest of a value that is here."""
+        value = self.values.get(data[-ID_BYTES:]) if is_manifest(data, flags) else None
+        if value is not None and value.key == key:
+            self.note_read(value, now)
+
+    def note_hits(self, value: LargeValue, hits: int) -> None:
+        """The value has been read this often, here or elsewhere."""
+        if hits > value.hits:
+            value.hits = hits
+            self._rank(value)
+
+    def end(self, id: bytes) -> None:
+        """Nobody can begin to read this value any more. Its parts are refused from now on."""
+        self._tombstones[id] = None
+        if len(self._tombstones) > MAX_TOMBSTONES:
+            self._tombstones.popitem(last=False)
+        if value := self.values.get(id):
+            self.ended[value] = None
+
+    def remove_value(self, value: LargeValue) -> None:
+        for held in list(value.parts.values()):
+            self.remove(held)
+
+    def remove(self, held: HeldPart) -> None:
+        if held not in self:
+            return
+        part, value = held.part, self.values[held.part.id]
+        del self.held[part], value.parts[part.number]
+        self.arriving.pop(held, None)
+        self.unverified.pop(held, None)
+        self.unsynced.pop(held, None)
+        if self._is_recorded and held.is_stored:
+            self.unrecorded[part] = 0
+        self.on_removal(held)
+        self.unlinked.append(part.name)
+        self._account(value, -room_for(part))
+        if not value.parts:
+            self._forget(value)
+
+    def _forget(self, value: LargeValue) -> None:
+        del self.values[value.id]
+        self.unfinished.pop(value, None)
+        self.ended.pop(value, None)
+        if self._newest.get(value.key) == value.id:
+            del self._newest[value.key]
+        if len(self._heap) > 2 * len(self.values):
+            self._heap = [(one.priority, one.id) for one in self.values.values()]
+            heapq.heapify(self._heap)
+
+    def _account(self, value: LargeValue, size_bytes: int) -> None:
+        self.changes += 1
+        value.size_bytes += size_bytes
+        self._disk.file_bytes += size_bytes
+        self.bytes_by_namespace[value.namespace] += size_bytes
+        if not self.bytes_by_namespace[value.namespace]:
+            del self.bytes_by_namespace[value.namespace]
+        if self._largest is None or value.size_bytes > self._largest.size_bytes:
+            self._largest = value
+        self._disk.largest_value_bytes = self._largest.size_bytes
+
+    # --- eviction ---------------------------------------------------------------------------------
+
+    def _rank(self, value: LargeValue) -> None:
+        value.priority = self._clock + self.new_worth(value)
+
+    def new_worth(self, value: LargeValue) -> float:
+        """Its `worth` right after a use."""
+        # The write counts as 0.5 to 1.5 uses, the same on all nodes. With exactly one, values of
+        # equal cost would leave in the order in which they came, and a loop over slightly more
+        # than the disk holds would never hit.
+        uses = 0.5 + xxh32_intdigest(value.id) / 2**32 + min(value.hits, MAX_HITS)
+        return uses * (value.cost + BASE_COST)
+
+    def worth(self, value: LargeValue) -> float:
+        """What is left of its priority, in seconds per byte."""
+        return value.priority - self._clock
+
+    def age(self, priority: float) -> None:
+        """Raise the clock to the priority of a value that has lost its place."""
+        self._clock = max(self._clock, priority)
+
+    def age_only(self, values: Iterable[LargeValue], priority: float) -> None:
+        """Like `age`, for the values of one namespace: its quota must not devalue the others."""
+        lost = max(priority - self._clock, 0.0)
+        for value in values:
+            value.priority -= lost
+
+    def victims(
+        self, size_bytes: int, now: float, newcomer: LargeValue | None = None
+    ) -> list[LargeValue]:
+        """The values to evict for so much room, or all that may be if they do not free as much."""
+        chosen: dict[LargeValue, None] = {}
+        popped: dict[bytes, LargeValue] = {}
+        for value in self._candidates(popped):
+            is_spared = newcomer is not None and (value is newcomer or value.is_being_written(now))
+            if not is_spared and value not in chosen:
+                chosen[value] = None
+                if (size_bytes := size_bytes - value.size_bytes) <= 0:
+                    break
+        for value in popped.values():
+            heapq.heappush(self._heap, (value.priority, value.id))
+        return list(chosen)
+
+    def _candidates(self, popped: dict[bytes, LargeValue]) -> Iterator[LargeValue]:
+        while self._heap:
+            priority, id = heapq.heappop(self._heap)
+            if (value := self.values.get(id)) is None:
+                continue
+            if priority < value.priority:  # it was read since
+                heapq.heappush(self._heap, (value.priority, id))
+            else:
+                popped[id] = value
+                yield value
+
+    # --- the ledger's record of the parts ---------------------------------------------------------
+
+    def begin_records(self, recorded: Iterable[PartRow]) -> None:
+        """Keep a ledger informed that has these parts."""
+        stored = {held.part.pack(): held for held in self.held.values() if held.is_stored}
+        gone = [read_part(row[0]) for row in recorded if stored.pop(row[0], None) is None]
+        self._is_recorded, self.unsynced = True, dict.fromkeys(stored.values())
+        self.unrecorded = dict.fromkeys([*gone, *(held.part for held in self.unsynced)], 0)
+
+    def records(self, commit: int) -> dict[str, tuple[PartRow, bool] | None]:
+        """The changes for this commit; see `Commit.parts`."""
+        self.unrecorded = dict.fromkeys(self.unrecorded, commit)
+        records = dict.fromkeys([part.name for part in self.unrecorded])
+        for held in map(self.held.get, self.unrecorded):
+            if held and held.is_stored:
+                records[held.part.name] = self.row_of(held), held not in self.unsynced
+        return records
+
+    def recorded(self, commit: int) -> None:
+        self.unrecorded = {part: due for part, due in self.unrecorded.items() if due != commit}
+
+    def note_synced(self, held: HeldPart) -> None:
+        if held in self.unsynced:
+            del self.unsynced[held]
+            self.unrecorded[held.part] = 0
+
+    @property
+    def synced_until(self) -> float:
+        """All parts that were stored before this time are durable."""
+        return next((held.written_at for held in self.unsynced), inf)
+
+    def row_of(self, held: HeldPart) -> PartRow:
+        """What the next process needs to know of a part: `Part.pack`, cost, hits and worth."""
+        value = self.values[held.part.id]
+        return held.part.pack(), value.cost, value.hits, self.worth(value)
+
+    # --- a restart --------------------------------------------------------------------------------
+
+    def saved(self) -> list[Any] | None:
+        """Plain values for `restore`; None if the disk has never had a part."""
+        rows = [
+            self.row_of(held)
+            for value in self.values.values()
+            for held in value.parts.values()
+            if held.is_stored and value not in self.ended
+        ]
+        return rows if self.changes else None
+
+    def restore(self, rows: list[Any] | None) -> None:
+        """Enter the parts of an earlier process. They never change, so it does not matter what this
+        node has missed meanwhile: the collector removes those whose values have ended."""
+        for packed, cost, hits, worth in rows or ():
+            value = self.value_for(part := read_part(packed), cost)
+            value.hits, value.priority, value.previous = hits, worth, b""
+            held = self.reserve(value, part, -inf)
+            held.has_file = True
+            self.note_written(held, part.size_bytes)
+        self.needs_listing |= rows is not None
+        self.changes += rows is not None
+
+    def take_over(self, restored: PartTable) -> None:
+        """Become this table, which was restored in advance because that takes long."""
+        disk, theirs = self._disk, restored._disk
+        vars(self).update(
+            vars(restored), _disk=disk, counts=self.counts, on_removal=self.on_removal
+        )
+        disk.file_bytes, disk.largest_value_bytes = theirs.file_bytes, theirs.largest_value_bytes

@@ -1,0 +1,344 @@
+"""Probes: write, read back, verify and delete an entry through a tier's own path.
+
+`Probes` decide whether a tier that is out may return, `RoutineProbes` whether one in use has
+failed, and `ReadOnlyProber` whether a disk that took no writes takes them again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from tiercluster.node.common.blocks import Packer, Record, record_at
+from tiercluster.node.common.cold_messages import ColdCommand, ColdDone, ColdProbe, ColdRead
+from tiercluster.node.common.effects import Outbox
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.messages import Probed, ProbeDenied
+from tiercluster.node.failover.recovery import FailedOperation, Recovery
+from tiercluster.node.failover.recovery_table import (
+    TRIM_AFTER_S,
+    TRIPS_AT_ONCE,
+    Strategy,
+    shrunk_capacity,
+)
+from tiercluster.node.settings import NodeSettings
+from tiercluster.node.store.entries.block_writer import trim
+from tiercluster.node.store.entries.cold_queue import SYNC_S, ColdQueue, ColdResult, Finish
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.ledger.writer import LedgerWriter
+from tiercluster.node.store.tiers.entry import COLD, HOT, NEVER
+from tiercluster.node.store.tiers.hot import HotTier
+from tiercluster.node.store.tiers.warm import WarmTier
+from tiercluster.tiermap import TIERS, Tier
+
+PROBE_KEY = b"\xfeprobe"  # no wire key begins like this
+PROBE_VALUE = bytes(range(256)) * 4
+CLOSING_S = 1.0  # until a probe is tried again, of a tier that a drain is closing
+
+_LATE = Failure(FailureKind.TIMEOUT, "the probe missed the deadline of an operation")
+_BUSY = Failure(FailureKind.SHED, "the cold worker's inbox was full")
+_WRONG = Failure(FailureKind.CORRUPT, "the probe read back different data")
+
+PAUSE_S = 0.1  # between the probes of a tier in doubt
+
+_HAVE_STRATEGY = TRIPS_AT_ONCE | {FailureKind.NO_SPACE, FailureKind.READ_ONLY}
+
+
+class Probes:
+    """The probes that the control worker or an operator requests.
+
+        requested --its breaker is closed--> under way --> Probed
+                  --half-open, none is under way--> under way, counted by the breaker --> Probed
+                  --half-open, one is under way--> the result of that one is the answer
+                  --open, or a drain is closing the tier--> ProbeDenied: not now
+
+    A cold tier that is out and finds its disk full keeps its blocks for TRIM_AFTER_S: they may be
+    the only copies, and the space may come back. Then each failed probe costs it a tenth of them.
+
+    ``found_empty``: see `Startup`.
+    """
+
+    def __init__(
+        self,
+        store: EntryStore,
+        queue: ColdQueue,
+        recovery: Recovery,
+        settings: NodeSettings,
+        outbox: Outbox,
+        found_empty: Callable[[bool], bool],
+        shrink_files: Callable[[int, float], None],
+        ledger: LedgerWriter,
+    ) -> None:
+        self._queue, self._ledger = queue, ledger
+        self._found_empty = found_empty
+        self._shrink_files = shrink_files
+        self._full_since: float | None = None  # of the probes in a row that found no space
+        self._recovery = recovery
+        self._store = store
+        self._deadline_s = settings.cold.deadline_s
+        self._outbox = outbox
+
+    def probe(self, tier: Tier, now: float) -> None:
+        place = TIERS.index(tier)
+        local = self._store.tier_health.tiers[place]
+        breaker = local.breaker
+        if local.is_closing:  # a probe would open its files again, and might hang there
+            self._outbox.control(ProbeDenied(tier, CLOSING_S))
+            return
+        if breaker.is_probing(now):
+            return
+        token = breaker.try_probe(now)
+        if token is not None or breaker.allows(now):
+            self._begin(place, token, now)
+        else:
+            self._outbox.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
+
+    def _begin(self, place: int, token: int | None, now: float) -> None:
+        """``token`` is that of the breaker, None if it is closed."""
+        if place == COLD:
+            self._queue.submit(
+                partial(ColdProbe, commits=self._ledger.commits_on_disk),
+                lambda outcome, at: self._cold_probed(token, outcome, at),
+                now,
+                self._deadline_s + SYNC_S,
+            )
+        else:
+            self._end(place, token, probe_memory(self._store, place), 0.0, now)
+
+    def _cold_probed(self, token: int | None, outcome: ColdResult, now: float) -> None:
+        self._trim_if_full(
+            isinstance(outcome, Failure) and outcome.kind is FailureKind.NO_SPACE, now
+        )
+        match outcome:
+            case ColdDone(_, took_s, is_empty, has_ledger):
+                is_emptied = self._note_losses(is_empty, has_ledger)
+                failure = _LATE if took_s > self._deadline_s else None
+                if failure is None:
+                    self._recovery.write_succeeded(COLD)
+                self._end(COLD, token, failure, took_s, now, is_emptied)
+            case Failure():
+                self._end(COLD, token, outcome, self._deadline_s, now)
+            case _:
+                self._end(COLD, token, _BUSY, 0.0, now)
+
+    def _note_losses(self, is_empty: bool, has_ledger: bool) -> bool:
+        """Give up what another disk, or another cold process, lacks; True if that is everything."""
+        has_lost_log = is_empty and self._store.packed.disk.size_bytes > 0
+        had_ledger = any(self._ledger.commits_on_disk)
+        has_lost_index = is_empty and self._found_empty(has_ledger)
+        if has_ledger:
+            if has_lost_log:
+                self._store.abandon_log()
+            return False
+        if is_emptied := has_lost_index or has_lost_log or had_ledger:
+            self._store.abandon(COLD)
+        return is_emptied
+
+    def _trim_if_full(self, is_full: bool, now: float) -> None:
+        size_bytes = self._store.packed.disk.size_bytes
+        if not is_full or self._store.tier_health.tiers[COLD].is_readable:
+            self._full_since = None
+        elif self._full_since is None:
+            self._full_since = now
+        elif now >= self._full_since + TRIM_AFTER_S:
+            # Also at a size of 0: blocks that were given up stay on disk until the next write.
+            trim(self._store, self._queue, shrunk_capacity(size_bytes), now)
+            self._shrink_files(shrunk_capacity(self._store.packed.disk.file_bytes), now)
+            self._ledger.shrink(now)
+            if self._store.waits_for_ledger:  # no replica has what goes, so each step waits anew
+                self._full_since = now
+
+    def _end(
+        self,
+        place: int,
+        token: int | None,
+        failure: Failure | None,
+        took_s: float,
+        now: float,
+        is_emptied: bool = False,
+    ) -> None:
+        local = self._store.tier_health.tiers[place]
+        local.is_doubted |= failure is not None and failure.counts
+        if token is not None:
+            local.breaker.probe_result(token, failure is None, now)
+        if place == COLD and local.closed_generation is not None:
+            # The probe has opened the store of a drained tier, whose disk may be removed.
+            self._queue.close_store(now)
+        self._outbox.control(Probed(TIERS[place], failure, took_s, is_emptied))
+
+
+@dataclass(slots=True)
+class _Watch:
+    """One tier, from when it was last trusted. The failure that raised the doubt counts as the
+    first probe."""
+
+    due: float
+    probes: int = 0
+    failures: int = 0
+    is_probing: bool = False
+
+
+class RoutineProbes:
+    """Probes of the tiers that are in use, so that one fails over however little traffic it has.
+
+        trusted --routine_probe_s later--> a probe --it succeeded--> trusted
+        trusted --an operation or a probe failed--> doubted: one probe after the other
+        doubted --less than trip_rate of them have failed--> trusted
+        doubted --trip_failures of them have failed--> the breaker opens
+
+    That is the breaker's rule, but they are counted apart from it: probes that succeed must not
+    hide reads that fail. A full or read-only disk gets the same remedy as after a write
+    (`recovery_table`)."""
+
+    def __init__(
+        self,
+        store: EntryStore,
+        queue: ColdQueue,
+        recovery: Recovery,
+        settings: NodeSettings,
+    ) -> None:
+        self._store = store
+        self._tier_health = store.tier_health
+        self._queue = queue
+        self._recovery = recovery
+        self._limits = settings.hot, settings.warm, settings.cold
+        self._interval_s = settings.recovery.routine_probe_s
+        self._watches: dict[int, _Watch] = {}  # by place, of the tiers in use
+        self.is_idle = True  # no tier was in doubt at the last tick
+
+    def stop(self) -> None:
+        """Forget the probes under way."""
+        self._watches.clear()
+
+    def tick(self, now: float) -> None:
+        for place, tier in enumerate(self._tier_health.tiers):
+            is_doubted, tier.is_doubted = tier.is_doubted, False
+            if not tier.is_readable:
+                self._watches.pop(place, None)
+                continue
+            watch = self._watches.get(place) or self._trust(place, now)
+            if is_doubted and not watch.failures:
+                watch.probes, watch.failures, watch.due = 1, 1, now + PAUSE_S
+            if now >= watch.due and not watch.is_probing:
+                self._begin(place, watch, now)
+        self.is_idle = not any(watch.failures for watch in self._watches.values())
+
+    def _trust(self, place: int, now: float) -> _Watch:
+        self._watches[place] = watch = _Watch(now + self._interval_s)
+        return watch
+
+    def _begin(self, place: int, watch: _Watch, now: float) -> None:
+        watch.is_probing, end = True, partial(self._end, place, watch)
+        if place == COLD:
+            probe = partial(ColdProbe, is_routine=True)
+            self._queue.submit(probe, end, now, self._limits[COLD].deadline_s)
+        else:
+            end(probe_memory(self._store, place), now)
+
+    def _end(self, place: int, watch: _Watch, outcome: ColdResult | None, now: float) -> None:
+        tier, limits = self._tier_health.tiers[place], self._limits[place]
+        if self._watches.get(place) is not watch or not tier.is_readable:
+            return
+        watch.is_probing, watch.due = False, now + PAUSE_S
+        watch.probes += 1
+        if not isinstance(outcome, Failure):
+            self._recovery.succeeded(place, True, now)
+        elif self._is_evidence(place, outcome, now):
+            watch.failures += 1
+            if watch.failures >= max(limits.trip_failures, limits.trip_rate * watch.probes):
+                detail = f"{outcome.detail}; {watch.failures} of {watch.probes} probes failed"
+                self._tier_health.trip(place, Failure(outcome.kind, detail), now)
+        if watch.failures < limits.trip_rate * watch.probes:
+            self._trust(place, now)
+
+    def _is_evidence(self, place: int, failure: Failure, now: float) -> bool:
+        """Apply the remedy, if there is one; return whether the failure counts against the tier."""
+        if failure.kind in _HAVE_STRATEGY:
+            strategy = self._recovery.failed(place, failure, now, FailedOperation(is_write=True))
+            if place == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
+                trim(self._store, self._queue, self._store.packed.disk.room, now)
+        is_degraded = self._tier_health.tiers[place].is_read_only
+        return failure.counts and not (failure.kind is FailureKind.READ_ONLY and is_degraded)
+
+
+class ReadOnlyProber:
+    r"""Watches a cold tier that takes no writes: do its reads work, and when does it write again?
+
+        read-only --a test read succeeded--> proven --a probe wrote--> as before
+           \--it failed--> failed over
+
+    Hot and warm are in memory and never become read-only."""
+
+    def __init__(
+        self, store: EntryStore, queue: ColdQueue, recovery: Recovery, settings: NodeSettings
+    ) -> None:
+        self._store = store
+        self._queue = queue
+        self._recovery = recovery
+        self._deadline_s = settings.cold.deadline_s
+        self._interval_s = settings.recovery.probe_interval_s
+        self._is_proven = False
+        self._is_waiting = False
+        self._probe_at: float | None = None  # None: nothing to watch
+
+    def tick(self, now: float) -> None:
+        local = self._store.tier_health.tiers[COLD]
+        if not local.is_read_only or not local.is_readable:
+            self._probe_at = None
+            return
+        if self._probe_at is None:
+            self._is_proven, self._probe_at = False, now + self._interval_s
+        if self._is_waiting:
+            return
+        if not self._is_proven:
+            self._submit(lambda token: ColdRead(token, ()), self._read, now)
+        elif now >= self._probe_at:
+            self._probe_at = now + self._interval_s
+            self._submit(lambda token: ColdProbe(token, is_routine=True), self._probed, now)
+
+    def _submit(self, command: Callable[[int], ColdCommand], finish: Finish, now: float) -> None:
+        self._is_waiting = True
+        self._queue.submit(command, finish, now, self._deadline_s)
+
+    def _read(self, outcome: ColdResult, now: float) -> None:
+        self._is_waiting = False
+        failure = outcome if isinstance(outcome, Failure) else None
+        is_busy = failure is not None and failure.kind is FailureKind.SHED
+        if self._probe_at is None or is_busy:
+            return
+        self._is_proven = True
+        self._recovery.reads_are_proven(COLD, failure, now)
+
+    def _probed(self, outcome: ColdResult, now: float) -> None:
+        self._is_waiting = False
+        if isinstance(outcome, ColdDone) and self._probe_at is not None:
+            self._recovery.write_succeeded(COLD)
+
+
+def probe_memory(store: EntryStore, place: int) -> Failure | None:
+    """Probe hot or warm, which answer at once."""
+    if place == HOT:
+        return _probe_hot(store.hot)
+    return _probe_warm(store.packed.warm, store.packed.packer)
+
+
+def _probe_hot(tier: HotTier) -> Failure | None:
+    if failure := tier.check_write((PROBE_VALUE,)):
+        return failure
+    row = tier.put(0, PROBE_KEY, 1, 0, NEVER, PROBE_VALUE, stamp=(0, 0))
+    found = tier.read(tier.entry(row))
+    tier.drop(row)
+    if isinstance(found, Failure):
+        return found
+    return None if found == PROBE_VALUE else _WRONG
+
+
+def _probe_warm(tier: WarmTier, packer: Packer) -> Failure | None:
+    record = Record(PROBE_KEY, 1, 0, PROBE_VALUE)
+    failure = tier.faults.on_write()
+    block = packer.pack([record])
+    plain = failure or tier.faults.on_read() or packer.unpack(block)
+    if isinstance(plain, Failure):
+        return plain
+    return None if record_at(plain, 0) == record else _WRONG

@@ -1,0 +1,42 @@
+"""An entry of the hot tier, and the places where entries can be."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.messages import Place
+from tiercluster.node.common.blocks import Record
+
+# Memory that an entry takes in addition to its key and value, as tracemalloc measures it over 200 k
+# entries (`benchmarks/policies.py --memory`), and the allocator's rounding.
+OVERHEAD_BYTES = 270
+NEVER = float("inf")
+UNCHECKED = -NEVER  # in place of the expiry of an entry that may have changed during a gap
+
+HOT, WARM, COLD, REMOTE = (int(p) for p in Place)
+GONE = -1  # the place of an entry that is in no tier
+# In a replica's answer: an earlier owner's write that the present one may never have seen.
+# A replica reads only its own tiers, so the number of REMOTE is free there.
+DIVERGENT = REMOTE
+PARTIAL = DIVERGENT + 1  # a divergent write that may be only some of a transaction
+
+
+class Entry(NamedTuple):
+    """A copy of one row of the hot tier. ``version`` changes with each write, and uniquely
+    identifies a value of the key. ``expires`` is in monotonic seconds."""
+
+    key: bytes
+    version: int
+    flags: int
+    expires: float
+    value: bytes
+
+    @property
+    def record(self) -> Record:
+        """The fields that the lower tiers store."""
+        return tuple.__new__(Record, (self.key, self.version, self.flags, self.value))
+
+    @property
+    def cost(self) -> int:
+        """The bytes that the tier counts for the entry."""
+        return len(self.value) + len(self.key) + OVERHEAD_BYTES

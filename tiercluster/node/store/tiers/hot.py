@@ -1,0 +1,225 @@
+"""The hot tier: entries in memory, as they were received.
+
+An entry is a row in a few columns, not an object: that saves 60 to 90 bytes each, and leaves the
+garbage collector nothing to track. `Directory` finds the row of a key.
+"""
+
+from __future__ import annotations
+
+import gc
+from array import array
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.settings import TierSettings
+
+from .entry import OVERHEAD_BYTES, Entry
+from .eviction import S3Fifo
+from .injected_faults import MemoryFaults
+from .warm import LARGEST_SHARE
+
+ROW_BYTES = 70  # stay allocated after an entry is removed
+FREE_ROWS = 1024  # this many unused rows are not charged
+
+Stamp = tuple[int, int]
+_TOO_LARGE = Failure(FailureKind.TOO_LARGE)
+
+CROWDED_KEYS = 8192  # in a slot; a walk hashes up to so many for a page
+BUCKET_KEYS = 1024  # a larger bucket is split
+DEALT_KEYS = 1000  # hashed in one step, also for splits: buckets fill up at about the same time
+KEPT_S = 30.0  # the buckets, after their last use
+
+
+class HotTier:
+    """The fields of `Entry` by row. ``policy`` has the keys and hands out the rows. A stamp is
+    (born, generation): the epoch (`replica_state`) and the tier's generation in which the entry was
+    stored. Many rows share one such pair. Row 0 stands for no entry."""
+
+    __slots__ = (
+        "_stamp",
+        "capacity",
+        "expires",
+        "faults",
+        "flags",
+        "largest",
+        "policy",
+        "stamps",
+        "values",
+        "versions",
+    )
+
+    def __init__(self, settings: TierSettings) -> None:
+        self.capacity = settings.capacity_bytes
+        self.largest = settings.capacity_bytes // LARGEST_SHARE
+        self.policy = S3Fifo()
+        self.faults = MemoryFaults(settings.deadline_s)
+        self.values: list[bytes] = []
+        self.versions, self.flags, self.expires = array("Q"), bytearray(), array("d")
+        self.stamps: list[Stamp] = []
+        self._stamp = 0, 0  # the latest
+        self._grow(1)
+
+    @property
+    def size_bytes(self) -> int:
+        return self.policy.size_bytes
+
+    @property
+    def spare_bytes(self) -> int:
+        """The memory held by unused rows, left over from a time with more entries."""
+        return max(0, len(self.values) - self.policy.count - FREE_ROWS) * ROW_BYTES
+
+    def entry(self, row: int) -> Entry:
+        key, version = self.policy.keys[row], self.versions[row]
+        fields = key, version, self.flags[row], self.expires[row], self.values[row]
+        return tuple.__new__(Entry, fields)  # half the time of a named tuple's own constructor
+
+    def check_write(self, values: Iterable[bytes]) -> Failure | None:
+        """Why these values cannot be `put`; None if they can."""
+        for value in values:
+            if len(value) > self.largest:
+                return _TOO_LARGE
+        return self.faults.on_write() if self.faults.is_on else None
+
+    def stamp(self, born: int, generation: int) -> Stamp:
+        """The pair for new entries, shared with the latest ones if it is theirs."""
+        if (born, generation) != self._stamp:
+            self._stamp = born, generation
+        return self._stamp
+
+    def put(
+        self,
+        row: int,
+        key: bytes,
+        version: int,
+        flags: int,
+        expires: float,
+        value: bytes,
+        stamp: Stamp,
+        proven: bool = False,
+    ) -> int:
+        """Overwrite the key's row, or fill a new one if ``row`` is 0; return it. ``proven``: as in
+        `S3Fifo.add`."""
+        values = self.values
+        if not row:
+            row = self.policy.add(key, len(key) + len(value) + OVERHEAD_BYTES, proven)
+            if row >= len(values):
+                self._grow(len(self.policy.keys) - len(values))
+        elif more_bytes := len(value) - len(values[row]):
+            self.policy.resize(row, more_bytes)
+        values[row] = value
+        self.versions[row], self.flags[row], self.expires[row] = version, flags, expires
+        self.stamps[row] = stamp
+        return row
+
+    def _grow(self, rows: int) -> None:
+        self.values += [b""] * rows
+        self.stamps += [self._stamp] * rows
+        for column in (self.versions, self.flags, self.expires):
+            column.extend([0] * rows)
+
+    def drop(self, row: int) -> None:
+        self.values[row] = b""
+        self.policy.remove(row)
+
+    def read(self, entry: Entry) -> bytes | Failure:
+        return self.faults.on_read() or entry.value
+
+
+class CrowdedRows(dict[bytes, int]):
+    """The hot keys of a slot that has very many, as under one hash tag, in buckets for a walk.
+
+    A walk goes by a hash of the keys, their *word*, and a dict has no such order. Hashing all keys
+    of a slot for each page would stall the node. So they are dealt into buckets by word once, over
+    many turns, and the buckets are kept true for as long as walks use them.
+
+    It maps keys to rows. Change it only by assignment and `pop`."""
+
+    def __init__(self, rows: dict[bytes, int], word_of: Callable[[bytes], int]) -> None:
+        super().__init__(rows)
+        self._word_of = word_of
+        # None while no walk is here. Unlike sets, the garbage collector skips dicts of bytes.
+        self._buckets: list[dict[bytes, None]] = []
+        self._firsts: list[int] = []  # the word at which each bucket begins
+        self._undealt: list[bytes] = []
+        self._is_used, self._kept_until = False, 0.0
+        # A young collection would walk all keys, however many they are by then. This makes the dict
+        # old while it is small, once for each slot.
+        gc.collect(1)
+
+    def __setitem__(self, key: bytes, row: int) -> None:
+        super().__setitem__(key, row)
+        if self._buckets:
+            self._deal(key)
+
+    def pop(self, key: bytes, *default: Any) -> Any:
+        if self._buckets:
+            self._buckets[self._index(self._word_of(key))].pop(key, None)
+        return super().pop(key, *default)
+
+    def bucket(self, words: range) -> tuple[Collection[bytes], range]:
+        """The bucket in which these words begin, and those of them that it covers. Both are empty
+        while the buckets are being made: ask again."""
+        self._is_used = True
+        if not self._buckets:
+            self._buckets = [{}]
+            self._firsts = [0]
+            self._undealt = list(self)
+        if self._undealt:
+            hashed = 0
+            while self._undealt and hashed < DEALT_KEYS:
+                hashed += self._deal(key) if (key := self._undealt.pop()) in self else 1
+            return (), words[:0]
+        at = self._index(words.start)
+        stop = min([words.stop, *self._firsts[at + 1 : at + 2]])
+        return self._buckets[at], range(words.start, stop)
+
+    def tidy(self, now: float) -> None:
+        if self._is_used:
+            self._is_used, self._kept_until = False, now + KEPT_S
+        elif self._buckets and now >= self._kept_until:
+            self._buckets = []
+            self._firsts = []
+            self._undealt = []
+
+    def _index(self, word: int) -> int:
+        return bisect_right(self._firsts, word) - 1
+
+    def _deal(self, key: bytes) -> int:
+        """Return how many keys it has hashed."""
+        at = self._index(self._word_of(key))
+        bucket = self._buckets[at]
+        bucket[key] = None
+        if len(bucket) <= BUCKET_KEYS:
+            return 1
+        words = dict(zip(bucket, map(self._word_of, bucket), strict=True))
+        middle = sorted(words.values())[len(words) // 2]
+        if lower := {key: None for key, word in words.items() if word < middle}:
+            self._buckets[at : at + 1] = lower, {key: None for key in bucket if key not in lower}
+            self._firsts.insert(at + 1, middle)
+        return len(words)
+
+
+def tidy_crowded(
+    by_slot: list[dict[bytes, int]], word_of: Callable[[bytes], int], now: float
+) -> None:
+    """Make slots ready as they become crowded, while that is a small copy; free unused buckets."""
+    if max(map(len, by_slot)) <= CROWDED_KEYS and CrowdedRows not in map(type, by_slot):
+        return  # as on most nodes; the loop takes much longer to find that out
+    for slot, rows in enumerate(by_slot):
+        if type(rows) is CrowdedRows:
+            rows.tidy(now)
+        elif len(rows) > CROWDED_KEYS:
+            by_slot[slot] = CrowdedRows(rows, word_of)
+
+
+def bucket_of(
+    by_slot: list[dict[bytes, int]], slot: int, words: range, word_of: Callable[[bytes], int]
+) -> tuple[Collection[bytes], range]:
+    """All keys of a slot and all these words; if it is crowded, `CrowdedRows.bucket`."""
+    if len(rows := by_slot[slot]) <= CROWDED_KEYS:
+        return rows, words
+    if not isinstance(rows, CrowdedRows):
+        rows = by_slot[slot] = CrowdedRows(rows, word_of)
+    return rows.bucket(words)

@@ -1,0 +1,163 @@
+"""Injected faults: what `fault inject` does to a tier, inside its own read and write path.
+
+A `FaultPlan` is carried out by `Faults` in the cold process, and by `MemoryFaults` in hot and warm.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from tiercluster.common.clock import monotonic
+from tiercluster.node.common.failures import Failure, FailureKind
+
+FAULT_KINDS = ("eio", "enospc", "slow", "corrupt", "hang")
+MAX_FAULT_MS = 10_000.0  # per I/O; a longer hang is the same as two in a row
+MAX_FAULT_FOR_MS = 300_000.0  # a longer fault has probably been forgotten
+DEFAULT_HANG_MS = 1000.0
+
+_FAILS_AS = {
+    "eio": FailureKind.IO_ERROR,
+    "enospc": FailureKind.NO_SPACE,
+    "slow": FailureKind.TIMEOUT,
+    "corrupt": FailureKind.CORRUPT,
+    "hang": FailureKind.TIMEOUT,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class FaultPlan:
+    """One fault. ``kind`` is one of FAULT_KINDS; ``ms`` is for slow and hang (default for hang: a
+    second); ``rate`` is the share of operations hit, 0 to 1; after ``for_ms`` the fault ends by
+    itself (0: when it is cleared). ValueError for anything else."""
+
+    kind: str
+    ms: float = 0.0
+    rate: float = 1.0
+    for_ms: float = 0.0
+
+    def __post_init__(self) -> None:
+        if self.kind not in FAULT_KINDS:
+            raise ValueError(f"unknown fault {self.kind!r}: use one of {', '.join(FAULT_KINDS)}")
+        if not 0 <= self.ms <= MAX_FAULT_MS:
+            raise ValueError(f"a fault takes 0 to {MAX_FAULT_MS:g} ms per operation")
+        if not 0 <= self.rate <= 1:
+            raise ValueError("the rate of a fault must be 0 to 1")
+        if not 0 <= self.for_ms <= MAX_FAULT_FOR_MS:
+            raise ValueError(f"a fault lasts at most {MAX_FAULT_FOR_MS / 1000:g} s")
+
+    def ends_at(self, now: float) -> float:
+        """When a fault that begins ``now`` ends, in seconds; inf: when it is cleared."""
+        return now + self.for_ms / 1000 if self.for_ms else math.inf
+
+    def hits(self, count: int) -> bool:
+        """Whether the operation with this number (from 0) is hit: evenly spread, always the same
+        ones."""
+        return int((count + 1) * self.rate) > int(count * self.rate)
+
+    @property
+    def delay_s(self) -> float:
+        """How long an operation that is hit is delayed."""
+        if self.kind == "hang":
+            return (self.ms or DEFAULT_HANG_MS) / 1000
+        return self.ms / 1000 if self.kind == "slow" else 0.0
+
+
+class Faults:
+    """The hook that a store calls before each I/O. ``sleep`` (seconds) delays an operation."""
+
+    def __init__(
+        self, sleep: Callable[[float], None], clock: Callable[[], float] = monotonic
+    ) -> None:
+        self._sleep = sleep
+        self._clock = clock
+        self._plan: FaultPlan | None = None
+        self._ends_at = math.inf
+        self._count = 0
+        self._spoils = False
+
+    @property
+    def plan(self) -> FaultPlan | None:
+        """The plan in force; None once its time is over."""
+        if self._plan is not None and self._clock() >= self._ends_at:
+            self.use(None)
+        return self._plan
+
+    def use(self, plan: FaultPlan | None) -> None:
+        """Use this plan from now on; None: no faults."""
+        self._plan = plan
+        self._ends_at = plan.ends_at(self._clock()) if plan is not None else math.inf
+        self._count = 0
+        self._spoils = False
+
+    def follow(self, other: Faults) -> None:
+        """Use the other's plan, until the same time."""
+        self.use(other.plan)
+        self._ends_at = other._ends_at
+
+    def before_io(self, *, writes: bool) -> None:
+        """Raise OSError, sleep, or do nothing, as the plan says."""
+        plan = self.plan
+        if plan is None:
+            return
+        self._spoils = plan.hits(self._count)
+        self._count += 1
+        if not self._spoils:
+            return
+        if plan.kind == "eio":
+            raise OSError(errno.EIO, os.strerror(errno.EIO) + " (injected)")
+        if plan.kind == "enospc" and writes:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC) + " (injected)")
+        if plan.delay_s:
+            self._sleep(plan.delay_s)
+
+    def after_read(self, value: bytes | memoryview) -> bytes | memoryview:
+        """The value as a faulty disk returns it: with ``corrupt`` one byte is wrong."""
+        if self._plan is None or self._plan.kind != "corrupt" or not self._spoils:
+            return value
+        return bytes((value[0] ^ 0xFF,)) + value[1:] if value else b"\0"
+
+
+class MemoryFaults:
+    """Decides which operations fail. A memory tier must not hold up the shard, so nothing sleeps:
+    an operation that would exceed the tier's deadline fails as if it had, and a faster one is left
+    alone."""
+
+    __slots__ = ("_count", "_deadline_s", "_ends_at", "_plan", "is_on")
+
+    def __init__(self, deadline_s: float) -> None:
+        self._deadline_s = deadline_s
+        self.use(None, 0.0)
+
+    def use(self, plan: FaultPlan | None, now: float) -> None:
+        """Use this plan from now on; None: no faults."""
+        self._plan = plan
+        self._ends_at = plan.ends_at(now) if plan is not None else math.inf
+        self._count = 0
+        self.is_on = plan is not None and not self._is_harmless(plan)
+
+    def tick(self, now: float) -> None:
+        """End the faults whose time is over."""
+        if now >= self._ends_at:
+            self.use(None, now)
+
+    def _is_harmless(self, plan: FaultPlan) -> bool:
+        return plan.kind in ("slow", "hang") and plan.delay_s < self._deadline_s
+
+    def on_read(self) -> Failure | None:
+        return self._next(spared="enospc") if self.is_on else None
+
+    def on_write(self) -> Failure | None:
+        return self._next(spared="corrupt") if self.is_on else None
+
+    def _next(self, spared: str) -> Failure | None:
+        plan = self._plan
+        if plan is None or plan.kind == spared:
+            return None
+        self._count += 1
+        if not plan.hits(self._count - 1):
+            return None
+        return Failure(_FAILS_AS[plan.kind], f"{plan.kind} (injected)")

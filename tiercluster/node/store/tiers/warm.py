@@ -1,0 +1,173 @@
+"""The warm tier: blocks in memory, compressed. Its oldest blocks are the next that go to disk."""
+
+from __future__ import annotations
+
+from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record, record_at
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.settings import TierSettings
+
+from .injected_faults import MemoryFaults
+
+BLOCK_BYTES = 8192  # of entries in a block, before compression
+BLOCK_OVERHEAD = 250  # memory per block, in addition to its data
+OPEN_OVERHEAD = 300  # memory per entry of the open block, in addition to its key and value
+LARGEST_SHARE = 16  # a value above capacity / LARGEST_SHARE is refused
+
+_NONE = Record(b"", 0, 0, b"")
+_TOO_LARGE = Failure(FailureKind.TOO_LARGE)
+
+
+class Numbers:
+    """Hands out the numbers of blocks, for all tiers."""
+
+    __slots__ = ("last",)
+
+    def __init__(self) -> None:
+        self.last = 0
+
+    def next(self) -> int:
+        self.last += 1
+        return self.last
+
+
+class Block:
+    """``count`` entries of ``raw_bytes`` in all. ``live`` has a bit for each that can still be
+    found, ``read`` for each that was read. ``data`` is empty while the block is open. ``large``
+    has a bit for each entry well above the mean size; they make up ``large_share`` / 256 of it.
+    ``version``: that of its first entry."""
+
+    __slots__ = ("count", "data", "large", "large_share", "live", "raw_bytes", "read", "version")
+
+    def __init__(self) -> None:
+        self.data = b""
+        self.count = self.live = self.read = self.raw_bytes = self.large = self.large_share = 0
+        self.version = 0
+
+
+class Blocks:
+    """Blocks in memory, ``by_number``, oldest first. New entries come into an open block, which is
+    packed when it is full; a large one gets a block of its own. An address is ``number << 6 |
+    ordinal``. ``count``: all entries in them; ``live``: those that can still be found."""
+
+    def __init__(self, packer: Packer, numbers: Numbers, block_bytes: int = BLOCK_BYTES) -> None:
+        self._packer = packer
+        self._block_bytes = block_bytes
+        self._numbers = numbers
+        self.by_number: dict[int, Block] = {}
+        self._open: list[Record] = []
+        self._number = 0  # of the open block
+        self._last_read, self._last_plain = 0, b""  # neighbours are often read together
+        self.count = self.live = 0
+        self.size_bytes = 0
+
+    def add(self, record: Record) -> int:
+        """Add an entry; return its address."""
+        size = len(record.key) + len(record.value)
+        if size >= self._block_bytes:
+            records, number = [], self._numbers.next()
+        else:
+            records = self._open
+            number = self._number = self._number or self._numbers.next()
+        if not records:
+            self.by_number[number] = Block()
+        block, ordinal = self.by_number[number], len(records)
+        records.append(record)
+        block.live |= 1 << ordinal
+        block.count += 1
+        block.raw_bytes += size
+        self.size_bytes += size + OPEN_OVERHEAD
+        self.count += 1
+        self.live += 1
+        if records is not self._open:
+            self._pack(block, records)
+        elif block.raw_bytes >= self._block_bytes or block.count == MAX_ENTRIES:
+            self.seal()
+        return number * MAX_ENTRIES + ordinal
+
+    def seal(self) -> None:
+        """Pack the open block. Released entries become empty placeholders."""
+        if self._open:
+            block = self.by_number[self._number]
+            records = [one if block.live >> at & 1 else _NONE for at, one in enumerate(self._open)]
+            self._open, self._number = [], 0
+            self._pack(block, records)
+
+    def _pack(self, block: Block, records: list[Record]) -> None:
+        self.size_bytes -= _size_of(block)
+        block.data, block.version = self._packer.pack(records), records[0].version
+        self.size_bytes += _size_of(block)
+        sizes = [len(key) + len(value) for key, _, _, value in records]
+        if max(sizes) > (least := 1.5 * sum(sizes) / len(sizes)):
+            large = {at: size for at, size in enumerate(sizes) if size > least}
+            block.large = sum([1 << at for at in large])
+            block.large_share = min(255, 256 * sum(large.values()) // sum(sizes))
+
+    def read(self, address: int) -> Record | Failure | None:
+        """The entry at this address, in a block that is here. A Failure if that is damaged."""
+        number, ordinal = divmod(address, MAX_ENTRIES)
+        if number == self._number:
+            return self._open[ordinal]
+        if number == self._last_read:
+            return record_at(self._last_plain, ordinal)
+        plain = self._packer.unpack(self.by_number[number].data)
+        if isinstance(plain, Failure):
+            return plain
+        self._last_read, self._last_plain = number, plain
+        return record_at(plain, ordinal)
+
+    def release(self, address: int) -> bool:
+        """Count an entry as dead; False if it was already. A block goes with its last entry."""
+        number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
+        block = self.by_number[number]
+        if not block.live & bit:
+            return False
+        block.live ^= bit
+        self.live -= 1
+        if not block.live:
+            self.remove(number)
+        return True
+
+    def remove(self, number: int) -> Block:
+        block = self.by_number.pop(number)
+        if number == self._number:
+            self._open, self._number = [], 0
+        if number == self._last_read:
+            self._last_read, self._last_plain = 0, b""
+        self.count -= block.count
+        self.live -= block.live.bit_count()
+        self.size_bytes -= _size_of(block)
+        return block
+
+    @property
+    def first(self) -> int:
+        """The number of the oldest block; without one, that of the next."""
+        return next(iter(self.by_number), self._numbers.last + 1)
+
+
+def _size_of(block: Block) -> int:
+    if block.data:
+        return len(block.data) + BLOCK_OVERHEAD
+    return block.raw_bytes + block.count * OPEN_OVERHEAD
+
+
+class WarmTier:
+    """The tier's limits, and its read and write path, where faults can be injected."""
+
+    def __init__(self, settings: TierSettings, blocks: Blocks) -> None:
+        self.capacity = settings.capacity_bytes
+        self.largest = settings.capacity_bytes // LARGEST_SHARE
+        self.faults = MemoryFaults(settings.deadline_s)
+        self.blocks = blocks
+
+    @property
+    def size_bytes(self) -> int:
+        return self.blocks.size_bytes
+
+    def store(self, record: Record) -> int | Failure:
+        """Add an entry; return its address."""
+        if len(record.value) > self.largest:
+            return _TOO_LARGE
+        return self.faults.on_write() or self.blocks.add(record)
+
+    def read(self, address: int) -> Record | Failure | None:
+        return self.faults.on_read() or self.blocks.read(address)

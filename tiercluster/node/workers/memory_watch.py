@@ -1,0 +1,78 @@
+"""Decides when a node returns fragmented memory to the system, and does that in short slices.
+
+    look --above the limit--> trim the heap --still above--> defragment, trim
+                                                             ^-- while that helps --'
+
+Neither step helps against a slow disk's buffers, or the arenas that CPython keeps. So the
+next try waits until a pause is over, or until hot has a very different number of entries: that
+is how a shift of their sizes shows. docs/decisions/0048-memory-after-a-shift.md
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+
+from tiercluster.node.store.entries.defrag import defragment
+from tiercluster.node.store.entries.store import EntryStore
+
+FACTOR = 1.15  # times hot and warm: their memory without fragmentation; the fixed part is measured
+SLACK_BYTES = 4 * 2**20  # for what a node allocates after its start, whatever it holds
+LOOK_S = 0.25
+SLICE_S, MAX_SLICE_S = 0.001, 0.004  # of work in one turn; more after a long turn
+REST_S = 0.002  # between two slices
+PAUSE_S = 10.0  # between two tries
+PAUSE_TIMES = 100  # after defragmenting: so many times as long as that took
+SHIFT_SHARE, SHIFT_ENTRIES = 1 / 16, 1000  # a change of hot by both ends the pauses
+GAIN_BYTES = 2 * 2**20  # a round that frees less is the last
+HEAP_TIMES = 4  # the limit: the span of addresses up to which the heap is trimmed here
+
+
+class MemoryWatch:
+    """``resident``: the bytes of the process, 0 if unknown. ``trim``: `heap.return_holes`. Call
+    `turn` at ``due``, in the thread that owns ``store``, between two steps of its core."""
+
+    def __init__(
+        self,
+        store: EntryStore,
+        resident: Callable[[], int],
+        trim: Callable[[int], Iterator[None]],
+        clock: Callable[[], float],
+    ) -> None:
+        self._store = store
+        self._resident, self._trim, self._clock = resident, trim, clock
+        tiers_bytes = store.hot.capacity + store.packed.warm.capacity
+        self._limit_bytes = resident() + SLACK_BYTES + int(FACTOR * tiers_bytes)
+        self._work: Iterator[None] | None = None
+        self._trim_at = self._defragment_at = self.due = clock()
+        self._spent_s = 0.0
+        self._entries = 0  # in hot, when the last try began
+
+    def turn(self) -> None:
+        now = self._clock()
+        until = now + min(SLICE_S + max(0.0, now - self.due) / 2, MAX_SLICE_S)
+        self._work = self._work or self._look(now)
+        for _ in self._work:
+            if (ended := self._clock()) >= until:
+                self._spent_s, self.due = self._spent_s + ended - now, ended + REST_S
+                return
+        self._work, self.due = None, now + LOOK_S
+
+    def _look(self, now: float) -> Iterator[None]:
+        entries = self._store.directory.count
+        if abs(entries - self._entries) > max(SHIFT_SHARE * self._entries, SHIFT_ENTRIES):
+            self._trim_at = self._defragment_at = now
+        if now >= self._trim_at and self._resident() > self._limit_bytes:
+            self._entries = entries
+            yield from self._trim(HEAP_TIMES * self._limit_bytes)
+            if now >= self._defragment_at:
+                yield from self._defragment()
+            self._trim_at = self._clock() + PAUSE_S
+
+    def _defragment(self) -> Iterator[None]:
+        before, self._spent_s = math.inf, 0.0
+        while self._limit_bytes < (size_bytes := self._resident()) < before - GAIN_BYTES:
+            before = size_bytes
+            yield from defragment(self._store)
+            yield from self._trim(HEAP_TIMES * self._limit_bytes)
+        self._defragment_at = self._clock() + PAUSE_TIMES * self._spent_s
