@@ -25,7 +25,8 @@ import pyarrow.parquet
 
 Use = Callable[[Any], Any]
 
-MAX_CELLS = 10**5  # an empty array or a range may have any shape, and is then expensive to use
+MAX_CELLS = 5000  # an empty array or a range may have any shape, and is then expensive to use
+MAX_SPARSE_SIDE = 10**5
 MAX_COLUMNS = 4  # of a table, that are also used one by one
 
 
@@ -50,7 +51,7 @@ def _tried(action: Use, value: Any) -> Any:
 
 def _is_expensive(library: str, value: Any) -> bool:
     if library == "scipy":  # it allocates by each side, and for the longest that fails at once
-        return any(MAX_CELLS < side < 2**30 for side in value.shape)
+        return any(MAX_SPARSE_SIDE < side < 2**30 for side in value.shape)
     return _cells(value) > MAX_CELLS
 
 
@@ -154,7 +155,7 @@ def _after_another_dictionary(column: Any) -> Any:
 
 
 def _is_dense_enough(array: Any) -> bool:
-    return _cells(array) <= 10 * MAX_CELLS
+    return _cells(array) <= 10 * MAX_SPARSE_SIDE
 
 
 _OF_ANY = (repr, str, copy.deepcopy, pickle.dumps, lambda one: one == copy.copy(one))
