@@ -269,7 +269,7 @@ class BatchedCalls(CachedCalls):
         self, batch: _Given, shared: Call, calls: list[Call], mode: str, total: int
     ) -> Procedure[list[Row]]:
         """Compute and store the items of these ``calls``."""
-        same = self._api, self._function, self._caching, self._keys
+        same = self._api, self._function, self._caching, self._keys, self._catalog
         loaders = [_ItemLoader(*same, call, self._ttl_s) for call in calls]
         steps = Lockstep(map(self._overwrite if mode == switches.REFRESH else self._fill, loaders))
         try:

@@ -14,6 +14,7 @@ import inspect
 import logging
 import math
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -48,12 +49,14 @@ from tiercluster.values.serialization import (
 )
 
 from . import switches
-from .default_keys import Call, tracking_of
+from .catalog import Catalog
+from .default_keys import Call, ImportedLate, tracking_of
 from .explanations import Explainer, Stored, preview
 from .files import Opened, note_inputs
 from .fingerprints import HashBy
 from .function_keys import FunctionKeys, KeyMaker, Version
 from .hits import Hits
+from .origins import globals_in, is_users
 from .outside import Dependency, NoValidator
 from .reports import RESULT_HEADINGS, CachedResult, Explanation, Table
 from .single_flight import (
@@ -248,9 +251,16 @@ class CachedCalls:
             if aged is not None:
                 self._hits.note(self._catalog.start, call.key)
                 return aged.value
+        fuller = yield from self._if_checkable(self._with_imports(call))
+        if fuller is not None and fuller.key != call.key:
+            note_inputs(fuller.files, fuller.absent)
+            return (yield from self._cached(fuller))
         yield from self._log_miss(call)
         loader = self._loader(call)
         return (yield from self._recorded(loader, load_missing(loader, self._lock, deadline)))
+
+    def _with_imports(self, call: Call) -> Procedure[Call]:
+        return _with_imports(self._keys, self._catalog, call)
 
     def _log_miss(self, call: Call) -> Procedure[None]:
         """The root logger's level does not turn this on, because it takes several requests."""
@@ -316,7 +326,9 @@ class CachedCalls:
 
     def _loader(self, call: Call) -> CallLoader:
         ttl_s = self._caching.fresh.lifetime_s(self._ttl_s, chance.random())
-        return CallLoader(self._api, self._function, self._caching, self._keys, call, ttl_s)
+        return CallLoader(
+            self._api, self._function, self._caching, self._keys, self._catalog, call, ttl_s
+        )
 
     def _recompute(self, call: Call) -> Procedure[Any]:
         return self._overwrite(self._loader(call))
@@ -361,6 +373,7 @@ class CachedCalls:
             return self._explainer.said("bypassed", f"caching is switched to {mode}")
         try:
             call = yield from _completed(self._keys, self._keys.call(args, kwargs))
+            call = yield from self._with_imports(call)
         except NoValidator as error:
             return self._explainer.said("bypassed", str(error))
         return (yield from self._explainer.explain(call))
@@ -549,6 +562,7 @@ class Run:
         if keys.default is not None:
             self._opened = keys.default.watch(call)
             keys.default.check_memos(call)
+        self._modules = sys.modules.copy() if call.awaited_modules else {}
 
     def watching(self) -> AbstractContextManager[None]:
         return self._opened.watching() if self._call.group else nullcontext()
@@ -561,6 +575,23 @@ class Run:
         after = yield from _completed(self._keys, default.after(self._call))
         default.check_files(self._call, after, self._opened)
         return after
+
+    def imported(self) -> list[str]:
+        """The user's modules that have been imported since it began, if it might import any."""
+        now = sys.modules.copy() if self._modules else {}
+        new = (name for name in now if name not in self._modules)
+        return [name for name in new if globals_in(now[name]) and is_users(now[name])]
+
+    def after_imports(self, late: ImportedLate) -> Procedure[Call]:
+        """For when `after` has raised ``late``: the call with the code that it has imported."""
+        if (default := self._keys.default) is None or not self._modules:
+            raise late
+        call, older = self._call, self._modules.values()
+        fuller = yield from _completed(self._keys, default.after_imports(call, late, older))
+        # Last, so that this also finds what has changed before the line above.
+        after = yield from _completed(self._keys, default.probed_again(call))
+        default.check_files(call, after, self._opened)
+        return fuller
 
 
 class CallLoader(ClaimedLoader):
@@ -578,20 +609,24 @@ class CallLoader(ClaimedLoader):
         function: Callable[..., Any],
         caching: Caching,
         keys: FunctionKeys,
+        catalog: Catalog,
         call: Call,
         ttl_s: float | None,
     ) -> None:
         tags, records_cost = keys.tags(call.args, call.kwargs), caching.fresh.early > 0
         super().__init__(api, call.key, function, ttl_s, tags, records_cost, caching.persist)
         self._caching, self._keys, self.call, self.subject = caching, keys, call, keys.name
+        self._catalog = catalog
 
     def value(self) -> Procedure[Any]:
-        """After a wait for the lock, look at the files again: if its holder has written any, the
-        result is under another key."""
-        if self.hold is not None and self.call.looks_outside:
+        """After a wait for the lock, look at the files again: if its holder has written any, or has
+        imported a module, the result is under another key."""
+        if self.hold is not None and (self.call.looks_outside or self.call.awaited_modules):
             with suppress(NoValidator):
                 call = self._keys.call(self.call.args, self.call.kwargs)
-                if (yield from _completed(self._keys, call)).key != self._key:
+                call = yield from _completed(self._keys, call)
+                call = yield from _with_imports(self._keys, self._catalog, call)
+                if call.key != self._key:
                     self._move_to(call)
                     if (found := (yield from self.api.cached(self.encoded_key))) is not None:
                         self.is_superseded = True
@@ -626,13 +661,25 @@ class CallLoader(ClaimedLoader):
 
     def _store_with_retries(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
         try:
-            after = yield from self._run.after()
+            after = yield from self._after_run()
             if after.key != self._key and not (yield from self._move_claim(after)):
                 return False
             return (yield from self._store_result(value, metadata, cost_s))
         except TierclusterError as error:
             self.why_unstored = str(error)  # the log has only the first error of a burst
             raise
+
+    def _after_run(self) -> Procedure[Call]:
+        try:
+            return (yield from self._run.after())
+        except ImportedLate as late:
+            if self._keys.default is not None and (modules := self._run.imported()):
+                call_id, ttl_s = (
+                    self._keys.default.imports_id(self.call),
+                    self.api.ttl_of(self._ttl),
+                )
+                yield from self._catalog.add_imports(call_id, modules, ttl_s)
+            return (yield from self._run.after_imports(late))
 
     def _store_result(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
         began_at = time.time()
@@ -664,6 +711,14 @@ def _completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:
     if not call.key and keys.default is not None:
         yield FileWork(partial(keys.default.complete, call))
     return call
+
+
+def _with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:
+    """The call after the imports that a run with its inputs has carried out; itself if none."""
+    if keys.default is None or not call.awaited_modules:
+        return call
+    noted = yield from catalog.imports(keys.default.imports_id(call))
+    return (yield from _completed(keys, keys.default.with_imports(call, noted)))
 
 
 def _false() -> Procedure[bool]:

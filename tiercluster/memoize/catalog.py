@@ -1,10 +1,12 @@
 """The catalog: a record of each result of a cached function, for listings and explanations.
 
-No hit depends on it, so any of its entries may be missing. They are in an internal namespace, under
-the function's namespace in hexadecimal, by which nodes check rights, and a hash of its name:
+Any of its entries may be missing; only for `Imports` does that cost a hit. They are in an internal
+namespace, under the function's namespace in hexadecimal, by which nodes check rights, and a hash of
+its name:
 
     NAMESPACE:FUNCTION:r{ARGUMENTS}:VERSION:INPUTS   a `Record`; empty once it was invalidated
     NAMESPACE:FUNCTION:vVERSION                      the `Symbols` of one version of the code
+    NAMESPACE:FUNCTION:iINPUTS                       the `Imports` of a call
     NAMESPACE:FUNCTION:hits, ...:saved               counters; the second is in microseconds
 
 Any writer can store any bytes here. So all entries are read by `_read`, and one counts as missing
@@ -112,6 +114,13 @@ class Symbols:
     digests: Digests
 
 
+@dataclass(frozen=True, slots=True)
+class Imports:
+    """The user's modules that one call has imported while it ran; see `imports`."""
+
+    modules: tuple[_Label, ...]
+
+
 def shortened(digests: Mapping[str, bytes]) -> Digests:
     """Enough of each fingerprint to tell that it has changed."""
     return tuple(
@@ -147,6 +156,26 @@ class Catalog:
             for write in writes:
                 write.is_costly, write.until = is_costly, now + MAX_WRITE_S
                 yield write
+
+    def add_imports(
+        self, call: str, modules: Sequence[str], ttl_s: float | None
+    ) -> Procedure[None]:
+        """``call``: from `DefaultKeys.imports_id`. ``ttl_s``: that of its result."""
+        data, kind = _packed(Imports(tuple(modules[:MAX_SYMBOLS]))), bytes((RAW | PERSISTENT,))
+        key, ttl_s = self._imports_key(call), _extended(ttl_s, BRIEFLY_KEPT_S)
+        write = StoreOp(Mode.SET, (key,), (data,), kind, ttl_s)
+        write.is_costly, write.until = True, monotonic() + MAX_WRITE_S
+        with suppress(TierclusterError):
+            yield write
+
+    def imports(self, call: str) -> Procedure[Sequence[str]]:
+        with suppress(TierclusterError):
+            (found,) = (yield from _read([self._imports_key(call)], _imports)).values()
+            return found.modules if found else ()
+        return ()
+
+    def _imports_key(self, call: str) -> bytes:
+        return _SPACE.encode_key(f"{self.start}i{call}")
 
     def invalidate(self, keys: Sequence[Key]) -> Procedure[None]:
         """Replace the records of these results, and so their previews, by a mark."""
@@ -324,7 +353,7 @@ def _extended(ttl_s: float | None, by_s: float) -> float | None:
     return None if ttl_s is None else min(ttl_s + by_s, MAX_TTL_S)
 
 
-def _packed(entry: Record | Symbols) -> bytes:
+def _packed(entry: Record | Symbols | Imports) -> bytes:
     return codec.dumps(codec.to_plain(entry))
 
 
@@ -351,6 +380,10 @@ def _record_or_mark(encoded_key: bytes, data: bytes | None) -> Record | bytes | 
 
 def _symbols(encoded_key: bytes, data: bytes | None) -> Symbols | None:
     return _unpacked(Symbols, data)
+
+
+def _imports(encoded_key: bytes, data: bytes | None) -> Imports | None:
+    return _unpacked(Imports, data)
 
 
 def _count(encoded_key: bytes, data: bytes | None) -> int:

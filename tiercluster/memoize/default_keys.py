@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from fnmatch import fnmatchcase
+from importlib import import_module
 from inspect import Parameter
 from types import MappingProxyType
 from typing import Any, Final
@@ -35,7 +36,7 @@ from .files import Named
 from .fingerprints import Description, HashBy, Labels
 from .imports import import_ahead
 from .models import torch_mode
-from .origins import checkout_of, innermost, is_users, module_name, portable
+from .origins import checkout_of, globals_in, innermost, is_users, module_name, portable
 from .outside import Dependency, Outside
 from .reach import INTROSPECTED, Reach, Tracking, UnknownVariable, log_parameters, reach_of
 
@@ -51,6 +52,17 @@ _warned: Recent[tuple[object, str], bool] = Recent(MAX_WARNINGS)
 _reported: Recent[object, tuple[frozenset[str], ...]] = Recent(MAX_WARNINGS)  # files, by warning
 # For each helper under `functools.cache`, the hashes of the inputs since it was last seen empty.
 _memo_inputs: WeakKeyDictionary[Any, Recent[object, bytes]] = WeakKeyDictionary()
+
+
+class ImportedLate(SerializationError):
+    """The function has imported code that its key lacks. ``changed``: the symbols that differ."""
+
+    def __init__(self, modules: Iterable[str], changed: Iterable[str]) -> None:
+        super().__init__(
+            f"it imported {listed(sorted(modules))} while it was running, so that code was not in "
+            "its key; move the import to the top of the module or of the cached function"
+        )
+        self.changed = frozenset(changed)
 
 
 class Call:
@@ -103,6 +115,12 @@ class Call:
         whole.absent = [path for call in calls for path in call.absent]
         whole.files = {path: one for call in reversed(calls) for path, one in call.files.items()}
         return whole
+
+    @property
+    def awaited_modules(self) -> set[str]:
+        """The user's modules that this call may import, if they can as well be imported before."""
+        names = {name for reach in self.reaches for name in reach.unimported}
+        return set() if names and any(one.prepares_imports for one in self.reaches) else names
 
     @property
     def reaches_tensors(self) -> bool:
@@ -211,17 +229,53 @@ class DefaultKeys:
         for path, with_directories in paths.items():
             held = files.contents(path, with_directories=with_directories)
             below = sorted((name[len(path) :], digest) for name, digest in held.items())
-            inputs[f"file {portable(path, self._checkout)}"] = digest_of(below)
+            inputs[self._file_label(path)] = digest_of(below)
             found |= held
         call.inputs, call.files = inputs, found
         call.absent = [path for path in paths if path not in found and not os.path.isdir(path)]
         return self._with_key(call)
+
+    def _file_label(self, path: str) -> str:
+        return f"file {portable(path, self._checkout)}"
 
     def _with_key(self, call: Call) -> Call:
         own = [reach.digest for reach in call.reaches[:1]]
         everything = digest_of([*own, sorted(call.inputs.items())])
         call.key = f"{call.group}:{call.version}:{everything.hex()}"
         return call
+
+    # --- imports that only some calls carry out (see `imports`) ---------------------------------
+
+    def imports_id(self, call: Call) -> str:
+        """The same for calls that import the same modules, also after an edit of those."""
+        sources = {self._file_label(path) for reach in call.reaches for path in reach.sources}
+        inputs = sorted(one for one in call.inputs.items() if one[0] not in sources)
+        return digest_of([call.version, inputs]).hex()
+
+    def with_imports(self, call: Call, noted: Sequence[str]) -> Call:
+        """Import the modules that such a call has imported before, and derive its key again. Only
+        those that its code names: any writer of the cache can forge a note."""
+        waiting = list(noted)
+        while name := next(filter(call.awaited_modules.__contains__, waiting), None):
+            waiting.remove(name)
+            with suppress(Exception):  # the function will find out
+                import_module(name)
+            call = self.call(call.args, call.kwargs)
+        return call
+
+    def after_imports(self, call: Call, late: ImportedLate, older: Iterable[object]) -> Call:
+        """The call with the modules that it has just imported. Raises ``late`` unless that is
+        certain to describe what the function has read. ``older``: the modules from before it."""
+        now, ids = self.call(call.args, call.kwargs), {id(globals_in(one)) for one in older}
+        importers = {label for reach in call.reaches for label in reach.importers}
+        differing = (label for label, _ in now.inputs.items() - call.inputs.items())
+        if (
+            late.changed <= importers
+            and all(label.startswith("code of ") for label in differing)
+            and all(one.adds_only_constants(call.reaches, ids) for one in now.reaches)
+        ):
+            return now
+        raise late
 
     # --- the items of a batched function --------------------------------------------------------
 
@@ -432,16 +486,16 @@ class DefaultKeys:
             changed = [f"variable {error.name}"]
         late = {name for reach in call.reaches for name in reach.unimported if name in sys.modules}
         if changed and late:
-            raise SerializationError(
-                f"it imported {listed(sorted(late))} while it was running, so that code was not in "
-                "its key; move the import to the top of the module or of the cached function"
-            )
+            raise ImportedLate(late, changed)
         if changed:
             raise SerializationError(
                 f"the {listed(changed)} changed while it was running; if that cannot change the "
                 "result, list the name in untracked="
             )
         self.current()  # warns about what the function has changed
+        return self.probed_again(call)
+
+    def probed_again(self, call: Call) -> Call:
         now = copy(call)
         if call.looks_outside:
             now.key, now.inputs = "", {**call.inputs, **self._probed(now)}

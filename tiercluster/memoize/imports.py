@@ -2,6 +2,15 @@
 
 An import runs code. So a module of the user's is imported ahead only if the call would import it
 anyway, and in the same surroundings. The reach follows only what has been imported.
+
+The bytecode tells what every call imports (`import_ahead`). Other imports, such as one under an
+``if``, are learned from a run:
+
+1. A call misses, and imports a module while it runs. The catalog notes that for its inputs.
+2. Another process misses with the same inputs, and finds the note. So its call would import that
+   module, too. It does so now, and derives the key again, with the module's code and variables.
+
+Counting the module by its source instead would overlook what it reads while it is imported.
 """
 
 from __future__ import annotations
@@ -25,6 +34,7 @@ MAX_WRAPPERS: Final = 50  # around one function
 # Calls that change the surroundings of an import: functions, and methods as of ``sys.path``.
 _SETTERS = ("putenv", "chdir", "seed", "load_dotenv")
 _MUTATORS = ("append", "insert", "extend", "update", "setdefault")
+_SOME_MODULE = ModuleType("unknown")
 
 
 def absolute_name(one: Import, known: dict[str, Any]) -> str:
@@ -59,6 +69,18 @@ def import_ahead(function: Any, leaves_out: Callable[..., bool]) -> list[str]:
     with suppress(_Prepares):
         ahead.follow(function, MAX_CALL_DEPTH)
     return ahead.warnings
+
+
+def may_prepare(function: FunctionType) -> bool:
+    """Whether any of its instructions may change the surroundings of an import."""
+    code, variables = analyze(function.__code__), _closure(function)
+    for one in code.imports:
+        module = sys.modules.get(one.module if one.is_from else one.module.partition(".")[0])
+        variables[one.variable] = globals_in(module).get("".join(one.path), _SOME_MODULE)
+    return any(
+        _prepares((function.__globals__ if use.is_global else variables).get(use.name), use)
+        for use in code.uses
+    )
 
 
 class _Prepares(Exception):

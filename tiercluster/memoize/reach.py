@@ -16,7 +16,7 @@ import os
 import re
 import sys
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from fnmatch import fnmatchcase
@@ -48,7 +48,7 @@ from .fingerprints import (
     own_attribute,
     type_structure,
 )
-from .imports import absolute_name, first_unimported, source_files
+from .imports import absolute_name, first_unimported, may_prepare, source_files
 from .origins import (
     checkout_of,
     file_of,
@@ -145,6 +145,7 @@ class _Variable(NamedTuple):
     definitions: Mapping[str, Any]
     paths: Sequence[str]
     has_tensors: bool
+    is_mutable: bool
 
 
 class _Context(NamedTuple):
@@ -201,6 +202,8 @@ class Reach:
         paths: The paths in the variables.
         directories: Those of the modules whose ``__file__`` the code reads.
         unimported: The user's modules that the code may import, and that nothing has imported yet.
+        sources: The files of those modules. They are among the ``paths``.
+        importers: The labels of the functions that may import them.
         outsides: The ``depends_on`` of the cached functions that were reached.
         warnings: What the code reads that is not in ``symbols``.
         unseen_defaults: The same for the root's defaults, by parameter. They matter only if used.
@@ -222,6 +225,9 @@ class Reach:
         self.paths: set[str] = set()
         self.directories: set[str] = set()
         self.unimported: set[str] = set()
+        self.sources: set[str] = set()
+        self.importers: set[str] = set()
+        self._functions: list[FunctionType] = []
         self.outsides: list[Outside] = []
         self.warnings: list[str] = []
         self.unseen_defaults: dict[str, str] = {}
@@ -277,6 +283,25 @@ class Reach:
             with suppress(UnknownVariable):  # this reach has warned of it
                 found[memo] = reach_of(memo.__wrapped__, tracking, checkout_of(memo)).digest
         return found
+
+    @cached_property
+    def prepares_imports(self) -> bool:
+        """Whether an import before the call might give another module than one during it."""
+        return any(map(may_prepare, self._functions))
+
+    def adds_only_constants(self, known: Sequence[Reach], older: Collection[int]) -> bool:
+        """Whether nothing can have changed the inputs that are here and not in ``known``, since
+        their modules were imported. ``older``: the ids of the globals of all earlier modules."""
+        places = {one.place for reach in known for one in reach._variables.values()}
+        for one in self._variables.values():
+            owner, name = one.place
+            is_setting = owner in older and not one.definitions  # another thread may assign it
+            may_change = one.is_mutable or is_setting or self._assigned.get(name)
+            if name and may_change and one.place not in places:
+                return False
+        paths = self.sources.union(*(reach.paths for reach in known))
+        outsides = [one for reach in known for one in reach.outsides]
+        return self.paths <= paths and all(one in outsides for one in self.outsides)
 
     def changed_by_itself(self) -> frozenset[tuple[int, str]]:
         """The places of the variables that are as this very code has left them. A change by other
@@ -421,9 +446,9 @@ class Reach:
                 self.unseen_defaults[name] = warning
             elif context.unknown is Unknown.WARN:
                 self.warnings.append(warning)
-        return _Variable(
-            place, id(value), digest, reading.definitions, reading.paths, reading.has_tensors
-        )
+        is_mutable = reading.is_volatile or not reading.guards.is_empty
+        found = reading.definitions, reading.paths, reading.has_tensors
+        return _Variable(place, id(value), digest, *found, is_mutable)
 
     def _before_own_change(self, label: str, variable: _Variable) -> _Variable:
         change, name = _own_changes.get(variable.place), variable.place[1]
@@ -497,6 +522,7 @@ class Reach:
         if not is_users(function):
             return self._library_function(label, function, code, context)
         context = context.but(Unknown.WARN) if context.unknown is Unknown.PASS else context
+        self._functions.append(function)
         words = code.mentioned | {use.name for use in code.uses if use.is_global}
         self.mentioned |= code.mentioned | (words & EXISTENCE_TESTS)
         self.mentioned.update(name for name, by in INTROSPECTED.items() if words.intersection(by))
@@ -602,7 +628,9 @@ class Reach:
         if is_own and (unimported := first_unimported(name, one)):
             self._guards.expect(partial(sys.modules.get, unimported), None)
             self.unimported.add(unimported)
-            self.paths.update(source_files(unimported))  # an edit may mend an import that fails
+            self.importers.add(self._visiting)
+            self.sources.update(source_files(unimported))  # an edit may mend an import that fails
+            self.paths |= self.sources
             return
         # The function may yet find a missing module, by adding to `sys.path`.
         for watched in (package, name) if is_own else (package,):

@@ -90,6 +90,10 @@ class Guards:
         for name, column in vars(other).items():
             vars(self)[name] += column
 
+    @property
+    def is_empty(self) -> bool:
+        return not (self._getters or self._views)
+
     def hold(self) -> bool:
         try:
             return (

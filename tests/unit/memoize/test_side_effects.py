@@ -61,11 +61,46 @@ def test_a_module_that_the_call_may_not_need_is_not_imported_and_still_counts(
         assert app.RUNS in ([0], [])
         app.RUNS.clear()
         assert [app.f(1), app.f(1), app.f(1)] == [n] * 3
-        assert app.RUNS == [1, "import", 1]
+        assert app.RUNS.count("import") == 1
+        assert app.RUNS.count(1) <= (1 if kind in LEARNED else 2)
 
 
-def test_a_call_that_has_imported_a_module_says_why_it_is_not_stored(project: Project) -> None:
-    app = with_rates(project, program(*SOMETIMES["branch"]), 1)
+METHOD = "class Rates:\n def get(self):\n  import rates\n  return rates.N"
+LEARNED = {
+    **{kind: SOMETIMES[kind] for kind in ("branch", "early return", "helper", "submodule")},
+    "loop": ("", "for _ in range(x):\n  import rates\n  return rates.N"),
+    "method": (METHOD, "return Rates().get() if x else None"),
+}
+
+
+@pytest.mark.parametrize("kind", LEARNED)
+def test_a_call_that_imports_a_module_hits_in_the_next_process(project: Project, kind: str) -> None:
+    for n, runs in ((1, [1, "import"]), (1, ["import"]), (2, ["import", 1]), (2, ["import"])):
+        app = with_rates(project, program(*LEARNED[kind]), n)
+        assert app.f(0) is None
+        assert "import" not in app.RUNS
+        app.RUNS.clear()
+        assert (app.f(1), app.RUNS) == (n, runs)
+
+
+def test_what_such_a_module_reads_while_it_is_imported_counts(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    others = {"rates.py": "import os\nN = os.environ['RATE']"}
+    for rate in "112":
+        monkeypatch.setitem(os.environ, "RATE", rate)
+        assert project.load(program(*SOMETIMES["branch"]), others).f(1) == rate
+
+
+def test_a_result_is_not_stored_for_a_state_that_the_call_has_made(project: Project) -> None:
+    body = "if x:\n  import rates\n  seen = rates.SEEN\n  seen.append(x)\n  return len(seen)"
+    app = project.load(program("", body), {"rates.py": "SEEN = []"})
+    assert [app.f(1), app.f(1)] == [1, 2]
+
+
+def test_a_call_that_prepares_for_an_import_says_why_it_is_not_stored(project: Project) -> None:
+    body = "import sys\n sys.path.extend(())\n import rates\n return rates.N"
+    app = with_rates(project, program("", body), 1)
     app.f(1)
     del sys.modules["rates"]
     assert "it imported rates while it was running" in str(app.f.explain(1))
@@ -94,7 +129,10 @@ def test_a_module_is_not_imported_before_the_function_has_prepared_for_it(
 ) -> None:
     monkeypatch.setitem(os.environ, "MODE", "before")
     source = program("import os", "os.environ['MODE'] = 'set'\n import mode\n return mode.MODE")
-    assert project.load(source, {"mode.py": "import os\nMODE = os.environ['MODE']"}).f() == "set"
+    for _ in range(2):
+        os.environ["MODE"] = "before"
+        app = project.load(source, {"mode.py": "import os\nMODE = os.environ['MODE']"})
+        assert app.f() == "set"
 
 
 def test_an_edit_counts_that_mends_an_import(project: Project) -> None:
