@@ -2,7 +2,7 @@
 
 A node's data directory, a cold tier's directory and a ``disk_cache`` each have a file ``formats``:
 
-    {"blocks": 1, "index": 1, ...}
+    {"blocks": 1, "index": 2, ...}
 
 It is read before anything else there, so its name and syntax must never change. No format depends
 on the version of the wire protocol. Before you raise a number, read
@@ -22,7 +22,7 @@ FORMATS: Final[Mapping[str, int]] = {
     "blocks": 1,  # node/cold/log.py, node/common/blocks.py
     "copies": 1,  # large/disk_cache.py
     "hashes": 1,  # node/store/entries/key_hashes.py, and their secret in the map
-    "index": 1,  # node/cold/directory.py, node/cold/marker.py, node/maintenance/restart.py
+    "index": 2,  # node/cold/directory.py, node/cold/marker.py, node/maintenance/restart.py
     "ledger": 1,  # node/cold/ledger.py, node/store/ledger/; its header has the format of the index
     "map": 1,  # tiermap/*encoding.py, node/workers/saved_map.py
     "parts": 1,  # large/part_files.py
@@ -30,26 +30,33 @@ FORMATS: Final[Mapping[str, int]] = {
     "shards": 1,  # cli/run/machine.py
     "values": 1,  # values/, large/parts.py: keys and their slots, encodings, envelopes, manifests
 }
+# The oldest versions that can be read. No release wrote the ones before them.
+OLDEST_FORMATS: Final[Mapping[str, int]] = {"index": 2}
 FORMATS_FILE: Final = "formats"
 MAX_FILE_BYTES: Final = 4096  # that are read
 
 
-class NewerFormat(OSError):
-    """A newer release has written the directory, so this one must not change anything in it."""
+class UnreadableFormat(OSError):
+    """This release cannot read the directory, so it must not change anything in it."""
 
 
 def check_formats(directory: str | os.PathLike[str]) -> Mapping[str, int]:
-    """Return the recorded versions, without changing anything. NewerFormat if this release cannot
-    read one of them, another OSError if the disk fails."""
+    """Return the recorded versions, without changing anything. UnreadableFormat if this release
+    cannot read one of them, another OSError if the disk fails."""
     found = _read(os.path.join(directory, FORMATS_FILE))
     for name, version in found.items():
         # Files of an unknown kind cannot just be ignored. They would miss this release's writes,
         # and the newer release would trust them when it returns.
         if version > FORMATS.get(name, 0):
             ours = f"reads up to {FORMATS[name]}" if name in FORMATS else "does not know it"
-            raise NewerFormat(
+            raise UnreadableFormat(
                 f"it was written by a newer tiercluster (format {name!r} is at version {version}, "
                 f"and this release {ours}): upgrade tiercluster, or use another directory"
+            )
+        if version < OLDEST_FORMATS.get(name, 0):
+            raise UnreadableFormat(
+                f"it was written by a development version of tiercluster (format {name!r} is at "
+                f"version {version}), which no release reads: empty it, or use another directory"
             )
     return found
 

@@ -10,7 +10,7 @@ from tiercluster.common.formats import (
     FORMATS,
     FORMATS_FILE,
     MAX_FILE_BYTES,
-    NewerFormat,
+    UnreadableFormat,
     check_formats,
     record_formats,
 )
@@ -19,7 +19,15 @@ from tiercluster.common.formats import (
 @pytest.mark.parametrize("text", ['{"map": 99}', '{"something new": 1}'])
 def test_a_higher_version_or_an_unknown_format_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / FORMATS_FILE).write_text(text)
-    with pytest.raises(NewerFormat, match="upgrade tiercluster"):
+    with pytest.raises(UnreadableFormat, match="upgrade tiercluster"):
+        record_formats(tmp_path)
+    assert (tmp_path / FORMATS_FILE).read_text() == text
+
+
+def test_a_format_that_was_never_released_is_refused(tmp_path: Path) -> None:
+    text = '{"index": 1, "map": 1}'
+    (tmp_path / FORMATS_FILE).write_text(text)
+    with pytest.raises(UnreadableFormat, match=r"development version.*empty it"):
         record_formats(tmp_path)
     assert (tmp_path / FORMATS_FILE).read_text() == text
 
