@@ -212,7 +212,9 @@ class ShardCore:
             if now >= self._ownership.agreed_at:
                 self.engine.replica_state.dedup_window.owners_agreed(now)
             self._report_serving(now)
-            self._subscribers.push_quorum(self._lease.has_lost_quorum(now), now)
+            # In a stop of the whole cluster the leases end too, but the map says why.
+            is_planned = self.view.map.is_stopped and self.engine.shutdown.is_begun
+            self._subscribers.push_quorum(self._lease.has_lost_quorum(now) and not is_planned, now)
         if now >= self._next_stats:
             self._next_stats = now + STATS_PERIOD_S
             self._count_caps()

@@ -26,12 +26,12 @@ from tiercluster.cluster.protocol.messages import (
     Store,
     Subscribe,
 )
-from tiercluster.node.common.messages import ConsensusReport, ServingChanged
+from tiercluster.node.common.messages import ConsensusReport, ServingChanged, StopServing
 from tiercluster.node.peers.membership.serving_lease import ELECTION_S
 from tiercluster.node.shard import core, retries
 from tiercluster.node.shard.events import PeerReplied, Requested, TurnBegan, TurnEnded
 from tiercluster.node.shard.retries import RequestDedup, SavedAnswer
-from tiercluster.tiermap import Member, TierMap, decode_delta, decode_map, patch
+from tiercluster.tiermap import ClusterStop, Member, TierMap, decode_delta, decode_map, patch
 
 
 def store(value: bytes) -> Store:
@@ -217,6 +217,20 @@ def test_a_node_in_a_minority_tells_its_subscribers() -> None:
         said.append(update.has_lost_quorum)
         world.pass_by(0.1)
     assert (said[0], said[-1]) == (False, True)
+
+
+@pytest.mark.parametrize("is_stopping", [True, False], ids=["stopping", "started alone"])
+def test_a_stopped_cluster_lacks_its_quorum_only_at_the_next_start(is_stopping: bool) -> None:
+    world = CoreWorld(replace(WITH_N2, stop=ClusterStop(since=WITH_N2.version)))
+    if is_stopping:
+        world.step(StopServing(5.0))
+    world.step(ConsensusReport(None, False, True, ""))
+    for _ in range(round(ELECTION_S * 20)):
+        world.pass_by(0.1)
+    world.step(Requested(b"c", Request(Kind.SUBSCRIBE, 1, 0, 0, CLIENT, False, Subscribe(0))))
+    update = world.replies[b"c", 1].fields
+    assert isinstance(update, MapUpdate)
+    assert update.has_lost_quorum is not is_stopping
 
 
 def test_a_voter_that_is_not_in_the_map_reports_whom_it_waits_for() -> None:
