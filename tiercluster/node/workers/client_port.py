@@ -32,7 +32,7 @@ from tiercluster.node.access.shares import holding_more
 from tiercluster.node.settings import NodeSettings
 
 from .direct_port import ID_BYTES
-from .peer_links import tune
+from .peer_links import SEND_MESSAGES, tune
 from .poller import Poller
 from .resources import REMEDY, client_places
 
@@ -72,6 +72,9 @@ class ClientPort:
         self.socket = router = context.socket(zmq.ROUTER)
         self._server_key = keys.server if keys else None
         tune(router, self._server_key)
+        # ZeroMQ learns that messages have left a queue only in steps of half its length. So a queue
+        # of SEND_MESSAGES would drop answers of a client that waits for just over half as many.
+        router.sndhwm = 2 * SEND_MESSAGES
         router.routing_id = settings.id.encode()  # see `PeerLinks`
         router.router_mandatory = True  # else it drops an answer to a full queue in silence
         router.copy_threshold = 0

@@ -22,7 +22,7 @@ from tiercluster.node.access.rights import Rights
 from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers import client_port
-from tiercluster.node.workers.peer_links import tune
+from tiercluster.node.workers.peer_links import SEND_MESSAGES, tune
 from tiercluster.node.workers.poller import Poller
 
 SERVER, WEB, CI = (KeyPair(*zmq.curve_keypair()) for _ in range(3))
@@ -126,6 +126,22 @@ def test_at_a_full_port_the_application_with_most_connections_gives_way(
         assert list(map(has_room, own)) == [True, True, True, False]
     assert has_room(connect(WEB))
     assert connections.hung_up == 1
+
+
+@pytest.mark.parametrize("taken", [100, 127, 255])
+def test_the_queue_of_a_connection_takes_all_its_answers_however_many_went_before(
+    stack: ExitStack, taken: int
+) -> None:
+    router = World(stack).port.socket
+    router.bind("inproc://port")  # so the client reads from the port's own queue
+    client = stack.enter_context(router.context.socket(zmq.DEALER))
+    client.rcvhwm, client.routing_id = 1, b"client"
+    client.connect("inproc://port")
+    for count in taken, SEND_MESSAGES:
+        router.poll(0)
+        for _ in range(count):
+            send_frames(router, [b"client", b"answer"])
+        assert [client.recv() for _ in range(count)] == [b"answer"] * count
 
 
 def test_routing_ids_differ_between_processes(stack: ExitStack) -> None:
