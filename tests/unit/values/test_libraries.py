@@ -123,8 +123,11 @@ def test_sparse_indices_that_point_outside_are_not_read(layout, indexes):
 
 def test_only_a_sparse_array_without_duplicates_may_be_flagged_as_canonical():
     sparse = pytest.importorskip("scipy.sparse")
-    repeated = sparse.coo_array(([1, 2, 3], ([0, 1, 0], [1, 0, 1])))
-    assert_unread(repeated, {3: True}, "has duplicates")
+    folded = sparse.coo_array(numpy.ones((4, 2)))
+    folded.row = folded.row // 2  # which leaves the flag
+    assert folded.has_canonical_format
+    assert not back(folded).has_canonical_format
+    assert back(folded).toarray().tolist() == folded.toarray().tolist()
     unsorted = sparse.dok_array((2, 2))
     unsorted[1, 0] = unsorted[0, 1] = 1
     assert back(unsorted.tocoo()).has_canonical_format == unsorted.tocoo().has_canonical_format

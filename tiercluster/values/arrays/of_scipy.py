@@ -60,9 +60,8 @@ def _decode(
     # The constructor may have narrowed the dtype of the indexes. After `_check`, no value changes.
     vars(array).update(zip(_INDEXES[kind._format], held, strict=True), maxprint=maxprint)
     if kind._format == "coo":
-        if is_canonical and _has_duplicates(indexes):
-            raise ValueError("a sparse array is flagged as canonical, but has duplicates")
-        array.has_canonical_format = is_canonical
+        # A false flag is no reason to refuse an array: assigning to ``row`` or ``col`` leaves it.
+        array.has_canonical_format = is_canonical and not _has_duplicates(indexes)
     return array
 
 
