@@ -53,7 +53,7 @@ def checked_text(text: Any, max_chars: int = MAX_NAME_CHARS) -> str:
     raise ValueError(f"{start!r}... has more than {max_chars} characters; store it as a string")
 
 
-_DIVIDED_UNIT = re.compile(r"([Mm]8|datetime64|timedelta64)\[[^\[\],]*/")
+_DIVIDED_UNIT = re.compile(r"([Mm]8|datetime64|timedelta64)\[[^\[\],]*/(?![A-Za-z])")  # not km/h
 
 
 def check_dtype_names(text: str) -> None:

@@ -325,12 +325,14 @@ def test_a_decimal_whose_scale_is_beyond_the_tables_of_arrow_is_refused(scale):
         read(named("pyarrow.Table", SECTION), stream(table))
 
 
-@pytest.mark.parametrize("name", ["M8[s/0]", r"\u006d8[s\/0]", r"datetime64\u005Bs\u002f0]"])
+@pytest.mark.parametrize(
+    "name", ["M8[s/0]", r"M8[s/\t-0]", r"\u006d8[s\/0]", r"datetime64\u005Bs\u002f0]"]
+)
 def test_metadata_for_pandas_names_no_dtype_that_numpy_crashes_on(name):
     table = pyarrow.table({"a": [1]}, metadata={"pandas": f'{{"numpy_type": "{name}"}}'})
     with pytest.raises(SerializationError, match="divides its unit"):
         read(named("pyarrow.Table", SECTION), stream(table))
-    zoned = pyarrow.table(pandas.DataFrame({"m8 [km/h]": BERLIN}, BERLIN))
+    zoned = pyarrow.table(pandas.DataFrame({"Flow M8[l/s]": BERLIN}, BERLIN))
     assert_same(back(zoned), zoned)
 
 
