@@ -735,9 +735,6 @@ _ROWS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", 
 _COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"
 _SIZES = "size_bytes", "live_bytes", "ahead_bytes", "longest", "segments"
 _FIGURES = *_SIZES, "count", "first", "oldest", "hand"
-# Two keys of the saved index. Their spelling belongs to the format, and is not the glossary's.
-_LEAVES = "parts"  # the leaves of the packed index
-_PARTS = "files"  # the parts of large values
 
 
 def saved(
@@ -772,10 +769,10 @@ def saved(
             "last": packed.numbers.last,
             "figures": [getattr(disk, name) for name in _FIGURES],
             "columns": list(map(len, table)),
-            _LEAVES: {
+            "leaves": {
                 slot: list(map(_leaf_header, leaves)) for slot, leaves in index.leaves.items()
             },
-            _PARTS: store.parts.saved(),
+            "parts": store.parts.saved(),
             "dead": list(map(_leaf_header, dead)),
             "column_bytes": sum([len(column) * column.itemsize for column in columns]),
         }
@@ -793,7 +790,7 @@ def _head(
         "holding": holding,
         "commits": (0, 0),
         "rows": store.ledger.row_count,
-        "unsettled": _plain_unreplicated(unreplicated),
+        "unreplicated": _plain_unreplicated(unreplicated),
         "version": store.directory.version,
         "ledger_shift": store.ledger.index.shift_s,
         "marks": [(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
@@ -820,7 +817,7 @@ def _unreplicated_in(data: bytes, wall: WallClock, now: float) -> Unreplicated:
     """Read the unreplicated changes from a saved index, with expiry times on this process's
     clock."""
     shift_s = wall.shift_s(Stamp(*_leading_item(data, "stamp")), now)
-    plain, _ = _leading_item(data, "unsettled")
+    plain = _leading_item(data, "unreplicated")
     return [
         (
             source,
@@ -854,9 +851,9 @@ def unpacked(store: EntryStore, data: bytes, ledger: FoundLedger | None = None) 
     grows with the number of entries, so that it can be done before the node joins."""
     stream = BytesIO(data)
     found: Unpacked = cbor2.CBORDecoder(stream).decode()
-    rows = found.get(_PARTS, ledger and ledger.parts)
-    found[_PARTS] = PartTable(ColdTier(0))
-    found[_PARTS].restore(rows)
+    rows = found.get("parts", ledger and ledger.parts)
+    found["parts"] = PartTable(ColdTier(0))
+    found["parts"].restore(rows)
     if "columns" not in found:  # the header of the ledger
         return found
     stream.seek(len(data) - found["column_bytes"])
@@ -868,8 +865,8 @@ def unpacked(store: EntryStore, data: bytes, ledger: FoundLedger | None = None) 
     for column, rows in zip(table, found["columns"], strict=True):
         fill(column, rows)
     found["columns"] = table
-    found[_LEAVES] = {
-        slot: [_leaf(one, fill) for one in its] for slot, its in found[_LEAVES].items()
+    found["leaves"] = {
+        slot: [_leaf(one, fill) for one in its] for slot, its in found["leaves"].items()
     }
     found["dead"] = [_leaf(plain, fill) for plain in found["dead"]]
     return found
@@ -889,12 +886,12 @@ def restore(
     translates expiry times (`WallClock.shift_s`).
     """
     store.directory.version = max(store.directory.version, found["version"])
-    has_entries = has_ledger or any(slot in slots for slot in found.get(_LEAVES, ()))
-    if not (has_entries or found[_PARTS]) or store.packed.numbers.last:
+    has_entries = has_ledger or any(slot in slots for slot in found.get("leaves", ()))
+    if not (has_entries or found["parts"]) or store.packed.numbers.last:
         return False
     if "columns" in found:
         _restore_log(store.packed, found, shift_s)
-    store.parts.take_over(found[_PARTS])
+    store.parts.take_over(found["parts"])
     store.packed.disk.restored()
     for prefix, covered, version in found["marks"]:
         store.clears.add(Mark(prefix, bytearray(covered), version))
@@ -912,7 +909,7 @@ def _restore_log(packed: PackedEntries, found: Unpacked, shift_s: float) -> None
     for name, column in zip(_COLUMNS, found["columns"], strict=True):
         setattr(disk, name, column)
     index.shift_s = found["shift"] + shift_s
-    index.leaves = found[_LEAVES]
+    index.leaves = found["leaves"]
     index.count = sum(len(leaf.words) for leaves in index.leaves.values() for leaf in leaves)
     packed.unreleased += found["dead"]
 
@@ -924,14 +921,13 @@ def _plain_holding(holding: Holding) -> tuple[object, ...]:
     return encode_map(holding.map), holding.incarnation, plain, holding.entries
 
 
-def _plain_unreplicated(unreplicated: Unreplicated) -> tuple[object, ...]:
+def _plain_unreplicated(unreplicated: Unreplicated) -> list[object]:
     """Convert unreplicated changes for CBOR; `_unreplicated_in` is the inverse."""
 
     def plain(op: Op) -> tuple[object, ...]:
         return tuple(op._replace(value=bytes(op.value)))
 
-    changes = [(source, list(map(plain, ops)), clear) for source, ops, clear in unreplicated]
-    return changes, ()  # the format of the index has a second item here, which is unused
+    return [(source, list(map(plain, ops)), clear) for source, ops, clear in unreplicated]
 
 
 def _leaf_header(leaf: Leaf) -> tuple[object, ...]:
