@@ -14,6 +14,16 @@ from contextlib import suppress
 _ROOT = os.path.abspath(os.path.join(__file__, "../../.."))  # contains the package tiercluster
 
 
+def interpreter() -> str:
+    """The path of this Python. In a frozen program, or under uWSGI, `sys.executable` is not it, and
+    would start the program again."""
+    own = sys.executable or ""
+    is_python = os.path.basename(own).lower().startswith("python") and not hasattr(sys, "frozen")
+    if is_python and os.path.exists(own):
+        return own
+    return f"{sys.base_exec_prefix}/bin/python{sys.version_info.major}.{sys.version_info.minor}"
+
+
 def python_command(*arguments: str) -> tuple[str, ...]:
     """The command for this interpreter; run it with `python_environment`."""
     return sys.executable, "-P", *(["-s"] if sys.flags.no_user_site else []), *arguments

@@ -26,6 +26,7 @@ from contextlib import suppress
 from typing import Final
 
 from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of
+from tiercluster.common.interpreter import interpreter
 from tiercluster.common.recent import Recent
 
 from .hashing_process import Answer, framed, receive
@@ -149,7 +150,7 @@ class _Hasher:
 def _spawn(descriptor: int) -> int:
     """Start the process in a group of its own, which ctrl-c does not reach, and return its id. This
     neither copies the program's memory, nor runs its handlers for a fork."""
-    python = _interpreter()
+    python = interpreter()
     environment = {
         name: value
         for name, value in os.environ.items()
@@ -166,15 +167,6 @@ def _spawn(descriptor: int) -> int:
         ],
         setpgroup=0,
     )
-
-
-def _interpreter() -> str:
-    """In a frozen program, or under uWSGI, `sys.executable` would start the program again."""
-    own = sys.executable or ""
-    is_python = os.path.basename(own).lower().startswith("python") and not hasattr(sys, "frozen")
-    if is_python and os.path.exists(own):
-        return own
-    return f"{sys.base_exec_prefix}/bin/python{sys.version_info.major}.{sys.version_info.minor}"
 
 
 @atexit.register
