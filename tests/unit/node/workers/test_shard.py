@@ -5,6 +5,8 @@ from __future__ import annotations
 import queue
 import time
 from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -37,9 +39,9 @@ def bad_replies(report: ShardReport) -> int | None:
     return dict(report.counters).get("bad_replies") if isinstance(report, ShardStats) else None
 
 
-def test_malformed_replies_of_a_peer_are_counted() -> None:
+def test_malformed_replies_of_a_peer_are_counted(tmp_path: Path) -> None:
     reports: queue.SimpleQueue[ShardReport] = queue.SimpleQueue()
-    worker = ShardWorker(settings(), "t", reports.put)
+    worker = ShardWorker(replace(settings(), data=tmp_path), "t", reports.put)
     with zmq.Context() as context, context.socket(zmq.ROUTER) as peer:
         peer.linger = 0
         peer.routing_id = b"n2"
@@ -57,9 +59,9 @@ def test_malformed_replies_of_a_peer_are_counted() -> None:
 
 
 @pytest.mark.slow
-def test_a_broken_invariant_ends_the_shard_without_a_clean_close() -> None:
+def test_a_broken_invariant_ends_the_shard_without_a_clean_close(tmp_path: Path) -> None:
     reports: list[ShardReport] = []
-    worker = ShardWorker(settings(), "t", reports.append)
+    worker = ShardWorker(replace(settings(), data=tmp_path), "t", reports.append)
     with patch.object(SlotOwnership, "use_map", side_effect=InvariantError("epochs rise")):
         worker.start()
         worker.orders.tell(UseMap(MapState(TierMap("c", 1, 1))))
