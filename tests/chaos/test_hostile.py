@@ -104,6 +104,7 @@ def framed(payload: bytes) -> list[bytes]:
     ]
 
 
+@pytest.mark.slow
 def test_a_pickle_on_any_port_is_never_loaded(cluster: ClusterUnderTest, tmp_path: Path) -> None:
     evidence = tmp_path / "exploded"
     payload = pickle.dumps(Bomb(evidence))
@@ -118,12 +119,14 @@ def test_a_pickle_on_any_port_is_never_loaded(cluster: ClusterUnderTest, tmp_pat
     assert cluster.status()["quorum"] is True
 
 
+@pytest.mark.slow
 def test_the_malicious_pickle_runs_its_code_when_it_is_loaded(tmp_path: Path) -> None:
     evidence = tmp_path / "exploded"
     pickle.loads(pickle.dumps(Bomb(evidence)))
     assert evidence.exists()
 
 
+@pytest.mark.slow
 def test_a_node_off_loopback_without_keys_does_not_start_and_says_how_to_make_them(
     tmp_path: Path,
 ) -> None:

@@ -107,6 +107,7 @@ def run(tmp_path: Path, seed: int, seconds: float, scenario: str) -> None:
     assert clash is None, f"{clash}\n{history.before(clash)}"
 
 
+@pytest.mark.slow
 def test_the_history_is_linearizable_with_one_fault_at_a_time(tmp_path: Path) -> None:
     run(tmp_path, 1, 0.0, "linearizable_fast")
 

@@ -142,6 +142,7 @@ def test_all_keys_are_rotated_and_no_call_fails(
         late.get("kept")
 
 
+@pytest.mark.slow
 def test_a_revoked_key_loses_its_open_connections(
     cluster: ClusterUnderTest, keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +187,7 @@ def test_a_call_says_when_only_its_node_rejects_the_key(
         assert client.get(served) == 1
 
 
+@pytest.mark.slow
 def test_the_key_of_a_stolen_voter_is_revoked_without_a_restart(tmp_path: Path) -> None:
     with with_keys(tmp_path) as cluster:
         cluster.wait_until_stable()
@@ -209,6 +211,7 @@ def test_the_key_of_a_stolen_voter_is_revoked_without_a_restart(tmp_path: Path) 
             assert client.get("k") == 1
 
 
+@pytest.mark.slow
 def test_keys_that_cannot_be_read_change_nothing(cluster: ClusterUnderTest, keys: Path) -> None:
     file = keys / "nodes" / "n2.key"
     good = file.read_bytes()

@@ -125,6 +125,7 @@ OF_TEXT = [
 MAY_BE_EMPTY = {"--namespace", "--http", "--redis"}  # none of it
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("command", "flag"), OF_TEXT, ids=" ".join)
 def test_an_empty_argument_is_wrong_usage(
     run: Run, command: str, flag: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -42,6 +42,7 @@ def test_a_client_over_the_connection_limit_is_told_why_and_served_once_others_l
             wait_until(lambda: client.set("k", 1), "there is room")
 
 
+@pytest.mark.slow
 def test_a_flood_of_connections_to_the_raft_port_leaves_the_node_alive(tmp_path: Path) -> None:
     """It accepts 256, so that descriptors remain for the node's files."""
     with ClusterUnderTest(tmp_path, nodes=1) as cluster, ExitStack() as others:

@@ -49,6 +49,7 @@ def lose_etcd(cluster: ClusterOnEtcd, traffic: Traffic, out_s: float) -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_nodes_go_on_while_etcd_is_away_and_decide_once_it_is_back(tmp_path: Path) -> None:
     with ClusterOnEtcd(tmp_path) as cluster:
         cluster.wait_until_stable()

@@ -251,6 +251,7 @@ def test_a_verb_has_the_outcome_of_the_table(verb: str, row: str, column: str) -
     judge(verb, row, column, CELLS[verb, row, column], is_alone=False)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("verb", "row", "column"), ALONE_CELLS, ids=["-".join(cell) for cell in ALONE_CELLS]
 )

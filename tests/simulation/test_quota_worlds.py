@@ -10,6 +10,6 @@ from .plan import FIRST_KEYED_SEED, plan_of, quotas_plan
 from .world import World
 
 
-@pytest.mark.parametrize("seed", seeds(1, 12, FIRST_KEYED_SEED))
+@pytest.mark.parametrize("seed", seeds(0, 12, FIRST_KEYED_SEED))
 def test_the_promises_hold_under_quotas(seed: int) -> None:
     World(seed, False, quotas_plan(plan_of(seed))).run()

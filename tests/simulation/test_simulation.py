@@ -21,7 +21,7 @@ from .plan import plan_of
 from .run import KINDS
 from .world import World
 
-QUICK_KINDS = ("crashes", "large", "transactions")
+QUICK_KINDS = ("crashes", "large")
 ONCE_FAILED = [  # docs/simulation.md has the causes
     ("large", 85000669),
     ("many", 91001870),

@@ -46,6 +46,7 @@ def texts(cluster: StagedCluster) -> list[str]:
     return [one.text for one in findings(cluster.view()) if one.kind not in OF_LAYOUT]
 
 
+@pytest.mark.slow
 def test_status_has_a_line_for_each_machine_with_its_zone_and_sums(run: Run) -> None:
     lines = run("status").out.splitlines()
     assert len(lines) == 7

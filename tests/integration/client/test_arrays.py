@@ -2,12 +2,14 @@
 
 import numpy
 import pandas
+import pytest
 
 from tests.harness.cluster import wait_until
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
 
 
+@pytest.mark.slow
 def test_a_function_of_a_frame_runs_once_for_equal_frames(cluster, namespace):
     runs = []
     with Client(cluster.addresses, namespace=namespace, timeout=WAIT_TIMEOUT_S) as client:

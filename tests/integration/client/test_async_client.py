@@ -131,6 +131,7 @@ def test_a_value_that_cannot_be_read_does_not_swallow_a_cancellation(triple: Ser
     run(triple, test, on_error="miss")
 
 
+@pytest.mark.slow
 def test_the_deadline_holds_beside_calls_that_are_answered(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         good, bad = triple.key_of("n1"), triple.key_of("n2")

@@ -226,6 +226,7 @@ def test_the_command_lists_and_prunes_what_processes_have_left(
     assert row.split()[1:4] == ["year=2026", "6", "B"]
 
 
+@pytest.mark.slow
 def test_a_batched_method_stores_small_and_large_items_for_both_clients(
     cache: Client, cluster_address: str, namespace: str
 ) -> None:

@@ -118,6 +118,7 @@ def test_files_and_unpickled_clients_share_the_copy(
     assert len(downloads) == 1
 
 
+@pytest.mark.slow_after_first
 def test_no_copy_outlives_its_value(reader: Any, make: Make, tmp_path: Path) -> None:
     writer = make()
     for end, after in (
@@ -221,6 +222,7 @@ def test_a_read_succeeds_if_the_directory_is_removed_under_a_download_that(
     assert (blocking.get("k"), blocking.stats().swallowed) == (LARGE, FAILED_ONCE if fails else {})
 
 
+@pytest.mark.slow
 def test_more_reads_than_there_are_threads_for_files_take_turns(
     blocking: Client, triple: ServedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,6 +273,7 @@ def test_a_loop_over_more_than_fits_stays_within_the_size_and_still_hits(
     assert len(downloads) < 3 * len(keys)
 
 
+@pytest.mark.slow
 def test_a_value_above_the_size_evicts_nothing(blocking: Client, tmp_path: Path) -> None:
     blocking.set("huge", LARGE * 11)
     assert (blocking.get("k"), blocking.get("huge")) == (LARGE, LARGE * 11)

@@ -124,6 +124,7 @@ def eventually(call: Callable[[], object]) -> object:
             assert time.monotonic() < until
 
 
+@pytest.mark.slow
 def test_a_client_does_not_follow_one_member_into_a_new_cluster(triple: ServedCluster) -> None:
     """The client has spoken to nobody else so far; the other two of its cluster live, but are slow
     to greet it."""

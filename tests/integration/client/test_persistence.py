@@ -63,6 +63,7 @@ def test_each_call_follows_its_argument_or_else_its_client(
         assert client.get("a") == client.gets("a").value == "v"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("persist", [None, False])
 def test_large_values_are_persistent_unless_that_is_turned_off(
     caller: Client, persist: bool | None

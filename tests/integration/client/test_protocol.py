@@ -125,6 +125,7 @@ def test_more_keys_than_a_message_takes_are_split(triple: ServedCluster) -> None
     assert max(asked) <= 10_000
 
 
+@pytest.mark.slow
 def test_threads_share_a_client(triple: ServedCluster, caller: Client) -> None:
     wrong: list[Any] = []
 
@@ -175,6 +176,7 @@ def test_a_closed_client_raises(triple: ServedCluster) -> None:
         client.get("k")
 
 
+@pytest.mark.slow
 def test_the_deadline_of_a_clear_ends_its_counting(single: ServedCluster) -> None:
     """Each request is answered in time, but the counting never ends."""
     single["n1"].script(Kind.DELETE_PREFIX, lambda _: (Status.OK, Count(1, 1), b""))

@@ -468,6 +468,7 @@ def test_the_size_of_a_disk_is_asked_for_once_under_each_map(three: Nodes) -> No
     assert asked_after_a_write() == 2
 
 
+@pytest.mark.slow
 def test_a_full_disk_evicts_whole_values_even_if_their_parts_came_mixed(make: Make) -> None:
     one = make(nodes=1, replicas=1, cold_bytes=4 * MiB)
     opened = [one.run(files.open_file(one.api, f"k{n}", "wb", None, (), 0)) for n in range(10)]

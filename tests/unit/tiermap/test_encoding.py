@@ -98,6 +98,7 @@ facts = st.tuples(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(texts, texts, st.floats(0, 1e10), st.integers(0, MAX_COUNT), st.lists(facts, max_size=5))
 def test_a_command_within_the_limits_comes_back_as_it_was(

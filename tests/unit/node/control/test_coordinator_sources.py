@@ -317,6 +317,7 @@ def test_a_hand_over_waits_for_parts_while_they_become_fewer(left: int) -> None:
     assert world.logged("others_may_lack_parts") == ([{"parts": left}] if left else [])
 
 
+@pytest.mark.slow
 def test_a_hand_over_goes_on_while_the_others_complete_slots() -> None:
     world = stopping_while_n2_lacks(300, 200, 100, 100)
     assert not world.of(StopServing)
@@ -350,6 +351,7 @@ def test_an_abandoned_voter_yields_to_its_successor_however_it_learns_of_the_rec
     assert "another n1 is now running at elsewhere:7701" in str(world.logged("superseded"))
 
 
+@pytest.mark.slow
 def test_slots_gained_and_lost_again_do_not_prolong_a_hand_over() -> None:
     assert stopping_while_n2_lacks(5, 6, 5).logged("others_lack_copies")
 
@@ -374,6 +376,7 @@ def test_a_hand_over_waits_for_as_long_as_a_member_that_lacks_copies_has_its_dis
     assert world.logged("others_lack_copies")
 
 
+@pytest.mark.slow
 def test_a_hand_over_does_not_wait_for_a_drained_disk_if_this_node_has_none() -> None:
     world = stopping_while_n2_lacks(700)
     for node in ("n1", "n2"):

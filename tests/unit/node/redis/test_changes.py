@@ -178,6 +178,7 @@ def test_a_batch_that_is_too_large_to_be_atomic_changes_nothing(
     assert world.play("DBSIZE") == 0
 
 
+@pytest.mark.slow
 def test_ten_thousand_increments_of_one_counter_are_one_request(world: RedisWorld) -> None:
     assert world.batch(*["INCR k"] * 10_000, "EXPIRE k 9") == [*range(1, 10_001), 1]
     assert (len(world.core.replies), world.queue.held_bytes) == (1, 0)

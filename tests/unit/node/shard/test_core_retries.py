@@ -332,6 +332,7 @@ def test_a_retry_is_unknown_once_a_read_has_adopted_a_divergent_write(counts: bo
     assert status(again) is Status.UNKNOWN_OUTCOME
 
 
+@pytest.mark.slow
 def test_thousands_of_divergent_writes_are_adopted_without_stalling_the_shard() -> None:
     """The yardstick is the time for as many values that are not divergent."""
     table = holders(map_of(1, N1, N2, N3, replicas=3))

@@ -86,6 +86,7 @@ def in_all_tiers() -> Filled:
     return world
 
 
+@pytest.mark.slow
 def test_entries_in_all_tiers_are_counted_exactly_and_their_bytes_within_4_percent() -> None:
     world = in_all_tiers()
     world.assert_near(entries=0, size=0.04)
@@ -115,6 +116,7 @@ def test_requests_that_follow_each_other_closely_do_not_all_cause_a_count() -> N
     assert usage.held[0].entries == census.QUICK_BURST
 
 
+@pytest.mark.slow
 def test_the_next_process_finds_the_names_on_the_disk() -> None:
     world = in_all_tiers()
     stop(world)
@@ -187,6 +189,7 @@ def test_the_error_of_a_sample_among_many_namespaces_and_expired_rows(
     assert held[b"b"].size_bytes == pytest.approx(4000 * 910, rel=0.15)
 
 
+@pytest.mark.slow
 def test_countless_namespaces_are_summed_up_and_the_large_one_is_still_named(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -225,6 +228,7 @@ def test_a_count_waits_until_the_ledger_is_read_back(monkeypatch: pytest.MonkeyP
     assert not world.counted().is_lacking
 
 
+@pytest.mark.slow
 def test_a_tier_that_is_out_is_not_read_and_the_count_says_that_it_lacks_entries() -> None:
     world = in_all_tiers()
     world.fail(Tier.COLD)
@@ -235,6 +239,7 @@ def test_a_tier_that_is_out_is_not_read_and_the_count_says_that_it_lacks_entries
     assert 0 < sum(one.entries for one in report.held) < len(world.sizes)
 
 
+@pytest.mark.slow
 def test_a_name_that_could_not_be_read_is_found_by_a_later_count() -> None:
     world = in_all_tiers()
     world.cold.failing = FailureKind.IO_ERROR

@@ -196,6 +196,7 @@ def limit_large(nodes: Nodes, values: float) -> None:
     nodes.cluster.commit(LimitNamespace(id=str(size), by="", namespace=b"", limit_bytes=size))
 
 
+@pytest.mark.slow
 def test_large_values_make_way_for_those_of_their_namespace_by_worth(make: Make) -> None:
     nodes = make()
     other = Api(nodes.api.options, OTHER, Swallowed())

@@ -64,6 +64,7 @@ def test_the_content_security_policy_allows_only_this_node(address: str) -> None
             assert answer.headers["X-Content-Type-Options"] == "nosniff"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("query", ["", "?since=x", "?since=-1", "?since=" + "9" * 900, "?since=²"])
 def test_an_invalid_query_string_still_gets_the_document(address: str, query: str) -> None:
     quoted = urllib.request.quote(query, safe="?=-")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 from dataclasses import replace
 
+import pytest
+
 from tiercluster.tiermap import (
     MAX_EVENTS,
     MAX_OUTCOMES,
@@ -72,6 +74,7 @@ def test_the_time_of_a_command_goes_into_its_event_only() -> None:
     assert late.events[-1].time == 1e9
 
 
+@pytest.mark.slow
 def test_events_and_outcomes_are_bounded_and_the_oldest_go_first() -> None:
     state = WORLD
     rounds = max(MAX_EVENTS, MAX_OUTCOMES) // 2 + 5

@@ -65,6 +65,7 @@ def test_a_tier_that_comes_back_with_its_entries_needs_no_backfill() -> None:
     assert sum(node.counter("backfilled_entries") for node in cluster.nodes.values()) < 10
 
 
+@pytest.mark.slow
 def test_an_owner_without_room_backfills_one_replica_from_the_other() -> None:
     cluster, values = backfilled(count=400)
     cluster.change("n3", state=NodeState.DOWN)
@@ -77,6 +78,7 @@ def test_an_owner_without_room_backfills_one_replica_from_the_other() -> None:
     assert list(cluster.incomplete) == ["n1"]
 
 
+@pytest.mark.slow
 def test_a_loss_during_a_backfill_is_not_covered_by_it() -> None:
     cluster, values = backfilled()
     cluster.recover("n2", Tier.COLD)
@@ -157,6 +159,7 @@ def test_a_replica_with_too_many_marks_slows_prefix_deletes(
     assert cluster.ask("n1", DeletePrefix(key("p"), 0))[0] is Status.OK
 
 
+@pytest.mark.slow
 def test_a_backfill_does_not_overwrite_a_write_made_while_it_read_the_key() -> None:
     cluster, values = backfilled()
     cluster.recover("n2", Tier.COLD)
@@ -168,6 +171,7 @@ def test_a_backfill_does_not_overwrite_a_write_made_while_it_read_the_key() -> N
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
 
 
+@pytest.mark.slow
 def test_a_disk_that_was_replaced_by_an_empty_one_is_noticed_by_the_next_write() -> None:
     cluster, values = backfilled()
     cluster["n1"].cold.blocks.clear()
@@ -218,6 +222,7 @@ def drained(cluster: Cluster) -> list[str]:
     return [node.name for node in nodes if any(type(r) is DrainDone for r in node.reports)]
 
 
+@pytest.mark.slow
 def test_a_disk_is_drained_only_when_the_others_are_complete() -> None:
     cluster, values = backfilled()
     cluster.fail("n2", Tier.COLD)
@@ -318,6 +323,7 @@ def test_memory_that_was_out_when_its_drain_began_is_moved_once_it_is_back(tier:
     assert "n1" not in {node for node, _ in cluster.lacking(values)}
 
 
+@pytest.mark.slow
 def test_two_drains_do_not_rely_on_each_other() -> None:
     cluster, values = backfilled()
     for node in ("n2", "n1"):

@@ -232,6 +232,7 @@ def test_a_disk_that_fails_during_the_check_is_backfilled() -> None:
     cluster.finish()
 
 
+@pytest.mark.slow
 def test_a_check_does_not_make_up_for_a_disk_that_is_lost_before_the_rest_is_sent() -> None:
     cluster = Returning(count=48)
     cluster.values |= cluster.fill(cluster.mine[::4] + cluster.mine[1::4], 2 * MiB)
@@ -266,6 +267,7 @@ def test_a_value_that_another_replica_has_not_confirmed_is_sent_as_a_change() ->
     assert cluster["n2"].counter("backfilled_entries") > 0
 
 
+@pytest.mark.slow
 def test_a_second_stop_in_the_middle_keeps_the_disk() -> None:
     cluster = Returning()
     cluster.holds = lambda message: keeps(message) and message.fields.node == "n2"  # type: ignore[attr-defined]

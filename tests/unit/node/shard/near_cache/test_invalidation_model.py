@@ -6,6 +6,7 @@ values kept, as by a client that gets every invalidation at once.
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import invariant, rule
 
@@ -84,4 +85,4 @@ NearCopiesAgainstHistories.TestCase.settings = settings(
     stateful_step_count=30,
     suppress_health_check=list(HealthCheck),
 )
-TestNearCopiesAgainstHistories = NearCopiesAgainstHistories.TestCase
+TestNearCopiesAgainstHistories = pytest.mark.slow(NearCopiesAgainstHistories.TestCase)

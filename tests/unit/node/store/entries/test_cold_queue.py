@@ -267,6 +267,7 @@ def test_a_large_value_on_its_way_to_the_disk_holds_up_no_other_write() -> None:
     assert world.store("small", b"v")
 
 
+@pytest.mark.slow
 def test_bulk_reads_stay_queued_for_as_long_as_the_disk_answers() -> None:
     world, count = only(Tier.COLD), 25 * PORTION
     keys = tuple(map(key, range(count)))

@@ -100,6 +100,7 @@ def test_what_a_shrunk_disk_evicts_is_read_from_a_replica_and_later_copied_back(
     assert read_through(world, range(130)) == 130
 
 
+@pytest.mark.slow
 def test_a_bulk_load_is_admitted() -> None:
     world = selective(World())
     write(world, range(5000, 5080))
