@@ -50,12 +50,13 @@ from tiercluster.values.serialization import (
 
 from . import switches
 from .catalog import Catalog
-from .default_keys import Call, ImportedLate, tracking_of
+from .default_keys import Call, ImportedLate, listed, tracking_of
 from .explanations import Explainer, Stored, preview
 from .files import Opened, note_inputs
 from .fingerprints import HashBy
 from .function_keys import FunctionKeys, KeyMaker, Version
 from .hits import Hits
+from .imports import Workers
 from .origins import globals_in, is_users
 from .outside import Dependency, NoValidator
 from .reports import RESULT_HEADINGS, CachedResult, Explanation, Table
@@ -563,6 +564,7 @@ class Run:
             self._opened = keys.default.watch(call)
             keys.default.check_memos(call)
         self._modules = sys.modules.copy() if call.awaited_modules else {}
+        self._workers = Workers() if any(one.unimported for one in call.reaches) else None
 
     def watching(self) -> AbstractContextManager[None]:
         return self._opened.watching() if self._call.group else nullcontext()
@@ -574,7 +576,21 @@ class Run:
             return self._call
         after = yield from _completed(self._keys, default.after(self._call))
         default.check_files(self._call, after, self._opened)
+        self._check_imports(after)
         return after
+
+    def _check_imports(self, call: Call) -> None:
+        """SerializationError if the function may have run a module that is still not imported."""
+        has_workers = self._workers is not None and self._workers.have_existed()
+        for reach in call.reaches:
+            failed = reach.unimported & self._opened.imports
+            unseen = failed or (reach.delegated if has_workers else ())
+            if names := sorted(name for name in unseen if name not in sys.modules):
+                what = "it has failed to import" if failed else "a worker may have imported"
+                raise SerializationError(
+                    f"{what} {listed(names)}, so that code is not in its key; move the import to "
+                    f"the top of the module, or accept this with untracked=['{names[0]}.*']"
+                )
 
     def imported(self) -> list[str]:
         """The user's modules that have been imported since it began, if it might import any."""
@@ -591,6 +607,7 @@ class Run:
         # Last, so that this also finds what has changed before the line above.
         after = yield from _completed(self._keys, default.probed_again(call))
         default.check_files(call, after, self._opened)
+        self._check_imports(fuller)
         return fuller
 
 

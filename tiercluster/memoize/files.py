@@ -53,7 +53,9 @@ _PARTITIONS = ("", "*=*/", "*=*/*=*/", "*=*/*=*/*=*/")
 _QUOTED = re.compile(r"'([^'\n]{1,255}\.\w{2,8})'")  # a file in a query
 _PLACEHOLDER = re.compile(r"\{[^{}]*\}|%\d*[sd]")
 _LISTINGS = ("os.listdir", "os.scandir")
-_EVENTS = frozenset(("open", "os.rename", "sqlite3.connect", "pickle.find_class", *_LISTINGS))
+_EVENTS = frozenset(
+    ("open", "import", "os.rename", "sqlite3.connect", "pickle.find_class", *_LISTINGS)
+)
 
 _watching: ContextVar[tuple[Opened, ...]] = ContextVar("tiercluster_opened", default=())
 
@@ -109,6 +111,7 @@ class Opened:
 
     Attributes:
         unpickled: The module and name of the classes and functions that pickles have referred to.
+        imports: The modules that Python has begun to import.
         is_incomplete: There were more than `MAX_OPENED` files.
     """
 
@@ -120,6 +123,7 @@ class Opened:
         self._appended: set[str] = set()
         self._sought: set[str] = set()
         self.unpickled: set[tuple[str, str]] = set()
+        self.imports: set[str] = set()
         self._named = [(one, stamps) for one in named if (stamps := one.stamps())]
 
     @contextmanager
@@ -283,6 +287,10 @@ def _install_hook() -> None:
 
 def _audit(event: str, details: tuple[Any, ...]) -> None:
     if event not in _EVENTS or not (watching := _watching.get()):
+        return
+    if event == "import":
+        for opened in watching:
+            opened.imports.add(details[0])
         return
     if event == "pickle.find_class":
         new = [opened for opened in watching if details not in opened.unpickled]

@@ -10,7 +10,8 @@ The bytecode tells what every call imports (`import_ahead`). Other imports, such
 2. Another process misses with the same inputs, and finds the note. So its call would import that
    module, too. It does so now, and derives the key again, with the module's code and variables.
 
-Counting the module by its source instead would overlook what it reads while it is imported.
+Counting the module by its source instead would overlook what it reads while it is imported. For
+that reason no result is stored if such an import has failed, or may have happened in a worker.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec, resolve_name
+from multiprocessing import process
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
@@ -60,6 +62,22 @@ def source_files(name: str) -> list[str]:
         if (spec := find_spec(name)) and spec.has_location and spec.origin:
             return [spec.origin]
     return []
+
+
+class Workers:
+    """Tells whether this process has had workers since now: those of `multiprocessing`, on which
+    `concurrent.futures`, joblib and PyTorch build."""
+
+    def __init__(self) -> None:
+        self._were_alive, self._made = self._state()
+
+    def have_existed(self) -> bool:
+        return self._were_alive or self._state()[1] != self._made
+
+    @staticmethod
+    def _state() -> tuple[bool, str]:
+        # A pool in a ``with`` leaves no trace but in the counter that numbers the processes.
+        return bool(process.active_children()), repr(vars(process).get("_process_counter"))
 
 
 def import_ahead(function: Any, leaves_out: Callable[..., bool]) -> list[str]:

@@ -202,6 +202,7 @@ class Reach:
         paths: The paths in the variables.
         directories: Those of the modules whose ``__file__`` the code reads.
         unimported: The user's modules that the code may import, and that nothing has imported yet.
+        delegated: Those of them that code other than the root imports, maybe in a worker.
         sources: The files of those modules. They are among the ``paths``.
         importers: The labels of the functions that may import them.
         outsides: The ``depends_on`` of the cached functions that were reached.
@@ -225,6 +226,7 @@ class Reach:
         self.paths: set[str] = set()
         self.directories: set[str] = set()
         self.unimported: set[str] = set()
+        self.delegated: set[str] = set()
         self.sources: set[str] = set()
         self.importers: set[str] = set()
         self._functions: list[FunctionType] = []
@@ -544,7 +546,7 @@ class Reach:
             list(self._closure(label, function, code.uses, context)),
             [self._global(known, use, context) for use in code.uses if use.is_global],
             [self._global(known, use, context) for use in _in_queries(function, words)],
-            [list(self._imported(known, one, code, context)) for one in code.imports],
+            [list(self._imported(function, one, code, context)) for one in code.imports],
         ]
 
     def _library_function(
@@ -613,12 +615,12 @@ class Reach:
                 self._if_read(name, add)
 
     def _imported(
-        self, known: dict[str, Any], one: Import, code: Code, context: _Context
+        self, function: FunctionType, one: Import, code: Code, context: _Context
     ) -> Iterator[str | None]:
         """Follow the uses of what an import inside a function gives, without carrying it out."""
         uses = [u._replace(path=one.path + u.path) for u in code.uses if u.name == one.variable]
         try:
-            name = absolute_name(one, known)
+            name = absolute_name(one, function.__globals__)
             package = name.partition(".")[0]
             is_own = is_users_package(package)
         except (ImportError, ValueError):  # the function will find out
@@ -628,8 +630,10 @@ class Reach:
         if is_own and (unimported := first_unimported(name, one)):
             self._guards.expect(partial(sys.modules.get, unimported), None)
             self.unimported.add(unimported)
+            if function is not self._called or all(one is not own for own, _ in code.course):
+                self.delegated.add(unimported)
             self.importers.add(self._visiting)
-            self.sources.update(source_files(unimported))  # an edit may mend an import that fails
+            self.sources.update(source_files(unimported))  # for workers on other machines
             self.paths |= self.sources
             return
         # The function may yet find a missing module, by adding to `sys.path`.

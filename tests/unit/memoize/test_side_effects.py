@@ -141,6 +141,34 @@ def test_an_edit_counts_that_mends_an_import(project: Project) -> None:
     assert [project.load(program("", body), {"rates.py": one}).f(1) for one in texts] == [0, 1]
 
 
+WORKER = """
+import multiprocessing
+def work(queue):
+ import rates
+ queue.put(rates.N)
+def in_worker():
+ context = multiprocessing.get_context('fork')
+ queue = context.SimpleQueue()
+ for _ in range(1): (worker := context.Process(target=work, args=(queue,))).start()
+ worker.join()
+ return queue.get()
+"""
+UNSEEN = {
+    "in a worker": (WORKER, "return in_worker()"),
+    "failed": ("", "if x:\n  try: from rates import N\n  except ImportError: N = 1\n  return N"),
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+@pytest.mark.parametrize("kind", UNSEEN)
+def test_a_result_is_not_stored_after_an_import_that_cannot_be_seen(
+    project: Project, kind: str
+) -> None:
+    for n, base in enumerate(("N = 1" if kind == "in a worker" else "", "N = 2"), 1):
+        others = {"rates.py": "from base import N", "base.py": base}
+        assert project.load(program(*UNSEEN[kind]), others).f(1) == n
+
+
 PROXIES = """
 LOADS = []
 class Lazy:
