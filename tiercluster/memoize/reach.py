@@ -619,6 +619,7 @@ class Reach:
     ) -> Iterator[str | None]:
         """Follow the uses of what an import inside a function gives, without carrying it out."""
         uses = [u._replace(path=one.path + u.path) for u in code.uses if u.name == one.variable]
+        uses = uses or [Use(one.variable, False, one.path)]  # other code uses it, or its effects
         try:
             name = absolute_name(one, function.__globals__)
             package = name.partition(".")[0]

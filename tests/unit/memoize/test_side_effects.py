@@ -169,6 +169,13 @@ def test_a_result_is_not_stored_after_an_import_that_cannot_be_seen(
         assert project.load(program(*UNSEEN[kind]), others).f(1) == n
 
 
+def test_an_import_counts_that_only_assigns_a_global(project: Project) -> None:
+    above = "get = None\ndef load():\n global get\n from rates import get"
+    for n in (1, 2):
+        others = {"rates.py": "import base\ndef get(): return base.N", "base.py": f"N = {n}"}
+        assert project.load(program(above, "if not get: load()\n return get()"), others).f() == n
+
+
 PROXIES = """
 LOADS = []
 class Lazy:
