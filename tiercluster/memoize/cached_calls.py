@@ -332,7 +332,8 @@ class CachedCalls:
         )
 
     def _recompute(self, call: Call) -> Procedure[Any]:
-        return self._overwrite(self._loader(call))
+        fuller = yield from self._if_checkable(self._with_imports(call))
+        return (yield from self._overwrite(self._loader(fuller or call)))
 
     def _overwrite(self, loader: CallLoader) -> Procedure[Any]:
         """Call the function and cache its result. If the result is not stored, delete the key: what

@@ -176,6 +176,16 @@ def test_an_import_counts_that_only_assigns_a_global(project: Project) -> None:
         assert project.load(program(above, "if not get: load()\n return get()"), others).f() == n
 
 
+def test_a_refresh_replaces_the_result_of_a_call_that_imports(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = program("import os", "if x:\n  import rates\n  return rates.N, os.getenv('RATE')")
+    for mode, rate, expected in (("on", "1", "1"),) * 2 + (("refresh", "2", "2"), ("on", "3", "2")):
+        monkeypatch.setenv("TIERCLUSTER_CACHED", mode)
+        monkeypatch.setenv("RATE", rate)
+        assert project.load(source, {"rates.py": "N = []"}).f(1) == ([], expected)
+
+
 PROXIES = """
 LOADS = []
 class Lazy:
