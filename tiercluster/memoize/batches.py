@@ -254,6 +254,10 @@ class BatchedCalls(CachedCalls):
         if calls is None:
             result = yield Compute(batch.applied_to(self._function))
             return rows.split(result, len(batch.items), self._keys.name)
+        if shared.awaited_modules and (default := self._keys.default) is not None:
+            noted = yield from self._catalog.imports(default.imports_id(calls))
+            if default.with_imports(shared, noted).version != shared.version:
+                return (yield from self._rows(batch, missed, mode, total))
         keys, found = [call.key for call in calls], dict[Key, Row]()
         # An earlier batch may have changed an argument, as ``model.eval()`` does. It did so in the
         # last run, too, so that run's results are under the new keys.
@@ -303,6 +307,7 @@ class BatchedCalls(CachedCalls):
         cost_s = (monotonic() - began) / len(loaders)
         computed = rows.split(result, len(loaders), name)
         is_unchanged &= yield from api.best_effort(_check_inputs(run, whole), False, subject=name)
+        yield from run.note_imports(self._catalog, [one.call for one in loaders], self._ttl_s)
         # An embedding takes milliseconds; what is costly to lose is the call as a whole.
         persist = api.persists(self._caching.persist, cost_s * total) or self._caching.persist
         for loader, row in zip(loaders, computed, strict=True):

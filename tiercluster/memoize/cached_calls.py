@@ -593,11 +593,15 @@ class Run:
                     f"the top of the module, or accept this with untracked=['{names[0]}.*']"
                 )
 
-    def imported(self) -> list[str]:
-        """The user's modules that have been imported since it began, if it might import any."""
+    def note_imports(
+        self, catalog: Catalog, calls: Sequence[Call], ttl_s: float | None
+    ) -> Procedure[None]:
+        """Tell the catalog which of the user's modules this run for ``calls`` has imported."""
         now = sys.modules.copy() if self._modules else {}
         new = (name for name in now if name not in self._modules)
-        return [name for name in new if globals_in(now[name]) and is_users(now[name])]
+        modules = [name for name in new if globals_in(now[name]) and is_users(now[name])]
+        if modules and self._keys.default is not None:
+            yield from catalog.add_imports(self._keys.default.imports_id(calls), modules, ttl_s)
 
     def after_imports(self, late: ImportedLate) -> Procedure[Call]:
         """For when `after` has raised ``late``: the call with the code that it has imported."""
@@ -691,12 +695,9 @@ class CallLoader(ClaimedLoader):
         try:
             return (yield from self._run.after())
         except ImportedLate as late:
-            if self._keys.default is not None and (modules := self._run.imported()):
-                call_id, ttl_s = (
-                    self._keys.default.imports_id(self.call),
-                    self.api.ttl_of(self._ttl),
-                )
-                yield from self._catalog.add_imports(call_id, modules, ttl_s)
+            yield from self._run.note_imports(
+                self._catalog, [self.call], self.api.ttl_of(self._ttl)
+            )
             return (yield from self._run.after_imports(late))
 
     def _store_result(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
@@ -735,7 +736,7 @@ def _with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure
     """The call after the imports that a run with its inputs has carried out; itself if none."""
     if keys.default is None or not call.awaited_modules:
         return call
-    noted = yield from catalog.imports(keys.default.imports_id(call))
+    noted = yield from catalog.imports(keys.default.imports_id([call]))
     return (yield from _completed(keys, keys.default.with_imports(call, noted)))
 
 

@@ -246,11 +246,13 @@ class DefaultKeys:
 
     # --- imports that only some calls carry out (see `imports`) ---------------------------------
 
-    def imports_id(self, call: Call) -> str:
-        """The same for calls that import the same modules, also after an edit of those."""
-        sources = {self._file_label(path) for reach in call.reaches for path in reach.sources}
-        inputs = sorted(one for one in call.inputs.items() if one[0] not in sources)
-        return digest_of([call.version, inputs]).hex()
+    def imports_id(self, calls: Sequence[Call]) -> str:
+        """The same for runs that import the same modules, also after an edit of those. ``calls``:
+        one, or the items of a batch."""
+        paths = {path for call in calls for reach in call.reaches for path in reach.sources}
+        sources = set(map(self._file_label, paths))
+        inputs = [sorted(one for one in c.inputs.items() if one[0] not in sources) for c in calls]
+        return digest_of([calls[0].version, inputs]).hex()
 
     def with_imports(self, call: Call, noted: Sequence[str]) -> Call:
         """Import the modules that such a call has imported before, and derive its key again. Only

@@ -186,6 +186,14 @@ def test_a_refresh_replaces_the_result_of_a_call_that_imports(
         assert project.load(source, {"rates.py": "N = []"}).f(1) == ([], expected)
 
 
+def test_a_batch_that_imports_a_module_hits_in_later_processes(project: Project) -> None:
+    source = program("", "if x:\n  import rates\n  return [rates.N for _ in x]")
+    source = source.replace("cache.cached", "cache.batched")
+    for n, is_hit in ((1, False), (1, False), (1, True), (2, False), (2, True)):
+        app = with_rates(project, source, n)
+        assert (app.f([1, 2]), [1, 2] not in app.RUNS) == ([n, n], is_hit)
+
+
 PROXIES = """
 LOADS = []
 class Lazy:
