@@ -85,7 +85,7 @@ def import_ahead(function: Any, leaves_out: Callable[..., bool]) -> list[str]:
     ``leaves_out``: as in `Tracking`."""
     ahead = _Ahead(leaves_out)
     with suppress(_Prepares):
-        ahead.follow(function, MAX_CALL_DEPTH)
+        ahead.follow(function, MAX_CALL_DEPTH, is_called=True)
     return ahead.warnings
 
 
@@ -109,25 +109,26 @@ class _Ahead:
     def __init__(self, leaves_out: Callable[..., bool]) -> None:
         self.warnings: list[str] = []
         self._leaves_out = leaves_out
-        self._followed: set[FunctionType] = set()
+        self._followed: set[tuple[FunctionType, bool]] = set()
 
-    def follow(self, value: Any, levels: int) -> None:
+    def follow(self, value: Any, levels: int, *, is_called: bool) -> None:
+        """``is_called``: by every call. Other helpers import nothing here, but may prepare."""
         for function in _functions_in(value) if levels else ():
-            if function not in self._followed and is_users(function):
-                self._followed.add(function)
-                self._go_through(function, levels - 1)
+            if (function, is_called) not in self._followed and is_users(function):
+                self._followed.add((function, is_called))
+                self._go_through(function, levels - 1, is_called)
 
-    def _go_through(self, function: FunctionType, levels: int) -> None:
+    def _go_through(self, function: FunctionType, levels: int, is_called: bool) -> None:
         known, variables = function.__globals__, _closure(function)
-        for one, is_certain in analyze(function.__code__).course:
+        for one, is_always_run in analyze(function.__code__).course:
+            is_certain = is_called and is_always_run
             if isinstance(one, Import):
                 variables[one.variable] = self._imported(one, known, is_certain)
                 continue
             value = (known if one.is_global else variables).get(one.name)
             if _prepares(value, one):
                 raise _Prepares
-            if is_certain:
-                self.follow(_reached(value, one.path), levels)
+            self.follow(_reached(value, one.path, is_certain), levels, is_called=is_certain)
 
     def _imported(self, one: Import, known: dict[str, Any], is_certain: bool) -> Any:
         """What the import assigns, as far as that is known afterwards."""
@@ -141,7 +142,7 @@ class _Ahead:
             self.warnings.append(f"will not notice changes of {one.module or '.'}: {error!r}")
             return None
         module = sys.modules.get(name if one.is_from else package)
-        return _reached(module, one.path) if is_wanted else None
+        return _reached(module, one.path, is_wanted)
 
 
 def _closure(function: FunctionType) -> dict[str, Any]:
@@ -163,10 +164,10 @@ def _prepares(value: Any, use: Use) -> bool:
     return callable(value) and last in _SETTERS
 
 
-def _reached(value: Any, path: tuple[str, ...]) -> Any:
+def _reached(value: Any, path: tuple[str, ...], may_load: bool) -> Any:
     """What these attributes lead to, or None. Only a lazy module of the user's runs any code."""
     for name in path:
-        if issubclass(type(value), ModuleType) and is_users(value):
+        if may_load and issubclass(type(value), ModuleType) and is_users(value):
             with suppress(Exception):  # if it fails, the function will find out
                 getattr(value, name)
         value = inspect.getattr_static(value, name, None)

@@ -194,6 +194,15 @@ def test_a_batch_that_imports_a_module_hits_in_later_processes(project: Project)
         assert (app.f([1, 2]), [1, 2] not in app.RUNS) == ([n, n], is_hit)
 
 
+def test_an_import_waits_for_a_helper_under_an_if_that_prepares_it(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MODE", "before")
+    above = "import os\ndef set_up(): os.environ['MODE'] = 'set'"
+    source = program(above, "if x: set_up()\n import mode\n return mode.MODE")
+    assert project.load(source, {"mode.py": "import os\nMODE = os.environ['MODE']"}).f(1) == "set"
+
+
 PROXIES = """
 LOADS = []
 class Lazy:
