@@ -39,6 +39,7 @@ _FAST = re.compile(r"(?:LOAD|STORE)_FAST(?!_AND)")
 _GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 _LOADS = (*_GLOBAL_LOADS, "LOAD_FAST", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF")
 _STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_FAST", "STORE_NAME")
+_COLLECTORS = ("BUILD_LIST", "BUILD_TUPLE", "BUILD_MAP", "BUILD_CONST_KEY_MAP")
 _APPEND_MODES = ("a", "ab", "at")
 
 
@@ -48,6 +49,7 @@ class Access(Enum):
     READ = auto()
     WRITE = auto()  # ``x.a = 1``, ``x[k] += 1``, ``x += 1``: the old value goes nowhere else
     LOG = auto()  # ``open(x, "a")``, ``x.open("a")``
+    COLLECT = auto()  # ``[x, y]``, ``{"a": x}``: a read, after which a function may never be called
 
 
 class Use(NamedTuple):
@@ -289,6 +291,9 @@ def _use(steps: Sequence[_Step], start: int) -> Use:
                 joined, above = [*joined, before.argument], 0
             case _ if _is_write(load, above, step, after):
                 access = Access.WRITE
+                break
+            case _, name, _ if name in _COLLECTORS and above < 1 - (step.effect or 0):
+                access = Access.COLLECT
                 break
             case _:
                 is_push = step.name == "LOAD_CONST" or step.name in _LOADS

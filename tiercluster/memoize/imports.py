@@ -128,6 +128,7 @@ class _Ahead:
             value = (known if one.is_global else variables).get(one.name)
             if _prepares(value, one):
                 raise _Prepares
+            is_certain &= one.access is not Access.COLLECT
             self.follow(_reached(value, one.path, is_certain), levels, is_called=is_certain)
 
     def _imported(self, one: Import, known: dict[str, Any], is_certain: bool) -> Any:

@@ -203,6 +203,14 @@ def test_an_import_waits_for_a_helper_under_an_if_that_prepares_it(
     assert project.load(source, {"mode.py": "import os\nMODE = os.environ['MODE']"}).f(1) == "set"
 
 
+@pytest.mark.parametrize("table", ["{0: int, 1: get}", "[int, get]"])
+def test_a_helper_in_a_table_imports_nothing_until_it_is_chosen(
+    project: Project, table: str
+) -> None:
+    app = with_rates(project, program(SOMETIMES["helper"][0], f"return {table}[x]()"), 1)
+    assert (app.f(0), app.RUNS, app.f(1)) == (0, [0, 1, "import"], 1)
+
+
 PROXIES = """
 LOADS = []
 class Lazy:
