@@ -68,7 +68,9 @@ MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is 
 _RECORDERS = ("append", "appendleft", "extend", "add", "update", "clear")  # these return nothing
 _READERS = ("get", "items", "keys", "values", "copy", "index", "count")
 _LOOKUPS = ("globals", "eval", "exec", "__import__")
-_LOADERS = frozenset(("import_module", "run_path", "run_module", "spec_from_file_location"))
+_LOADERS = frozenset(
+    ("import_module", "run_path", "run_module", "reload", "spec_from_file_location")
+)
 # pandas looks up "@LIMIT" in its caller's frame, and Polars and DuckDB the tables of a query.
 _QUERIES = (
     ({"query", "eval"}, re.compile(r"@(\w+)")),
