@@ -146,7 +146,7 @@ class BatchedCalls(CachedCalls):
         if (mode := switches.mode()) != switches.ON:
             return self._explainer.said("bypassed", f"caching is switched to {mode}")
         try:
-            calls = yield from self._derived(given, self._shared(given))
+            calls = yield from self._derived(given, shared := self._shared(given))
         except NoValidator as error:
             return self._explainer.said("bypassed", str(error))
         missing = []
@@ -154,6 +154,10 @@ class BatchedCalls(CachedCalls):
             missing += [] if (yield from self._api.exists(call.key)) else [at]
         if not missing:
             return self._explainer.said("hit", f"{len(calls)} of {len(calls)} items")
+        if (
+            yield from self._import_noted(shared, [calls[at] for at in missing[: self._batch_size]])
+        ):
+            return (yield from self.explain(*given.with_items(given.items)))
         first = yield from self._explainer.miss(calls[missing[0]])
         count = f"{len(missing)} of {len(calls)} items miss, the first at index {missing[0]}"
         return replace(first, detail=f"{first.detail}; {count}" if first.detail else count)
@@ -254,10 +258,8 @@ class BatchedCalls(CachedCalls):
         if calls is None:
             result = yield Compute(batch.applied_to(self._function))
             return rows.split(result, len(batch.items), self._keys.name)
-        if shared.awaited_modules and (default := self._keys.default) is not None:
-            noted = yield from self._catalog.imports(default.imports_id(calls))
-            if default.with_imports(shared, noted).version != shared.version:
-                return (yield from self._rows(batch, missed, mode, total))
+        if (yield from self._import_noted(shared, calls)):
+            return (yield from self._rows(batch, missed, mode, total))
         keys, found = [call.key for call in calls], dict[Key, Row]()
         # An earlier batch may have changed an argument, as ``model.eval()`` does. It did so in the
         # last run, too, so that run's results are under the new keys.
@@ -268,6 +270,13 @@ class BatchedCalls(CachedCalls):
             loaded = yield from self._load(rest, shared, [calls[at] for at in left], mode, total)
             found.update(zip((keys[at] for at in left), loaded, strict=True))
         return [found[key] for key in keys]
+
+    def _import_noted(self, shared: Call, calls: list[Call]) -> Procedure[bool]:
+        """Import what an earlier run of this batch has imported; True if that changes the keys."""
+        if (default := self._keys.default) is None or not shared.awaited_modules:
+            return False
+        noted = yield from self._catalog.imports(default.imports_id(calls))
+        return default.with_imports(shared, noted).version != shared.version
 
     def _load(
         self, batch: _Given, shared: Call, calls: list[Call], mode: str, total: int

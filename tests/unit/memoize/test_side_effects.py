@@ -192,6 +192,7 @@ def test_a_batch_that_imports_a_module_hits_in_later_processes(project: Project)
     for n, is_hit in ((1, False), (1, False), (1, True), (2, False), (2, True)):
         app = with_rates(project, source, n)
         assert (app.f([1, 2]), [1, 2] not in app.RUNS) == ([n, n], is_hit)
+    assert "2 of 2 items miss" not in str(with_rates(project, source, 2).f.explain([1, 2]))
 
 
 def test_an_import_waits_for_a_helper_under_an_if_that_prepares_it(
