@@ -67,9 +67,9 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
     found: dict[str, bytes] = {}
     regular: dict[str, os.stat_result] = {}
     waiting, entered = [path], set[tuple[int, int]]()
-    with suppress(OSError, ValueError):
-        if os.path.getsize(log := f"{path}-wal"):  # SQLite's latest commits are only there
-            waiting.append(log)
+    for log in (f"{path}-wal", f"{path}.wal"):  # only they hold SQLite's and DuckDB's last commits
+        with suppress(OSError, ValueError):
+            waiting += [log] if os.path.getsize(log) else []
     while waiting:
         one = waiting.pop()
         try:

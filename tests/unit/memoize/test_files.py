@@ -293,6 +293,13 @@ def test_a_database_file_counts_with_its_write_ahead_log(cache: Client, tmp_path
         assert key(path) != before
 
 
+def test_a_file_of_duckdb_counts_with_its_log(cache: Client, file: Path) -> None:
+    key = cache.cached(lambda path: 0).key_for
+    before = key(file)
+    Path(f"{file}.wal").write_text("a commit")
+    assert key(file) != before
+
+
 def test_a_table_that_is_named_inside_a_value_warns(cache: Client, file: Path, caplog: Log) -> None:
     config = SimpleNamespace(paths={"sales": str(file)})
     cache.cached(lambda: polars.read_csv(config.paths["sales"]).columns)()
