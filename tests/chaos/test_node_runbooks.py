@@ -242,7 +242,8 @@ def test_an_owner_that_is_frozen_without_a_quorum_is_named_by_doctor(
         (key,) = owned_by(client, "n2", 1)
         cluster.freeze("n2")
         cluster.freeze("n3")
-        with pytest.raises(errors.DeadlineExceeded, match=r"in time (from|to) n2"):
+        serves_no_keys(cluster, "n1", "it is in a minority")
+        with pytest.raises(errors.NoQuorum, match="quorum is lost"):
             client.get(key)
         shows(cluster, "doctor", "start n2, n3")
         cluster.thaw("n2")
