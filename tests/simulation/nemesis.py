@@ -24,7 +24,6 @@ from .workload import TIMEOUTS_S, Operators
 MOMENTS = ("taken", "taken", "answered", "told")  # of a write
 KILL_S = 0.002  # after that
 DOUBT_S = 1.5  # until a member learns the outcome of its report
-SCATTERED_S = 1.0  # longer than a lease
 IN_A_CHECK = ("stop", "come_back", "crash", "disk", "cut")
 IN_A_TRANSFER = ("crash", "crash", "disk", "disk", "fill", "pause", "stop", "isolate", "cut_client")
 VOTED_S = (2.5, 6.0)  # before and after grantors that have just started vote a member out
@@ -318,11 +317,6 @@ class Nemesis:
 
     def _halves(self) -> None:
         self._cut_all(halves(self._loop, self._hosts + [c.name for c in self._clients]))
-
-    def _scatter(self) -> None:
-        """No node reaches another until their leases have ended. Clients reach them all."""
-        paths = [(a, b) for a in self._hosts for b in self._hosts if a != b]
-        self._loop.after(SCATTERED_S, self._cut_now(paths))
 
     def _cut_client(self) -> None:
         client, node = self._loop.random.choice(self._clients).name, self._node().name

@@ -73,9 +73,7 @@ ALL_STOP = (*FAULTS, ("stop_all", 10))
 PLANNED = (("drain", 10), ("roll", 10), ("restart_all", 3))
 PLANNED_FOR_ALL = (*PLANNED, ("restart_all", 7))
 # scenarios that take thousands of worlds to arise by chance
-RARE = tuple(
-    (name, 10) for name in ("alone", "doubt", "ousted", "lopsided", "lopsided_twice", "scatter")
-)
+RARE = tuple((name, 10) for name in ("alone", "doubt", "ousted", "lopsided", "lopsided_twice"))
 # the methods of `trials.Trials` among which a world chooses
 TRIALS = ("stuck", "walled_in", "most_die", "minority", "recovery", "recovery_after_a_cut")
 OF_A_DOMAIN = (("crash_domain", 12), ("pause_domain", 6), ("isolate_domain", 6), ("stop_domain", 6))

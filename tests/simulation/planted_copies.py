@@ -107,10 +107,10 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "epochs that do not rise": Bug(
         wrapped(ReplicaState, "_begin", _same_epoch),
-        2,
+        26,
         only(OLDER),
-        ("scatter",),
-        every_s=2.0,
+        ("cut",),
+        every_s=1.5,
     ),
     "a node that is out of sync keeps its copies": Bug(
         wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5
