@@ -774,6 +774,15 @@ def rough_plan(seed: int, *faults: str, victims: tuple[str, ...] = ()) -> Plan:
     )
 
 
+def _routine_probe_s(plan: Plan) -> float:
+    if plan.is_idle:
+        return IDLE_PROBE_S
+    # A disk may shrink until no part fits. Then only a probe shows that it takes writes again.
+    if plan.has_large_values:
+        return RecoverySettings().routine_probe_s
+    return RECOVERY.routine_probe_s
+
+
 def settings_of(plan: Plan, name: str) -> NodeSettings:
     """The settings of one node of this world."""
     voters = plan.names[: plan.voters or plan.nodes]
@@ -803,7 +812,7 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
         hot=tiers[0],
         warm=tiers[1],
         cold=tiers[2],
-        recovery=replace(RECOVERY, routine_probe_s=IDLE_PROBE_S) if plan.is_idle else RECOVERY,
+        recovery=replace(RECOVERY, routine_probe_s=_routine_probe_s(plan)),
         detector=DetectorSettings(rejoin_max_s=1.0),
         slowness=HASTY if plan.compares else QUIET,
     )

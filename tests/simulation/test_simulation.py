@@ -24,6 +24,7 @@ from .world import World
 QUICK_KINDS = ("crashes", "large")
 ONCE_FAILED = [  # docs/simulation.md has the causes
     ("large", 85000669),
+    ("large", 92001812),
     ("many", 91001870),
     ("users", 91002366),
     ("directories", 91005131),
