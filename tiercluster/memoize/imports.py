@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec, resolve_name
-from multiprocessing import process
+from itertools import count
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
@@ -76,6 +76,8 @@ class Workers:
 
     @staticmethod
     def _state() -> tuple[bool, str]:
+        if (process := sys.modules.get("multiprocessing.process")) is None:
+            return False, repr(count(1))  # as its counter begins
         # A pool in a ``with`` leaves no trace but in the counter that numbers the processes.
         return bool(process.active_children()), repr(vars(process).get("_process_counter"))
 
