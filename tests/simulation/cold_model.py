@@ -97,9 +97,11 @@ class Disk:
     def used_bytes(self) -> int:
         return self.size_bytes + self.file_bytes + (self.ledger.used_bytes if self.ledger else 0)
 
-    def block(self, number: int) -> bytes | None:
+    def block(self, number: int, heads: bool = False) -> bytes | None:
         """Of the log, or with a negative number of the ledger."""
-        return self.ledger.block(-number) if number < 0 and self.ledger else self.blocks.get(number)
+        if number < 0 and self.ledger:
+            return self.ledger.block(-number, heads)
+        return self.blocks.get(number)
 
     def heal(self) -> None:
         self.plan, self.room_bytes, self.commit_s, self.doubtful_commits = None, math.inf, 0.0, 0.0
@@ -340,7 +342,7 @@ class ColdModel:
         return ColdWritten(write.token, min(blocks, default=0), self.disk.size_bytes, took_s)
 
     def _read(self, read: ColdRead, took_s: float) -> ColdAnswer:
-        blocks = tuple(map(self.disk.block, read.numbers))
+        blocks = tuple(self.disk.block(number, read.heads) for number in read.numbers)
         failure = self._closed() or self.failure(writes=False, reads=any(blocks))
         if failure is None:
             return ColdBlocks(read.token, _PACKER.cut(blocks, read.ordinals, read.heads), took_s)

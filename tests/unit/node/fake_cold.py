@@ -113,7 +113,7 @@ class FakeCold:
                 if self.failing is FailureKind.CORRUPT and numbers:
                     damaged = Failure(FailureKind.CORRUPT)
                     return ColdBlocks(token, (None,) * len(numbers), 0.001, damaged)
-                parts = Packer().cut(map(self.block, numbers), ordinals, heads)
+                parts = Packer().cut([self.block(one, heads) for one in numbers], ordinals, heads)
                 return ColdBlocks(token, parts, 0.001)
             case ColdProbe(token, _, commits):
                 if self.closed and self.ledger and self.ledger.last_commit not in range(*commits):
@@ -147,8 +147,10 @@ class FakeCold:
         self.ledger = LedgerTables(self.database)
         self.ledger.create()
 
-    def block(self, number: int) -> bytes | None:
-        return self.ledger.block(-number) if self.ledger and number < 0 else self.blocks.get(number)
+    def block(self, number: int, heads: bool = False) -> bytes | None:
+        if self.ledger and number < 0:
+            return self.ledger.block(-number, heads)
+        return self.blocks.get(number)
 
     def _do_part(self, command: ColdPartCommand) -> ColdPartDone | FailureKind:
         match command:

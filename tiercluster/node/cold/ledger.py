@@ -1,8 +1,10 @@
 """The ledger on disk: an SQLite database of the persistent entries, and of the stored parts.
 
 An entry has a narrow row, from which the next process builds its index, and a block with its key
-and value (`common/blocks.py`), which has a checksum. Each commit is synced before it is answered.
-The write-ahead log lets one thread read blocks while another waits for that.
+and value (`common/blocks.py`), which has a checksum. The key also stands in front of the block,
+with a checksum of its own: SQLite reads a row only up to the last column that is asked for. Each
+commit is synced before it is answered. The write-ahead log lets one thread read blocks while
+another waits for that.
 
 A full ledger evicts by GreedyDual (N. Young, 1994), on a clock that counts turnovers of its
 contents: a row's priority is the time of its last use, plus its ``lives``.
@@ -24,7 +26,7 @@ from tiercluster.common.files import sync_directory, write_all
 from tiercluster.errors import SerializationError
 from tiercluster.large.part_files import DamagedFile, PartFile
 from tiercluster.large.parts import bytes_of, pieces, read_part
-from tiercluster.node.common.blocks import Packer, Record
+from tiercluster.node.common.blocks import Packer, Record, head_block
 from tiercluster.node.store.ledger.batches import (
     CHECKED_BYTES,
     ROW_BITS,
@@ -47,6 +49,8 @@ BULK_ROWS = 64  # in one statement; SQLite before 3.32 takes only 999 values
 ROW_BYTES = 80  # of the file for an entry, beside its block
 LOG_BYTES, LOG_SHARE = 4 * 2**20, 16  # the write-ahead log is reused from the lesser size on
 
+_Columns = tuple[bytes, bytes, bytes]  # of the table of blocks: head, key and block
+
 _COUNTER = Struct("<Q")
 _SCHEMA = """
 BEGIN;
@@ -57,7 +61,7 @@ CREATE TABLE entries (
 );
 CREATE INDEX by_priority ON entries (priority);
 CREATE INDEX by_expiry ON entries (expires) WHERE expires < 9e999;
-CREATE TABLE blocks (number INTEGER PRIMARY KEY, block);
+CREATE TABLE blocks (number INTEGER PRIMARY KEY, head, key, block);
 CREATE TABLE removed (id INTEGER PRIMARY KEY, word, is_evicted);
 CREATE TABLE gaps (slot INTEGER PRIMARY KEY, began_in);
 CREATE TABLE parts (name PRIMARY KEY, part, cost, hits, worth, is_synced) WITHOUT ROWID;
@@ -114,9 +118,12 @@ class LedgerTables:
 
     # --- reading ----------------------------------------------------------------------------------
 
-    def block(self, id: int) -> bytes | None:
-        rows = self._run("SELECT block FROM blocks WHERE number = ?", (id & ROW_MASK,)).fetchall()
-        return rows[0][0] if rows and isinstance(rows[0][0], bytes) else None
+    def block(self, id: int, heads: bool = False) -> bytes | None:
+        """``heads``: a block of the entry without its value, which is not read."""
+        query = f"SELECT {'head, key' if heads else 'block'} FROM blocks WHERE number = ?"
+        rows = self._run(query, (id & ROW_MASK,)).fetchall()
+        is_there = rows and all(isinstance(column, bytes) for column in rows[0])
+        return b"".join(rows[0]) if is_there else None
 
     def load(self, slots: Iterable[int]) -> list[SlotRows]:
         """The index of the first of these slots, and of as many more as make a small message."""
@@ -147,8 +154,8 @@ class LedgerTables:
         """Apply all of it, or nothing. Rows leave before new ones come, so that a ledger on a full
         file system can reuse their pages."""
         puts = [*map(Put._make, commit.puts)]
-        blocks = [self._packer.pack([Record(*put[-4:])]) for put in puts]
-        new_bytes = sum(map(len, blocks)) + ROW_BYTES * len(blocks)
+        blocks = [self._columns(Record(*put[-4:])) for put in puts]
+        new_bytes = sum(map(_bytes_of, blocks))
         self._rows_left, self._bytes_left = REMOVED_ROWS + len(puts), REMOVED_BYTES + new_bytes
         with self._connection:
             self._run("BEGIN")
@@ -164,6 +171,14 @@ class LedgerTables:
         ((first,),) = self._run("SELECT min(expires) FROM entries WHERE expires < 9e999")
         evicted, swept = self._removed(is_evicted=True), self._removed(is_evicted=False)
         return Committed(evicted, swept, gaps, inf if first is None else first, self.size_bytes)
+
+    def _columns(self, record: Record) -> _Columns:
+        """The head and the key together are a block, too."""
+        return (
+            head_block([record]).removesuffix(record.key),
+            record.key,
+            self._packer.pack([record]),
+        )
 
     def _removed(self, *, is_evicted: bool) -> Removed:
         """The rows that the ledger has removed by itself since the last answer that arrived."""
@@ -186,17 +201,18 @@ class LedgerTables:
         renewal = "UPDATE entries SET priority = lives + (SELECT clock FROM state)"
         self._in_bulk(renewal + " WHERE id IN ({})", [(id,) for id in commit.read])
 
-    def _add(self, puts: list[Put], blocks: list[bytes], commit: Commit) -> None:
+    def _add(self, puts: list[Put], blocks: list[_Columns], commit: Commit) -> None:
         ((clock,),) = self._run("SELECT clock FROM state")
         rows = []
         for put, block in zip(puts, blocks, strict=True):
-            size_bytes = len(block) + ROW_BYTES
+            size_bytes = _bytes_of(block)
             clock += size_bytes / max(commit.max_bytes, size_bytes)
             version = put.version * (len(put.value) >= CHECKED_BYTES)
             rank = put.lives, clock + put.lives
             rows.append((*put[:5], version, commit.number, *rank, size_bytes))
         self._insert("entries", rows)
-        self._insert("blocks", [*zip([put.id & ROW_MASK for put in puts], blocks, strict=True)])
+        numbered = zip(puts, blocks, strict=True)
+        self._insert("blocks", [(put.id & ROW_MASK, *block) for put, block in numbered])
         self._run("UPDATE state SET clock = ?", (clock,))
 
     def _record_parts(self, commit: Commit) -> None:
@@ -352,9 +368,9 @@ class LedgerFile:
                 raise
         return True
 
-    def block(self, id: int) -> bytes | None:
+    def block(self, id: int, heads: bool = False) -> bytes | None:
         with self._translated():
-            return self._reading.block(id)
+            return self._reading.block(id, heads)
 
     def load(self, slots: Iterable[int]) -> list[SlotRows]:
         with self._translated():
@@ -400,6 +416,11 @@ _ERRNOS = {
     sqlite3.SQLITE_BUSY: errno.EBUSY,
     sqlite3.SQLITE_PROTOCOL: errno.EBUSY,
 }
+
+
+def _bytes_of(block: _Columns) -> int:
+    """What an entry takes of the file."""
+    return sum(map(len, block)) + ROW_BYTES
 
 
 def _inode(path: str) -> tuple[int, int]:

@@ -255,7 +255,7 @@ class ColdWorker:
 
     def _read(self, command: ColdRead, started: float) -> None:
         distinct = tuple(dict.fromkeys(command.numbers))
-        found = self._gone or self._store.read(distinct)
+        found = self._gone or self._store.read(distinct, command.heads)
         took_s = monotonic() - started
         if isinstance(found, Failure):
             self._send(ColdFailed(command.token, found, took_s))

@@ -212,10 +212,11 @@ class ColdStore:
         return self._io(lambda: self._opened()[1].append(blocks, capacity_bytes), writes=True)
 
     def read(
-        self, numbers: Sequence[int]
+        self, numbers: Sequence[int], heads: bool = False
     ) -> tuple[tuple[Buffer | None, ...], Failure | None] | Failure:
         """The blocks (None if missing or damaged), and the failure of the first damaged one.
-        Without numbers it reads the store's identity from the disk."""
+        Without numbers it reads the store's identity from the disk. ``heads``: the blocks may lack
+        their values."""
 
         def read() -> tuple[list[Buffer | None], str]:
             if not numbers:
@@ -228,7 +229,7 @@ class ColdStore:
             found = dict(zip(in_log, blocks, strict=True))
             for number in set(numbers).difference(in_log):
                 try:
-                    found[number] = self._read_row(-number)
+                    found[number] = self._read_row(-number, heads)
                 except Damaged as error:
                     damage = damage or str(error)
             return [*map(found.get, numbers)], damage
@@ -267,8 +268,8 @@ class ColdStore:
 
         return self._caught(read)
 
-    def _read_row(self, id: int) -> Buffer | None:
-        block = _twice(partial(self._ledger.block, id)) if self._ledger else None
+    def _read_row(self, id: int, heads: bool) -> Buffer | None:
+        block = _twice(partial(self._ledger.block, id, heads)) if self._ledger else None
         if block is not None and not is_intact(self._faults.after_read(block)):
             raise Damaged("an entry of the ledger is corrupt")
         return block

@@ -99,13 +99,19 @@ class Packer:
         return tuple(excerpts)
 
 
+def head_block(records: Sequence[Record]) -> bytes:
+    """An uncompressed block of these records without their values. It ends with the last key."""
+    plain = _joined([(key, version, flags, b"") for key, version, flags, _ in records])
+    return b"".join((xxh3_64_digest(plain, 0), _STORED, plain))
+
+
 def is_intact(block: Buffer) -> bool:
     """Whether the block matches its checksum."""
     head, rest = bytes(block[: _CHECK_BYTES + 1]), memoryview(block)[_CHECK_BYTES + 1 :]
     return xxh3_64_digest(rest, head[_CHECK_BYTES:] == _PACKED) == head[:_CHECK_BYTES]
 
 
-def _joined(records: Sequence[Record]) -> bytes:
+def _joined(records: Sequence[tuple[bytes, int, int, bytes]]) -> bytes:
     chunks: list[bytes] = []
     ends: list[int] = []
     end = 0

@@ -6,12 +6,14 @@ import errno
 import os
 import shutil
 import sqlite3
+import sys
 from collections.abc import Iterator
 from math import inf
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import psutil
 import pytest
 
 from tiercluster.large.part_files import PartFile
@@ -19,6 +21,7 @@ from tiercluster.large.parts import Part
 from tiercluster.node.cold import ledger, marker
 from tiercluster.node.cold.directory import LEDGER
 from tiercluster.node.cold.store import ColdStore, Opened
+from tiercluster.node.common.blocks import Packer, Record, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.ledger.batches import Commit, Committed, Put
 from tiercluster.node.store.tiers.injected_faults import Faults
@@ -89,6 +92,25 @@ def test_a_damaged_value_is_never_read(store: ColdStore, tmp_path: Path) -> None
     file.write_bytes(file.read_bytes().replace(VALUE, VALUE.upper()))
     store.open(wipe=False, process="p2")
     blocks, failure = store.read([-8])
+    assert (blocks, failure.kind) == ((None,), FailureKind.CORRUPT)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="counts the bytes that the process reads")
+def test_a_key_is_read_without_its_value(store: ColdStore) -> None:
+    commit(store, 2, puts=[Put(16, 1, 1, 1, inf, 1, b"\0large", 7, 3, os.urandom(2**20))])
+    before = psutil.Process().io_counters().read_chars
+    blocks, _ = store.read([-16], heads=True)
+    assert psutil.Process().io_counters().read_chars - before < 2**16
+    assert record_of(*Packer().cut(blocks, [0])) == Record(b"\0large", 7, 3, b"")
+
+
+def test_a_damaged_key_is_never_read(store: ColdStore, tmp_path: Path) -> None:
+    commit(store, 2, puts=[Put(16, 1, 1, 1, inf, 1, b"\0some key", 1, 0, VALUE)])
+    store.close()
+    file = tmp_path / "cold" / LEDGER
+    file.write_bytes(file.read_bytes().replace(b"some key", b"same key", 1))
+    store.open(wipe=False, process="p2")
+    blocks, failure = store.read([-16], heads=True)
     assert (blocks, failure.kind) == ((None,), FailureKind.CORRUPT)
 
 
