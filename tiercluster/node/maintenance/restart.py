@@ -289,7 +289,8 @@ class Shutdown:
 
     def _close(self, now: float) -> None:
         """Close the cold store with its marker and index, and report what was saved and lost."""
-        self._phase, self._ledger.is_stopped = _Phase.CLOSING, True
+        self._phase = _Phase.CLOSING
+        self._ledger.stop()
         store = self._store
         marker, index = self._to_save(now)
         on_disk = self._startup.entries or store.packed.disk.count + self._in_ledger

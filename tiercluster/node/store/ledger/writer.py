@@ -7,19 +7,24 @@ Each commit has a *header* with the map under which the ledger is complete. The 
 the ledger unless its own map *voids* that header (`TierMap.voids_ledger`). That is how a sick disk
 is left behind:
 
-    valid --an answer waits, and the disk fails--> VoidLedger is proposed --applied--> void
-      ^-------- a commit has brought the ledger up to date; the next one has a new header --'
+    VALID <--the disk fails, or works again--> FAILING
+      ^                                           | an answer waits, so VoidLedger is applied
+      | a commit with a new header is sent        v
+    CAUGHT_UP <--a commit succeeds-- BEHIND <--the disk works again-- VOID
 
-While the ledger is void no answer waits for it. See docs/decisions/0061-persistent-entries.md.
+A map may also void the header of a disk that works, and a new ledger has none: both are CAUGHT_UP.
+`RULES` says what each `LedgerState` allows. See docs/decisions/0061-persistent-entries.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from itertools import islice
 from math import inf
+from typing import NamedTuple
 
 import cbor2
 from xxhash import xxh32_intdigest
@@ -68,6 +73,41 @@ _LATE = Refusal("the disk has not recorded a change of a persistent key in time"
 _NOT_SYNCED: Answer = Status.REFUSED, Refusal("the disk takes no writes"), b""
 
 
+class LedgerState(Enum):
+    """Whether the next process would trust the ledger, and whether the disk takes its commits."""
+
+    VALID = auto()  # trusted, and the disk works
+    FAILING = auto()  # still trusted, but the disk takes no commits, or the rows were given up
+    VOID = auto()  # not trusted, and the disk takes no commits
+    BEHIND = auto()  # not trusted; the disk seems to work again, but has not shown it by a commit
+    CAUGHT_UP = auto()  # not trusted, only because it has no header under the present map
+
+
+class Rules(NamedTuple):
+    """What the writer does in one state.
+
+    Attributes:
+        is_trusted: An answer that shows a change waits for the commit of that change (I8).
+        takes_rows: New entries get rows, and their writers and SYNC may wait for the disk.
+        writes_header: A commit has a header. Answers wait from the moment that one may be on the
+            disk. If each attempt on a sick disk had one, they would wait for each to fail, and for
+            the map to void it again.
+    """
+
+    is_trusted: bool
+    takes_rows: bool
+    writes_header: bool
+
+
+RULES: Mapping[LedgerState, Rules] = {
+    LedgerState.VALID: Rules(is_trusted=True, takes_rows=True, writes_header=True),
+    LedgerState.FAILING: Rules(is_trusted=True, takes_rows=False, writes_header=True),
+    LedgerState.VOID: Rules(is_trusted=False, takes_rows=False, writes_header=False),
+    LedgerState.BEHIND: Rules(is_trusted=False, takes_rows=True, writes_header=False),
+    LedgerState.CAUGHT_UP: Rules(is_trusted=False, takes_rows=True, writes_header=True),
+}
+
+
 @dataclass(slots=True)
 class _Held:
     """An answer that waits for a commit. Unless it ``is_needed`` for I8, it only slows a writer."""
@@ -97,10 +137,19 @@ class LedgerWriter:
         header: Callable[[float], tuple[TierMap, bytes] | None],
         is_starting: Callable[[], bool],
     ) -> None:
-        self._view, self._store, self._queue, self._recovery = view, store, queue, recovery
-        self._lookup, self._wall, self._outbox, self._token = lookup, wall, outbox, token
-        self._table, self._disk = store.ledger, store.packed.disk
-        self._deadline_s, self._header, self._is_starting = deadline_s + SYNC_S, header, is_starting
+        self._view = view
+        self._store = store
+        self._queue = queue
+        self._recovery = recovery
+        self._lookup = lookup
+        self._wall = wall
+        self._outbox = outbox
+        self._token = token
+        self._table = store.ledger
+        self._disk = store.packed.disk
+        self._deadline_s = deadline_s + SYNC_S
+        self._header = header
+        self._is_starting = is_starting
         # A new ledger numbers its commits unlike any other, so that the number identifies it.
         self._table.commit = xxh32_intdigest(token.encode()) << 30 | 1
         self._durable = 0  # the number of the last commit that is known to be
@@ -110,11 +159,22 @@ class LedgerWriter:
         self._result = Committed((), (), (), inf, 0)
         self._held: list[_Held] = []
         self._syncs: list[tuple[Origin, int, float]] = []  # with their commits, and since when
-        self._held_bytes = self._failures = self._map_version = self.commits = 0
-        self._is_busy = self._is_fetching = self._is_trimming = self.is_stopped = False
-        self._is_proven = True  # no fault since the last commit
-        self._sent_at = self._pause_until = self._fetch_at = self._shrunk_until = -inf
-        self._full_since, self._shrunk_bytes, self._offset_s = inf, 0, 0.0
+        self._held_bytes = 0
+        self.commits = 0
+        self._failures = 0  # of commands, since the last commit
+        self._behind_after = -1  # the value of ``commits`` when the disk last took no rows
+        self._map_version = 0  # under which the last header was made
+        self._offset_s = 0.0  # of the wall clock, at the last commit
+        self._is_busy = False  # a commit or a load is under way
+        self._is_fetching = False  # displaced entries are being read
+        self._is_stopped = False
+        self._sent_at = -inf
+        self._pause_until = -inf
+        self._fetch_at = -inf
+        self._is_trimming = False
+        self._shrunk_until = -inf
+        self._shrunk_bytes = 0
+        self._full_since = inf
 
     def note_found(self, found: FoundLedger) -> None:
         """Until `adopt`, a cold process that replaces a dead one must keep this ledger."""
@@ -124,8 +184,14 @@ class LedgerWriter:
         """Continue an earlier process's ledger. ``claim``: the map in its header."""
         self._table.adopt(found, count, shift_s)
         self._found_commits = 0, 0
-        self._claim, self._durable, self._lifetime = claim, found.commit, self._table.lifetime
+        self._claim = claim
+        self._durable = found.commit
+        self._lifetime = self._table.lifetime
         self._store.parts.begin_records(found.parts)
+
+    def stop(self) -> None:
+        """Send no further command, because the store is being closed."""
+        self._is_stopped = True
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         table = self._table
@@ -135,7 +201,7 @@ class LedgerWriter:
             ("not_persisted", table.counts["not_persisted"]),
             ("ledger_bytes", self._disk.ledger_bytes),
             ("ledger_commits", self.commits),
-            ("ledger_void", int(table.is_used and self._is_void)),
+            ("ledger_void", int(table.is_used and not self._rules.is_trusted)),
         )
 
     # --- states -----------------------------------------------------------------------------------
@@ -150,6 +216,20 @@ class LedgerWriter:
         return self._lifetime == self._table.lifetime
 
     @property
+    def state(self) -> LedgerState:
+        """Derived, so that it follows each new map and each trip of the breaker at once."""
+        if not self._is_void:
+            return LedgerState.FAILING if self._is_failing else LedgerState.VALID
+        if self._is_failing:
+            return LedgerState.VOID
+        is_behind = self.commits == self._behind_after
+        return LedgerState.BEHIND if is_behind else LedgerState.CAUGHT_UP
+
+    @property
+    def _rules(self) -> Rules:
+        return RULES[self.state]
+
+    @property
     def _is_void(self) -> bool:
         return self._claim is None or self._view.map.voids_ledger(self._view.node, self._claim)
 
@@ -161,7 +241,7 @@ class LedgerWriter:
     @property
     def version_to_void(self) -> int:
         """That of the map in the header, if `VoidLedger` must be proposed; otherwise 0."""
-        if self._claim is None or not self._is_failing or self._is_void:
+        if self._claim is None or self.state is not LedgerState.FAILING:
             return 0
         is_awaited = not self._store.waits_for_ledger and any(held.is_needed for held in self._held)
         return self._claim.version if is_awaited or self._table.former else 0
@@ -192,13 +272,15 @@ class LedgerWriter:
         if origin.has_awaited_ledger:
             return False
         commit = self._needed_commit(origin)
-        is_needed = commit > 0 and not self._is_void
+        is_needed = commit > 0 and self._rules.is_trusted
         if not (is_needed or (origin.client and self._must_slow_down(origin, now))):
             return False
         until = origin.deadline or now + HELD_S
         if not is_needed:
-            commit, until = self._table.commit, (now + until) / 2
-        held, origin.has_awaited_ledger = _Held(origin, answer, commit, is_needed, until), True
+            commit = self._table.commit
+            until = (now + until) / 2
+        held = _Held(origin, answer, commit, is_needed, until)
+        origin.has_awaited_ledger = True
         if len(self._held) < MAX_HELD and self._held_bytes < MAX_HELD_BYTES:
             self._held.append(held)
             self._held_bytes += len(answer[2])
@@ -226,7 +308,7 @@ class LedgerWriter:
         """Whether this write has added entries to a ledger that is too far behind."""
         table = self._table
         is_slow = self._is_busy and now > self._sent_at + MAX_LAG_S
-        if not (is_slow or table.pending_bytes > MAX_LAG_BYTES) or self._is_failing:
+        if not (is_slow or table.pending_bytes > MAX_LAG_BYTES) or not self._rules.takes_rows:
             return False
         return any(key in table.displaced or table.find(key, slot_of(key)) for key in origin.keys)
 
@@ -240,10 +322,11 @@ class LedgerWriter:
         return None
 
     def _release(self, now: float) -> None:
-        is_void, is_failing = self._is_void, self._is_failing
+        rules = self._rules
         waiting, self._held = self._held, []
         for held in waiting:
-            if held.commit <= self._durable or (is_void if held.is_needed else is_failing):
+            may_wait = rules.is_trusted if held.is_needed else rules.takes_rows
+            if held.commit <= self._durable or not may_wait:
                 self._outbox.answer(held.origin, held.answer)
             elif now > held.until:
                 self._give_up(held)
@@ -257,17 +340,19 @@ class LedgerWriter:
         self._outbox.answer(held.origin, (status, _LATE, b"") if held.is_needed else held.answer)
 
     def _release_syncs(self, now: float) -> None:
-        waiting, self._syncs, table = self._syncs, [], self._table
-        gives_up = self._is_failing and not self._store.waits_for_ledger
+        table, rules = self._table, self._rules
+        waiting, self._syncs = self._syncs, []
+        gives_up = not (rules.takes_rows or self._store.waits_for_ledger)
+        is_valid = self._view.map.has_ledgers and rules.is_trusted
         for origin, commit, since in waiting:
-            is_valid = self._view.map.has_ledgers and not self._is_void
             if 0 < commit <= self._durable and is_valid and self._store.parts.synced_until > since:
                 self._outbox.answer(origin, (OK, Ack(), b""))
             elif gives_up or now > (origin.deadline or since + HELD_S):
                 self._outbox.answer(origin, _NOT_SYNCED)
-            else:
-                is_all_pending = not (table.displaced or self._is_fetching)
-                self._syncs.append((origin, commit or table.commit * is_all_pending, since))
+            elif commit or table.displaced or self._is_fetching:
+                self._syncs.append((origin, commit, since))
+            else:  # the next commit has all that was accepted
+                self._syncs.append((origin, table.commit, since))
 
     # --- commands ---------------------------------------------------------------------------------
 
@@ -277,9 +362,10 @@ class LedgerWriter:
         table.is_used |= self._view.map.has_ledgers
         if table.is_used:
             self._enforce_limits()
-        is_ours = not (self._is_starting() or self.is_stopped)
-        table.is_open = is_ours and not self._is_failing
-        self._is_proven &= table.is_open or not self.commits
+        is_ours = not (self._is_starting() or self._is_stopped)
+        table.is_open = is_ours and self._rules.takes_rows
+        if self.commits and not table.is_open:
+            self._behind_after = self.commits
         if not table.is_used:
             return
         if table.displaced and table.is_open and not self._is_fetching and now >= self._fetch_at:
@@ -307,8 +393,10 @@ class LedgerWriter:
             self._store.lose(None, "tier_lost", table.count)
             table.abandon()
             table.last_row = table.last_sent = 0
-        if (table.former or table.dirty or table.cleared) and self._is_void:
-            table.former, table.dirty, table.cleared = None, {}, {}
+        if (table.former or table.dirty or table.cleared) and not self._rules.is_trusted:
+            table.former = None
+            table.dirty = {}
+            table.cleared = {}
 
     def _is_commit_due(self, now: float) -> bool:
         table, result = self._table, self._result
@@ -368,17 +456,19 @@ class LedgerWriter:
             max_bytes=self._max_bytes(now),
             is_retry=table.commit > self._durable + 1,
         )
-        table.commit, table.last_sent, table.read = table.commit + 1, table.last_row, set()
+        table.commit += 1
+        table.last_sent = table.last_row
+        table.read = set()
         table.is_evicting = self._disk.ledger_bytes + table.pending_bytes > commit.max_bytes
-        self._sent_at, self._offset_s, self._is_trimming = now, self._wall.offset_s, False
+        self._sent_at = now
+        self._offset_s = self._wall.offset_s
+        self._is_trimming = False
         rows, data = len(commit.puts) + len(commit.expiries), cbor2.dumps(commit)
         more_s = rows * ROW_S + len(data) / SLOWEST_BYTES_PER_S
         self._send(partial(ColdCommit, data=data), commit.number, now, more_s)
 
     def _next_header(self, now: float) -> bytes:
-        # Answers wait from the moment that a new header may be on the disk. If each attempt on a
-        # sick disk had one, they would wait for each to fail, and for the map to void it again.
-        if self._is_void and not self._is_proven:
+        if not self._rules.writes_header:
             self._map_version = 0
             return b""
         self._map_version = self._view.version
@@ -400,7 +490,8 @@ class LedgerWriter:
         """``commit``: its number; 0 for a load."""
         table, breaker = self._table, self._store.tier_health.tiers[COLD].breaker
         operation = FailedOperation(commit > 0, breaker.epoch, self._recovery.begun(COLD), True)
-        lifetime, self._is_busy = table.lifetime, True
+        lifetime = table.lifetime
+        self._is_busy = True
 
         def finish(outcome: ColdResult, now: float) -> None:
             self._is_busy = table.is_evicting = False
@@ -418,7 +509,8 @@ class LedgerWriter:
         self._queue.submit(command, finish, now, self._deadline_s + more_s)
 
     def _failed(self, failure: Failure, operation: FailedOperation, now: float) -> None:
-        self._failures, self._pause_until = self._failures + 1, now + PAUSE_S
+        self._failures += 1
+        self._pause_until = now + PAUSE_S
         if failure.kind is FailureKind.TIMEOUT and self._store.waits_for_ledger:
             return  # taking the tier out would release no answer, and make all reads miss
         is_hopeless = self._failures >= TRIP_FAILURES or failure.kind is FailureKind.CORRUPT
@@ -434,8 +526,11 @@ class LedgerWriter:
 
     def _committed(self, number: int, result: Committed, now: float) -> None:
         store, table = self._store, self._table
-        self._durable, self._lifetime, self._is_proven = number, table.lifetime, True
-        self._failures, self._full_since, self.commits = 0, inf, self.commits + 1
+        self._durable = number
+        self._lifetime = table.lifetime
+        self.commits += 1
+        self._failures = 0
+        self._full_since = inf
         self._result = result._replace(evicted=(), swept=())
         self._disk.ledger_bytes = result.size_bytes
         self._recovery.succeeded(COLD, True, now)
@@ -470,19 +565,22 @@ class LedgerWriter:
         if table.pending_bytes > MAX_LAG_BYTES:
             return
         keys = [(key, slot_of(key)) for key in islice(table.displaced, PORTION)]
-        self._is_fetching, act = True, partial(self._bring_home, keys)
+        act = partial(self._bring_home, keys)
+        self._is_fetching = True
         self._lookup.run(Query(keys, act, None, now + TIMEOUT_S, max_bytes=PORTION_BYTES), now)
 
     def _prune_displaced(self, now: float) -> None:
         """Forget some keys whose entries have gone: in a long outage they would crowd out hot."""
-        displaced, self._fetch_at = self._table.displaced, now + PAUSE_S
+        displaced = self._table.displaced
+        self._fetch_at = now + PAUSE_S
         for key in [*islice(displaced, PORTION)]:
             del displaced[key]
             if self._store.place_of(key, slot_of(key), now) != GONE:
                 displaced[key] = None
 
     def _bring_home(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
-        store, table, self._is_fetching = self._store, self._table, False
+        store, table = self._store, self._table
+        self._is_fetching = False
         for (key, slot), one in zip(keys, outcomes, strict=True):
             del table.displaced[key]
             if isinstance(one, Unknown):

@@ -209,3 +209,18 @@ def test_a_local_node_does_not_take_an_entry_on_a_failed_disk_for_absent(change:
     node.set("new", b"1", mode=int(Mode.ADD))
     node.recover(Tier.COLD)
     assert node.get("k") == b"5"
+
+
+def test_an_outage_with_a_change_takes_the_ledger_through_its_states(node: Node) -> None:
+    writer = node.core.engine.ledger
+    states = [writer.state]
+    node.fail(Tier.COLD)
+    states.append(writer.state)
+    node.set("k", b"6")
+    states.append(writer.state)
+    node.hangs = (ColdCommit,)
+    node.recover(Tier.COLD)
+    states.append(writer.state)
+    node.resume()
+    states.append(writer.state)
+    assert [state.name for state in states] == ["VALID", "FAILING", "VOID", "BEHIND", "VALID"]
