@@ -228,7 +228,7 @@ _PACKER = Packer()
 
 def block(data: bytes) -> None:
     """A block of the warm or cold tier, with a correct checksum."""
-    plain = _PACKER.unpack(xxh3_64_digest(data[1:], data[:1] == b"\1") + data)
+    plain = _PACKER.unpack(xxh3_64_digest(data[1:], int.from_bytes(data[:1])) + data)
     if isinstance(plain, Failure):
         assert plain.kind is FailureKind.CORRUPT
         return

@@ -299,19 +299,25 @@ class Api:
             if data is None or flags != ENVELOPE:
                 return None if data is None else Envelope(NO_METADATA, data, flags)
             entry = (yield from self.tags.valid({0: data}, read.until, awaits_disk)).get(0)
-            if entry is None or entry.flags != MANIFEST:
-                return entry
-            try:
-                transfer = Transfer(self.access, read.router, awaits_disk)
-                if (yield from transfer.is_whole(read.keys[0], read_manifest(entry.data), use)):
-                    return entry
-            except SerializationError:  # it is there, like any value that cannot be decoded
+            if entry is None or (yield from self._has_parts(entry, read, use, awaits_disk)):
                 return entry
             peek = PeekOp(read.keys)  # as in `_read_again`
             yield peek
             if (found := read.found(0)) and found.version == peek.versions[0]:
                 return None
         raise Unavailable(OUTRUN)
+
+    def _has_parts(
+        self, entry: Envelope, read: GetOp | PeekOp, use: Use, awaits_disk: bool = False
+    ) -> Procedure[bool]:
+        """False if what was read of one key is a manifest, and a part of its value is missing."""
+        if entry.flags != MANIFEST:
+            return True
+        try:
+            transfer = Transfer(self.access, read.router, awaits_disk)
+            return (yield from transfer.is_whole(read.keys[0], read_manifest(entry.data), use))
+        except SerializationError:  # it is there, like any value that cannot be decoded
+            return True
 
     def gets(self, key: Key) -> Procedure[Item[Any] | None]:
         encoded_key = self.space.encode_key(key)
@@ -385,19 +391,33 @@ class Api:
         return (yield from self.ttl(key)) is not None
 
     def ttl(self, key: Key) -> Procedure[float | None]:
-        """Fetches the entry only if it is in an envelope, to check that it is still valid."""
-        encoded_keys = (self.space.encode_key(key),)
-        peek = PeekOp(encoded_keys)
+        """Reads no value: the head of an envelope tells whether the entry is still valid."""
+        peek = PeekOp((self.space.encode_key(key),), with_heads=True)
         yield peek
-        is_there, left = peek.versions[0] != 0, peek.ttls[0]
         if peek.flags[0] == ENVELOPE:
-            read = GetOp(encoded_keys, meta=True)
-            is_valid = (yield from with_deadline(peek.until, self.head(read))) is not None
-            found = read.found(0) if is_valid else None
-            is_there, left = found is not None, found.ttl if found else None
-        if not is_there:
+            peek = yield from with_deadline(peek.until, self._validated(peek))
+        if not peek.versions[0]:
             return None
-        return FOREVER if left is None else float(left)
+        return FOREVER if peek.ttls[0] is None else float(peek.ttls[0])
+
+    def _validated(self, peek: PeekOp) -> Procedure[PeekOp]:
+        """This peek of one key or a later one, as a miss if its entry would read as absent."""
+        for _ in range(READ_TRIES):
+            if peek.flags[0] != ENVELOPE:
+                return peek
+            entry = (yield from self.tags.valid({0: peek.heads[0]}, peek.until)).get(0)
+            if entry is None:
+                break
+            if (yield from self._has_parts(entry, peek, Use.NONE)):
+                return peek
+            version = peek.versions[0]
+            yield (peek := PeekOp(peek.keys, with_heads=True))  # as in `_read_again`
+            if peek.versions[0] == version:
+                break
+        else:
+            raise Unavailable(OUTRUN)
+        peek.hide(0)
+        return peek
 
     # --- writes ---------------------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ from tiercluster.values.keys import (
     scope_prefix,
 )
 from tiercluster.values.limits import MAX_KEY_BYTES
+from tiercluster.values.serialization import is_manifest, unseal
 
 PIECE_BYTES = 2**20  # the unit in which a part is checksummed, read and written
 PART_PIECES = 32  # the most in one part, except in a local cache
@@ -93,6 +94,14 @@ def read_manifest(data: bytes) -> Manifest:
         if 0 < manifest.size_bytes <= max_bytes and not manifest.part_bytes % PIECE_BYTES:
             return manifest
     raise SerializationError("stored bytes are not a valid manifest")
+
+
+def manifest_in(data: bytes, flags: int) -> Manifest | None:
+    """The manifest in an entry, or in its head; None for any other entry."""
+    try:
+        return read_manifest(unseal(data).data) if is_manifest(data, flags) else None
+    except SerializationError:
+        return None
 
 
 def read_part(data: bytes) -> Part:

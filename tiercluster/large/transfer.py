@@ -326,6 +326,10 @@ class Transfer:
     def find(self, parts: list[Part], use: Use) -> Procedure[bool]:
         """Whether some member can serve each of the parts. False only if all members have said so
         under one map; while one of them is silent, this fails like any request."""
+        return not (yield from self.missing(parts, use))
+
+    def missing(self, parts: list[Part], use: Use) -> Procedure[set[Part]]:
+        """The parts for which `find` fails. Once there is one, it waits for no other."""
         hits = set[str]()  # the members that have counted this read
         while True:
             yield from self.next_round()
@@ -333,10 +337,10 @@ class Transfer:
             placement = self.placement
             parts, unsure = yield from self._search(parts, use, hits)
             if not parts:
-                return True
+                return set()
             is_final = placement is self.placement and self.knows_all_members
             if is_final and not unsure.issuperset(parts):
-                return False
+                return set(parts) - unsure
 
     def _search(
         self, parts: list[Part], use: Use, hits: set[str]

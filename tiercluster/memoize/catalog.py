@@ -29,7 +29,7 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Swallowed
-from tiercluster.cluster.protocol.messages import Incr, Mode, Reply
+from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS, Incr, Mode, Reply, Use
 from tiercluster.cluster.session.operations import (
     GetOp,
     IncrOp,
@@ -43,6 +43,8 @@ from tiercluster.common import codec
 from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import Range, Size, Unsigned
 from tiercluster.errors import DeadlineExceeded, TierclusterError
+from tiercluster.large.parts import Part, manifest_in
+from tiercluster.large.transfer import Transfer
 from tiercluster.values.keys import (
     CATALOG,
     MAX_USER_NAMESPACE_BYTES,
@@ -59,6 +61,7 @@ from tiercluster.values.serialization import (
     RAW,
     RAW_FLAGS,
     TOKEN_BYTES,
+    is_claim,
     unseal,
 )
 
@@ -77,6 +80,7 @@ KEPT_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outliv
 BRIEFLY_KEPT_S: Final = 600.0  # the same for a cheap one, of which there may be millions
 MAX_WRITE_S: Final = 2.0  # that a caller waits for its record, however long its timeout is
 REWRITE_S: Final = 60.0  # between two tries to add the same version for cheap results
+CHECKED_PARTS: Final = 4  # of a large result, for a listing
 BATCH: Final = 1000  # keys that are asked for at once
 
 _SPACE = Space(CATALOG)
@@ -438,11 +442,33 @@ def _stored(api: Api, records: Sequence[Record]) -> Procedure[list[Record]]:
     there: list[Record] = []
     for start in range(0, len(records), BATCH):
         some = records[start : start + BATCH]
-        yield (peek := PeekOp([api.space.encode_key(one.key) for one in some]))
-        there += compress(some, peek.versions)
+        yield (peek := PeekOp([api.space.encode_key(one.key) for one in some], with_heads=True))
+        there += compress(some, (yield from _are_results(api, peek)))
     needed = [_tokens_of(api, one) for one in there]
     tokens = yield from _read([*{key for one in needed for key in one}], _token)
     return [*compress(there, (one.items() <= tokens.items() for one in needed))]
+
+
+def _are_results(api: Api, peek: PeekOp) -> Procedure[list[bool]]:
+    """For each key: it has an entry, which is neither a claim nor a manifest without its parts."""
+    entries = [*zip(peek.keys, peek.versions, peek.heads, peek.flags, strict=True)]
+    parts = [part for key, _, head, flags in entries for part in _first_parts(key, head, flags)]
+    transfer, broken = Transfer(api.access, peek.router), set[bytes]()
+    for start in range(0, len(parts), MAX_FOUND_PARTS):
+        transfer.note_progress()
+        missing = yield from transfer.missing(parts[start : start + MAX_FOUND_PARTS], Use.NONE)
+        broken.update(part.key for part in missing)
+    return [
+        version > 0 and key not in broken and not is_claim(head, flags)
+        for key, version, head, flags in entries
+    ]
+
+
+def _first_parts(encoded_key: bytes, head: bytes, flags: int) -> list[Part]:
+    """A few are enough: a value is evicted whole, and one that has lost a part soon loses all."""
+    if manifest := manifest_in(head, flags):
+        return [manifest.part(encoded_key, n) for n in manifest.numbers[:CHECKED_PARTS]]
+    return []
 
 
 def _tokens_of(api: Api, record: Record) -> dict[bytes, bytes]:

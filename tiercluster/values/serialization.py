@@ -448,6 +448,7 @@ class ValueCodec:
 
 MAX_TAGS = 32  # of one entry
 TOKEN_BYTES = 8
+MAX_HEAD_BYTES = 1024  # see `head_of`; enough for a manifest with all its tags
 COSTLY_S: Final = 0.1  # a full disk admits every entry that took so long to compute
 # The tag of every claim. It never has a token, so all reads treat a claim as an invalidated value.
 _NO_TAG = bytes(16)
@@ -569,6 +570,17 @@ def checked_persist(persist: object) -> bool | None:
 def is_manifest(data: bytes, flags: int) -> bool:
     """Whether this entry stands for a large value."""
     return flags & ENCODING == ENVELOPE and data[:1] == bytes((MANIFEST,))
+
+
+def head_of(data: bytes, flags: int) -> bytes:
+    """What tells whether an entry is valid, without its value: the metadata of an envelope, with
+    the manifest if it holds one. Empty for any other entry. A head is its own head."""
+    if flags & ENCODING != ENVELOPE:
+        return b""
+    if is_manifest(data, flags) or len(data) < _HEAD.size:
+        return data[:MAX_HEAD_BYTES]
+    tags = min(_HEAD.unpack_from(data)[1], MAX_TAGS)
+    return data[: _HEAD.size + tags * _TAG.size]
 
 
 def claim_placeholder(token: bytes) -> bytes:

@@ -331,11 +331,12 @@ class Counter(Result):
 @message
 class Peeked(Result):
     """The version of each key (0: absent), its seconds left (None: never expires), and the flags of
-    its value."""
+    its value. ``heads``: empty unless they were asked for."""
 
     versions: Int64s
     ttls: Ttls
     flags: bytes
+    heads: Annotated[tuple[bytes, ...], Size(MAX_KEYS)] = ()
 
 
 @message
@@ -604,10 +605,12 @@ class Transact(Fields):
 
 @message
 class Peek(Fields):
-    """``is_at``: the ``ttls`` of the answer are Unix times, as in `Store`."""
+    """``is_at``: the ``ttls`` of the answer are Unix times, as in `Store`. ``with_heads``: the
+    answer has the `head_of` each value."""
 
     keys: Keys
     is_at: bool = False
+    with_heads: bool = False
 
 
 @message

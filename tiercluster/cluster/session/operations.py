@@ -442,12 +442,16 @@ class IncrOp(Operation):
 
 class PeekOp(Operation):
     """``versions``: 0 if absent; ``ttls``: seconds left, or with ``is_at`` Unix times; None: never
-    expires."""
+    expires. ``heads``: with ``with_heads``, the `head_of` each value."""
 
     kind = Kind.PEEK
 
-    def __init__(self, keys: Sequence[bytes], is_at: bool = False) -> None:
+    def __init__(
+        self, keys: Sequence[bytes], is_at: bool = False, *, with_heads: bool = False
+    ) -> None:
         self.keys, self.is_at = keys, is_at
+        self._with_heads = with_heads
+        self.heads = [b""] * len(keys)
         self.versions = [0] * len(keys)
         self.ttls: list[float | None] = [None] * len(keys)
         self.flags = bytearray(len(keys))
@@ -455,9 +459,10 @@ class PeekOp(Operation):
     def hide(self, index: int) -> None:
         """Make a miss of what was found."""
         self.versions[index], self.ttls[index], self.flags[index] = 0, None, 0
+        self.heads[index] = b""
 
     def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
-        return Peek(picked(self.keys, subset), self.is_at), b""
+        return Peek(picked(self.keys, subset), self.is_at, self._with_heads), b""
 
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields
@@ -466,6 +471,10 @@ class PeekOp(Operation):
         check({*map(len, columns)} == {len(subset)}, "versions, TTLs and flags")
         for i, version, ttl, flags in zip(subset, *columns, strict=True):
             self.versions[i], self.ttls[i], self.flags[i] = version, ttl, flags
+        if self._with_heads:
+            check(len(fields.heads) == len(subset), "heads")
+            for i, head in zip(subset, fields.heads, strict=True):
+                self.heads[i] = head
         return ()
 
 

@@ -26,7 +26,7 @@ from tiercluster.common.files import sync_directory, write_all
 from tiercluster.errors import SerializationError
 from tiercluster.large.part_files import DamagedFile, PartFile
 from tiercluster.large.parts import bytes_of, pieces, read_part
-from tiercluster.node.common.blocks import Packer, Record, head_block
+from tiercluster.node.common.blocks import KEY_AT, Packer, Record, front_for
 from tiercluster.node.store.ledger.batches import (
     CHECKED_BYTES,
     ROW_BITS,
@@ -119,11 +119,15 @@ class LedgerTables:
     # --- reading ----------------------------------------------------------------------------------
 
     def block(self, id: int, heads: bool = False) -> bytes | None:
-        """``heads``: a block of the entry without its value, which is not read."""
+        """``heads``: only the block's front. The value is then not read."""
         query = f"SELECT {'head, key' if heads else 'block'} FROM blocks WHERE number = ?"
         rows = self._run(query, (id & ROW_MASK,)).fetchall()
-        is_there = rows and all(isinstance(column, bytes) for column in rows[0])
-        return b"".join(rows[0]) if is_there else None
+        match rows:
+            case [(bytes(block),)]:
+                return block
+            case [(bytes(head), bytes(key))]:
+                return head[:KEY_AT] + key + head[KEY_AT:]
+        return None
 
     def load(self, slots: Iterable[int]) -> list[SlotRows]:
         """The index of the first of these slots, and of as many more as make a small message."""
@@ -173,12 +177,10 @@ class LedgerTables:
         return Committed(evicted, swept, gaps, inf if first is None else first, self.size_bytes)
 
     def _columns(self, record: Record) -> _Columns:
-        """The head and the key together are a block, too."""
-        return (
-            head_block([record]).removesuffix(record.key),
-            record.key,
-            self._packer.pack([record]),
-        )
+        """The head is the block's front without the key, whose checksum it holds."""
+        front = front_for(record)
+        head = front[:KEY_AT] + front[KEY_AT + len(record.key) :]
+        return head, record.key, self._packer.pack([record])
 
     def _removed(self, *, is_evicted: bool) -> Removed:
         """The rows that the ledger has removed by itself since the last answer that arrived."""

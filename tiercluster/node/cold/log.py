@@ -1,6 +1,8 @@
 """The log: blocks appended to segment files; the oldest files are deleted to make room.
 
-    a stored block:  magic | length | number | checksum | content
+    a stored block:  checksum of its start | length | number | checksum | content
+
+The first checksum is for those who read only the start of a large block, where its front is.
 
 A block exists only if it is in the in-memory table. So a failed or short write leaves nothing
 behind; its bytes are cut off, or else the next write overwrites them.
@@ -19,7 +21,7 @@ from operator import attrgetter
 import xxhash
 
 from tiercluster.common.files import write_all
-from tiercluster.node.common.blocks import Buffer
+from tiercluster.node.common.blocks import LARGE_BYTES, MAX_FRONT_BYTES, Buffer, front_bytes
 from tiercluster.node.store.tiers.injected_faults import Faults
 
 from .disk import Damaged, Flusher, read_cached
@@ -30,8 +32,8 @@ MIN_SEGMENT_BYTES = 64 * 2**10
 MAX_SEGMENT_BYTES = 64 * 2**20
 MAX_OPEN = 256  # files
 SYNC_BYTES = 2**20  # bytes per flush; on a slow disk, a write waits for about this much
-MAGIC = 0x434F4C44
-HEADER = struct.Struct("=IIQQ")  # magic, length, number, checksum
+HEADER = struct.Struct("=IIQQ")  # checksum of the start, length, number, checksum
+START_BYTES = HEADER.size + MAX_FRONT_BYTES  # of a stored block
 MAX_OFFSET = 2**32 - 1  # a segment's table has four bytes for it
 NOWHERE = 2**64  # above every number
 
@@ -48,22 +50,28 @@ def _with_headers(blocks: Sequence[Block], seed: int) -> bytes:
     earlier store fail their checksum."""
     chunks: list[Buffer] = []
     for number, content in blocks:
+        start = _start_checksum(number, content, seed)
         total = _checksum(number, content, seed)
-        chunks += [HEADER.pack(MAGIC, len(content), number, total), content]
+        chunks += [HEADER.pack(start, len(content), number, total), content]
     return b"".join(chunks)
 
 
-def _content_of(stored: Buffer, number: int, seed: int) -> Buffer:
-    """The content of block ``number``; Damaged if it is corrupt."""
-    if len(stored) < HEADER.size:
-        raise Damaged("truncated")
-    magic, length, found, total = HEADER.unpack_from(stored)
-    if magic != MAGIC or found != number or length != len(stored) - HEADER.size:
+def _content_of(stored: Buffer, number: int, size: int, seed: int) -> Buffer:
+    """The content of block ``number``, which takes ``size`` bytes, or as much of it as is within
+    START_BYTES. Damaged if it is corrupt."""
+    start, length, found, total = HEADER.unpack_from(stored)
+    if found != number or length != size - HEADER.size:
         raise Damaged("its header does not match")
     content = memoryview(stored)[HEADER.size :]
-    if _checksum(number, content, seed) != total:
+    if _start_checksum(number, content, seed) != start:
+        raise Damaged("the checksum of its start does not match")
+    if len(stored) == size and _checksum(number, content, seed) != total:
         raise Damaged("its checksum does not match")
     return content
+
+
+def _start_checksum(number: int, content: Buffer, seed: int) -> int:
+    return _checksum(number, memoryview(content)[:MAX_FRONT_BYTES], seed) % 2**32
 
 
 def _checksum(number: int, content: Buffer, seed: int) -> int:
@@ -222,7 +230,7 @@ class BlockLog:
 
     def _is_stored(self, number: int, content: Buffer) -> bool:
         location = self.find(number)
-        if location is not None and self._read(number, location, None) != content:
+        if location is not None and self._read(number, location) != content:
             raise Damaged(f"block {number} already exists with different content")
         return location is not None
 
@@ -271,13 +279,17 @@ class BlockLog:
     # --- reading --------------------------------------------------------------------------------
 
     def read(
-        self, numbers: Sequence[int], check_disk: Callable[[], object] = lambda: None
+        self,
+        numbers: Sequence[int],
+        check_disk: Callable[[], object] = lambda: None,
+        heads: bool = False,
     ) -> tuple[list[Buffer | None], str]:
         """The blocks (None if missing or damaged), and the error of the first damaged one. After an
-        I/O error ``check_disk`` is called, which raises if the whole disk is unreadable."""
+        I/O error ``check_disk`` is called, which raises if the whole disk is unreadable. ``heads``:
+        of a block with a front, only the start is read."""
         locations = [self.find(number) for number in numbers]
         cached = (
-            [self._read_cached(location) for location in locations]
+            [self._read_cached(location, heads) for location in locations]
             if len(numbers) > 1
             else [None] * len(numbers)
         )
@@ -285,7 +297,7 @@ class BlockLog:
         damage = ""
         for number, location, stored in zip(numbers, locations, cached, strict=True):
             try:
-                found.append(self._read(number, location, stored) if location else None)
+                found.append(self._read(number, location, stored, heads) if location else None)
             except (Damaged, OSError) as error:
                 if isinstance(error, OSError):
                     check_disk()
@@ -305,25 +317,33 @@ class BlockLog:
                 return segment, *location
         return None
 
-    def _read_cached(self, location: Located | None) -> Buffer | None:
+    def _read_cached(self, location: Located | None, heads: bool) -> Buffer | None:
         """A stored block, if it is in the page cache. Otherwise readahead starts, so that the disk
         fetches all blocks of one command concurrently."""
         if location is None:
             return None
         segment, start, size = location
         try:
-            return read_cached(self._fd(segment), start, size)
+            return read_cached(self._fd(segment), start, _wanted(size, heads))
         except OSError:
             return None  # the real read reports the error
 
-    def _read(self, number: int, location: Located, stored: Buffer | None) -> Buffer:
+    def _read(
+        self, number: int, location: Located, stored: Buffer | None = None, heads: bool = False
+    ) -> Buffer:
         segment, start, size = location
+        wanted = _wanted(size, heads)
         if stored is None:
             try:
-                stored = os.pread(self._fd(segment), size, start)
+                stored = os.pread(self._fd(segment), wanted, start)
             except FileNotFoundError:
                 raise Damaged(f"{self.path(segment)} is not there") from None
-        return _content_of(self._faults.after_read(stored), number, self._seed)
+        if len(stored) != wanted:
+            raise Damaged("truncated")
+        content = _content_of(self._faults.after_read(stored), number, size, self._seed)
+        if wanted < size and not front_bytes(content):  # a block of several entries
+            return self._read(number, location)
+        return content
 
     # --- files ----------------------------------------------------------------------------------
 
@@ -351,6 +371,11 @@ class BlockLog:
         """Close the files; the data on disk stays usable."""
         for serial in tuple(self._open):
             self._close(serial)
+
+
+def _wanted(size: int, heads: bool) -> int:
+    """How much to read of a stored block of this size."""
+    return START_BYTES if heads and size > LARGE_BYTES else size
 
 
 def _check_order(blocks: Sequence[Block]) -> None:

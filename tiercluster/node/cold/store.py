@@ -215,15 +215,15 @@ class ColdStore:
         self, numbers: Sequence[int], heads: bool = False
     ) -> tuple[tuple[Buffer | None, ...], Failure | None] | Failure:
         """The blocks (None if missing or damaged), and the failure of the first damaged one.
-        Without numbers it reads the store's identity from the disk. ``heads``: the blocks may lack
-        their values."""
+        Without numbers it reads the store's identity from the disk. ``heads``: of a block with a
+        front, only that."""
 
         def read() -> tuple[list[Buffer | None], str]:
             if not numbers:
                 self._check_identity()
             # A bad sector loses only its block; an unreadable disk fails the command.
             in_log = [number for number in numbers if number >= 0]
-            blocks, damage = self._opened()[1].read(in_log, self._check_identity)
+            blocks, damage = self._opened()[1].read(in_log, self._check_identity, heads)
             if len(in_log) == len(numbers):
                 return blocks, damage
             found = dict(zip(in_log, blocks, strict=True))
@@ -270,7 +270,7 @@ class ColdStore:
 
     def _read_row(self, id: int, heads: bool) -> Buffer | None:
         block = _twice(partial(self._ledger.block, id, heads)) if self._ledger else None
-        if block is not None and not is_intact(self._faults.after_read(block)):
+        if block is not None and not is_intact(self._faults.after_read(block), heads):
             raise Damaged("an entry of the ledger is corrupt")
         return block
 

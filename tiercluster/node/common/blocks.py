@@ -5,6 +5,9 @@ disk.
 
 The method says whether the rest is compressed, and seeds the checksum. An entry is its head
 (version, flags, length of the key), its key and its value.
+
+A large entry has a block of its own, which is preceded by a *front*: a small block of the same
+entry without its value (`head_of`). Whoever wants only keys reads and verifies only the front.
 """
 
 from __future__ import annotations
@@ -18,17 +21,24 @@ from typing import NamedTuple, TypeVar
 import zstandard
 from xxhash import xxh3_64_digest
 
+from tiercluster.values.serialization import MAX_HEAD_BYTES, head_of
+
 from .failures import Failure, FailureKind
 
 LEVEL = 1
 MIN_SAVING = 8  # a block that shrinks by less than 1 / MIN_SAVING is not worth decompressing
 MAX_ENTRIES = 64  # so that an ordinal fits in 6 bits
+LARGE_BYTES = 12 * 2**10  # an entry above this size gets a front
+MAX_FRONT_BYTES = 2304  # enough for the longest key and the longest head
 _HEAD = Struct("<QBH")
 _HEAD_BYTES = _HEAD.size
 _COUNT = Struct("<B")
 _ENDS = tuple(Struct(f"<{count}I") for count in range(MAX_ENTRIES + 1))
-_STORED, _PACKED = b"\0", b"\1"
+_STORED, _PACKED, _FRONT = b"\0", b"\1", b"\2"
 _CHECK_BYTES = 8
+_PLAIN_AT = _CHECK_BYTES + 1
+_FRONT_START = Struct(f"<{_CHECK_BYTES}xcBI")  # method, number of entries, size of the entry
+KEY_AT = _FRONT_START.size + _HEAD_BYTES  # in a front
 _MAX_UNPACKED_BYTES = 9 * 2**20  # of an unpacked block: one value of full size, and small ones
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 
@@ -57,17 +67,22 @@ class Packer:
     def pack(self, records: Sequence[Record]) -> bytes:
         """The block of 1 to MAX_ENTRIES records."""
         plain = _joined(records)
+        is_large = len(records) == 1 and len(plain) > LARGE_BYTES
+        front = front_for(records[0]) if is_large else b""
         packed: bytes = self._packer.compress(plain)
         if len(packed) < len(plain) - len(plain) // MIN_SAVING:
-            return b"".join((xxh3_64_digest(packed, 1), _PACKED, packed))
-        return b"".join((xxh3_64_digest(plain, 0), _STORED, plain))
+            return b"".join((front, xxh3_64_digest(packed, 1), _PACKED, packed))
+        return b"".join((front, xxh3_64_digest(plain, 0), _STORED, plain))
 
-    def unpack(self, block: _Data) -> _Data | bytes | Failure:
-        """The entries of a block, for `record_at`."""
-        if not is_intact(block):
+    def unpack(self, block: _Data, heads: bool = False) -> _Data | bytes | Failure:
+        """The entries of a block, for `record_at`. ``heads``: their values may be left out."""
+        if not is_intact(block, heads):
             return Failure(FailureKind.CORRUPT, "a block does not match its checksum")
-        rest = block[_CHECK_BYTES + 1 :]
-        if block[_CHECK_BYTES : _CHECK_BYTES + 1] == _STORED:
+        start = front_bytes(block)
+        if heads and start:
+            return block[_PLAIN_AT:start]
+        rest = block[start + _PLAIN_AT :]
+        if block[start + _CHECK_BYTES : start + _PLAIN_AT] == _STORED:
             return rest
         try:
             if zstandard.frame_content_size(rest) > _MAX_UNPACKED_BYTES:
@@ -81,7 +96,7 @@ class Packer:
         self, blocks: Iterable[Buffer | None], ordinals: Iterable[int], heads: bool = False
     ) -> tuple[Buffer | None, ...]:
         """Extract one entry per block by ordinal, for `record_of`; None if it is missing or the
-        block is damaged. ``heads``: without its value. Once the ordinals run out, return the block
+        block is damaged. ``heads``: see `head_of`. Once the ordinals run out, return the block
         itself. Nothing is copied."""
         excerpts: list[Buffer | None] = []
         unpacked: Buffer | None = None
@@ -91,24 +106,50 @@ class Packer:
                 excerpts.append(block)
                 continue
             if block is not unpacked:  # neighbours are often read together
-                unpacked, plain = block, self.unpack(memoryview(block))
+                unpacked, plain = block, self.unpack(memoryview(block), heads)
             entry = None if isinstance(plain, Failure) else _entry_at(plain, ordinal)
-            excerpts.append(
-                entry[: _HEAD_BYTES + _HEAD.unpack_from(entry)[2]] if heads and entry else entry
-            )
+            excerpts.append(_without_value(entry) if heads and entry else entry)
         return tuple(excerpts)
 
 
-def head_block(records: Sequence[Record]) -> bytes:
-    """An uncompressed block of these records without their values. It ends with the last key."""
-    plain = _joined([(key, version, flags, b"") for key, version, flags, _ in records])
-    return b"".join((xxh3_64_digest(plain, 0), _STORED, plain))
+def front_for(record: Record) -> bytes:
+    """The front of this record's block. Its key begins at KEY_AT."""
+    key, version, flags, value = record
+    plain = _joined([(key, version, flags, head_of(value, flags))])
+    return b"".join((xxh3_64_digest(plain, 2), _FRONT, plain))
 
 
-def is_intact(block: Buffer) -> bool:
-    """Whether the block matches its checksum."""
-    head, rest = bytes(block[: _CHECK_BYTES + 1]), memoryview(block)[_CHECK_BYTES + 1 :]
-    return xxh3_64_digest(rest, head[_CHECK_BYTES:] == _PACKED) == head[:_CHECK_BYTES]
+def front_bytes(block: Buffer) -> int:
+    """The size of the front with which the block begins; 0 if it has none."""
+    if len(block) < _FRONT_START.size:
+        return 0
+    method, _, entry_bytes = _FRONT_START.unpack_from(block)
+    return _FRONT_START.size + entry_bytes if method == _FRONT else 0
+
+
+def read_bytes(size_bytes: int, heads: bool) -> int:
+    """About how much is read and unpacked of a block of this size."""
+    return min(size_bytes, LARGE_BYTES) if heads else size_bytes
+
+
+def is_intact(block: Buffer, heads: bool = False) -> bool:
+    """Whether the block matches its checksums. ``heads``: if it has a front, only that counts."""
+    view, front = memoryview(block), front_bytes(block)
+    if not front:
+        return _matches(view)
+    return _matches(view[:front]) and (heads or _matches(view[front:]))
+
+
+def _matches(block: memoryview) -> bool:
+    method = int.from_bytes(block[_CHECK_BYTES:_PLAIN_AT])
+    return xxh3_64_digest(block[_PLAIN_AT:], method) == block[:_CHECK_BYTES]
+
+
+def _without_value(entry: memoryview) -> memoryview:
+    _, flags, key_size = _HEAD.unpack_from(entry)
+    value_at = _HEAD_BYTES + key_size
+    start = bytes(entry[value_at : value_at + MAX_HEAD_BYTES])
+    return entry[: value_at + len(head_of(start, flags))]
 
 
 def _joined(records: Sequence[tuple[bytes, int, int, bytes]]) -> bytes:

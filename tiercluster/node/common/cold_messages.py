@@ -47,7 +47,7 @@ class ColdTrim:
 @dataclass(frozen=True, slots=True)
 class ColdRead:
     """Read blocks or, with ``ordinals``, one entry from each (`Packer.cut`); answered by
-    ColdBlocks. ``heads``: without their values. Without numbers it only tests that the disk can be
+    ColdBlocks. ``heads``: see `head_of`. Without numbers it only tests that the disk can be
     read. A negative number is minus the id of a row of the ledger."""
 
     token: int

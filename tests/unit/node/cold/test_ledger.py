@@ -101,7 +101,7 @@ def test_a_key_is_read_without_its_value(store: ColdStore) -> None:
     before = psutil.Process().io_counters().read_chars
     blocks, _ = store.read([-16], heads=True)
     assert psutil.Process().io_counters().read_chars - before < 2**16
-    assert record_of(*Packer().cut(blocks, [0])) == Record(b"\0large", 7, 3, b"")
+    assert record_of(*Packer().cut(blocks, [0], heads=True)) == Record(b"\0large", 7, 3, b"")
 
 
 def test_a_damaged_key_is_never_read(store: ColdStore, tmp_path: Path) -> None:

@@ -47,6 +47,7 @@ from tiercluster.node.store.entries.verbs import Gathering
 from tiercluster.node.store.entries.walk import END, Listing, Walk
 from tiercluster.node.store.tiers.entry import DIVERGENT, NEVER, PARTIAL, REMOTE
 from tiercluster.values.limits import MAX_VALUE_BYTES
+from tiercluster.values.serialization import head_of
 
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
@@ -274,7 +275,8 @@ class ReplicaAnswers:
                     place = PARTIAL if slots[index] in in_doubt else DIVERGENT
                     gathering.fill(index, one._replace(place=place))
                 elif isinstance(one, Found):
-                    gathering.fill(index, one._replace(value=b"") if asked.heads else one)
+                    value = head_of(one.value, one.flags) if asked.heads else one.value
+                    gathering.fill(index, one._replace(value=value))
             return gathering.answer(now, MAX_VALUE_BYTES)
 
         if not self._may_answer(slots, request.map_version):

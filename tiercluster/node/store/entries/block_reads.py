@@ -11,10 +11,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from tiercluster.node.common.blocks import MAX_ENTRIES, Record, record_of
+from tiercluster.node.common.blocks import MAX_ENTRIES, Record, read_bytes, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.tiers.entry import GONE
+from tiercluster.values.serialization import head_of
 
 from .cold_queue import BATCH, BATCH_BYTES, SHED, ColdQueue, Excerpts
 from .store import FAILED, LATER, OUT, EntryStore, Fetched, NeedsFetch, Unknown
@@ -27,7 +28,7 @@ PORTION, PORTION_BYTES = 256, 4 * 2**20  # entries, and the unpacked size of the
 @dataclass(slots=True, eq=False)
 class Reading:
     """One request's reads. Their results go into ``fetched``; then ``then`` gets the time. No more
-    portions start after ``until``, or once it holds ``max_bytes``. ``heads``: without values."""
+    portions start after ``until``, or once it holds ``max_bytes``. ``heads``: see `head_of`."""
 
     wanted: Sequence[NeedsFetch]
     fetched: Fetched
@@ -77,11 +78,12 @@ class BlockReads:
         for below in reading.wanted[reading.begun : reading.begun + PORTION]:
             reading.begun += 1
             place, serial, size_bytes = store.packed.locate(below.address)
+            size_bytes = read_bytes(size_bytes, reading.heads)
             total += size_bytes
             if place == GONE or store.tier_health.live[place] == NOT_LIVE:
                 reading.fetched[below.address] = None if place == GONE else OUT
             elif not serial:
-                self._keep(reading, below, store.unpack(*below, place, now))
+                self._keep(reading, below, store.unpack(*below, place, now, reading.heads))
             elif below.address in on_disk:
                 reading.waiting += 1
                 on_disk[below.address].append((reading, below))
@@ -136,7 +138,7 @@ class BlockReads:
     def _keep(self, reading: Reading, below: NeedsFetch, result: Record | Unknown | None) -> None:
         if isinstance(result, Record) and result.value:
             if reading.heads:
-                result = result._replace(value=b"")
+                result = result._replace(value=head_of(result.value, result.flags))
             reading.held_bytes += len(result.value)
             self._held_bytes += len(result.value)
         reading.is_failed |= result is FAILED  # a failing disk delays a request only once

@@ -57,7 +57,7 @@ SHRUNK_S = 30.0  # the same, if a disk has evicted them because its file system 
 
 
 class Found(NamedTuple):
-    """An entry that may be read now. ``value`` may be left out if only heads were asked for."""
+    """An entry that may be read now. If heads were asked for, ``value`` may be only `head_of`."""
 
     version: int
     flags: int
@@ -294,11 +294,13 @@ class EntryStore:
             return self._absent(slot)
         return _new(Found, (record.version, record.flags, expires, record.value, place, address))
 
-    def unpack(self, slot: int, address: int, place: int, now: float) -> Record | Unknown | None:
-        """Read a live entry from its block in memory."""
+    def unpack(
+        self, slot: int, address: int, place: int, now: float, heads: bool = False
+    ) -> Record | Unknown | None:
+        """Read a live entry from its block in memory. ``heads``: its value may be left out."""
         if address < 0:
             return self.ledger.pending_record(address)
-        record = (self.packed.warm if place == WARM else self.packed.leaving).read(address)
+        record = (self.packed.warm if place == WARM else self.packed.leaving).read(address, heads)
         if not isinstance(record, Failure):
             if place == WARM:
                 self.tier_health.succeeded(WARM, now)

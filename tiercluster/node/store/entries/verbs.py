@@ -54,7 +54,14 @@ from tiercluster.node.store.changes import (
     idempotency_key_of,
 )
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
-from tiercluster.values.serialization import ENCODING, ENVELOPE, PERSISTENT, TO_ENCODINGS, is_claim
+from tiercluster.values.serialization import (
+    ENCODING,
+    ENVELOPE,
+    PERSISTENT,
+    TO_ENCODINGS,
+    head_of,
+    is_claim,
+)
 
 from .block_reads import PORTION_BYTES
 from .clears import MAX_MARKS, Mark
@@ -245,7 +252,8 @@ class Verbs:
             ttls = tuple(seconds_left(one.expires, now) for one in found)
             if args.is_at:
                 ttls = self._wall.unix_times(ttls, now)
-            return OK, Peeked(versions, ttls, flags.translate(TO_ENCODINGS)), b""
+            heads = tuple(head_of(one.value, one.flags) for one in found) if args.with_heads else ()
+            return OK, Peeked(versions, ttls, flags.translate(TO_ENCODINGS), heads), b""
 
         keys = list(zip(args.keys, slots, strict=True))
         return self._lookup.run(Query(keys, answer, origin, until_of(origin, now), True), now)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from heapq import merge, nsmallest
 from operator import itemgetter
 
-from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.blocks import Record, read_bytes
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, Entry
 from tiercluster.node.store.tiers.hot import bucket_of
@@ -123,7 +123,7 @@ class Walk:
                     size_bytes += 0 if listing.heads else len(entry.value)
                 elif expires > store.expired_before(slot, now):
                     place, _, block_bytes = store.packed.locate(which)
-                    size_bytes += block_bytes
+                    size_bytes += read_bytes(block_bytes, listing.heads)
                     listing.below += [NeedsFetch(slot, which)] * (place != GONE)
             if span.stop < words.stop:
                 listing.end = base + span.stop

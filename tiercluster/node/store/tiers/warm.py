@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record, record_at
+from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record, front_bytes, record_at
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.settings import TierSettings
 
@@ -102,17 +102,20 @@ class Blocks:
             block.large = sum([1 << at for at in large])
             block.large_share = min(255, 256 * sum(large.values()) // sum(sizes))
 
-    def read(self, address: int) -> Record | Failure | None:
-        """The entry at this address, in a block that is here. A Failure if that is damaged."""
+    def read(self, address: int, heads: bool = False) -> Record | Failure | None:
+        """The entry at this address, in a block that is here. A Failure if that is damaged.
+        ``heads``: its value may be left out."""
         number, ordinal = divmod(address, MAX_ENTRIES)
         if number == self._number:
             return self._open[ordinal]
         if number == self._last_read:
             return record_at(self._last_plain, ordinal)
-        plain = self._packer.unpack(self.by_number[number].data)
+        data = self.by_number[number].data
+        plain = self._packer.unpack(data, heads)
         if isinstance(plain, Failure):
             return plain
-        self._last_read, self._last_plain = number, plain
+        if not (heads and front_bytes(data)):
+            self._last_read, self._last_plain = number, plain
         return record_at(plain, ordinal)
 
     def release(self, address: int) -> bool:
@@ -169,5 +172,5 @@ class WarmTier:
             return _TOO_LARGE
         return self.faults.on_write() or self.blocks.add(record)
 
-    def read(self, address: int) -> Record | Failure | None:
-        return self.faults.on_read() or self.blocks.read(address)
+    def read(self, address: int, heads: bool = False) -> Record | Failure | None:
+        return self.faults.on_read() or self.blocks.read(address, heads)
