@@ -225,6 +225,7 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     ),
     Kind.PEEK: lambda: plain(wire.Peek(KEYS)),
     Kind.INSPECT: lambda: plain(wire.Inspect(KEYS), wire.Inspect(BIG_KEYS * 125)),
+    Kind.RETIRE: lambda: plain(wire.Retire(KEYS, (1,) * len(KEYS), (9999.0,) * len(KEYS))),
     Kind.MOVE_PART: move_parts,
     Kind.FIND_PARTS: lambda: plain(
         wire.FindParts(tuple(map(Part.pack, PARTS)), wire.Use.HIT, (1,) * len(PARTS))

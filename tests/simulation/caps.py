@@ -37,6 +37,7 @@ CAPS = {
     "store.entries.walk.PAGE": 16,
     "store.entries.walk.PAGE_CHECKS": 24,
     "store.ledger.batches.CHECKED_BYTES": 800,
+    "store.ledger.orphans.PAGE_ROWS": 4,
     "store.ledger.table.MAX_DEFERRED": 12,
     "store.ledger.table.MAX_DISPLACED": 32,
     "store.ledger.table.MAX_LAG_BYTES": 6 * KIB,

@@ -150,6 +150,7 @@ def _run_many(arguments: argparse.Namespace, kind: Kind) -> int:
 def never_reached(reached: set[str]) -> str:
     """Two lines: the caps and the kinds of requests that are not among these."""
     requests = [kind.name for kind in RequestKind if kind.name not in PUSHES]
+    requests.remove("RETIRE")  # a node sends it only to itself, past the network that counts
     requests += [
         "merged GET",
         "entries kept",

@@ -9,7 +9,7 @@
       reach           the user's code and variables that a function can get to, by way of
                       `bytecode` (what code uses), `origins` (whose it is) and `variables`
       files, outside  the contents of paths, and the ``depends_on`` option
-    catalog         a record of each result, and the counters that `hits` adds to
+    catalog         a record of each result (`records`), and the counters that `hits` adds to
     explanations    why a call misses; `reports` has the types that users see
     autoreload      following the reloads of IPython
     switches        turning cached functions off

@@ -46,6 +46,7 @@ from tiercluster.values.serialization import (
     checked_persist,
     claim_placeholder,
     is_claim,
+    is_manifest,
 )
 
 from . import switches
@@ -472,9 +473,8 @@ class ClaimedLoader(Loader):
         for _ in range(CLAIM_TRIES):
             version = yield from self._put_claim(Mode.ADD, placeholder, flags)
             if not version:
-                version = yield from (
-                    self._claim_dead_entry(placeholder, flags) if self.holds_lock else self._peek()
-                )
+                claim = self._claim_dead_entry if self.holds_lock else self._claim_entry
+                version = yield from claim(placeholder, flags)
             if version == UNSTORED:
                 return False
             if version:
@@ -496,15 +496,19 @@ class ClaimedLoader(Loader):
         self._owns_claim = store.versions[0] not in (0, UNSTORED)
         return store.versions[0]
 
-    def _peek(self) -> Procedure[int]:
+    def _claim_entry(self, placeholder: bytes, flags: int) -> Procedure[int]:
         """The version of the key's existing entry, which then serves as the claim, even if the
-        entry reads as a miss; 0 if there is no entry."""
-        peek = PeekOp((self.encoded_key,))
+        entry reads as a miss; 0 if there is no entry. Only the manifest of an evicted result is
+        replaced, if it may expire during the computation: its node has given it a day."""
+        peek = PeekOp((self.encoded_key,), with_heads=True)
         yield peek
+        may_expire = is_manifest(peek.heads[0], peek.flags[0]) and not _is_lasting(peek.ttls[0])
+        if may_expire and not (yield from self.api.exists(self._key)):
+            return (yield from self._claim_dead_entry(placeholder, flags))
         return peek.versions[0]
 
     def _claim_dead_entry(self, placeholder: bytes, flags: int) -> Procedure[int]:
-        """Claim a key whose entry has just read as a miss under the lock, such as a result with an
+        """Claim a key whose entry has just read as a miss, such as a result with an
         invalidated tag or an earlier placeholder. Returns a version as `_put_claim` does.
 
         That entry could expire during a long computation and make our compare-and-set fail, so our
@@ -516,8 +520,7 @@ class ClaimedLoader(Loader):
         if (found := read.found(0)) is None:
             return 0
         may_be_sound = found.is_persistent and self.api.access.local is not None
-        is_lasting = found.ttl is None or found.ttl > CLAIM_S / 2
-        if is_lasting and (may_be_sound or is_claim(found.data, found.flags)):
+        if _is_lasting(found.ttl) and (may_be_sound or is_claim(found.data, found.flags)):
             return found.version
         return (yield from self._put_claim(Mode.CAS, placeholder, flags, found.version))
 
@@ -738,6 +741,11 @@ def _with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure
         return call
     noted = yield from catalog.imports(keys.default.imports_id([call]))
     return (yield from _completed(keys, keys.default.with_imports(call, noted)))
+
+
+def _is_lasting(ttl_s: float | None) -> bool:
+    """Whether an entry with so much time left can serve as a claim."""
+    return ttl_s is None or ttl_s > CLAIM_S / 2
 
 
 def _false() -> Procedure[bool]:

@@ -18,14 +18,13 @@ See docs/decisions/0065-the-catalog.md.
 from __future__ import annotations
 
 import re
-import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import compress, islice
 from math import inf
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Swallowed
@@ -41,20 +40,18 @@ from tiercluster.cluster.session.operations import (
 from tiercluster.cluster.session.steps import Procedure, with_deadline
 from tiercluster.common import codec
 from tiercluster.common.clock import monotonic
-from tiercluster.common.codec import Range, Size, Unsigned
 from tiercluster.errors import DeadlineExceeded, TierclusterError
 from tiercluster.large.parts import Part, manifest_in
 from tiercluster.large.transfer import Transfer
 from tiercluster.values.keys import (
     CATALOG,
-    MAX_USER_NAMESPACE_BYTES,
     Key,
     Space,
     decode_text,
     encode_key,
     scope_prefix,
 )
-from tiercluster.values.limits import MAX_KEY_BYTES, MAX_TTL_S
+from tiercluster.values.limits import MAX_TTL_S
 from tiercluster.values.serialization import (
     COSTLY_S,
     PERSISTENT,
@@ -66,18 +63,22 @@ from tiercluster.values.serialization import (
 )
 
 from .bytecode import digest_of
+from .records import (
+    BRIEFLY_KEPT_S,
+    KEPT_S,
+    MAX_LABEL_CHARS,
+    MAX_SYMBOLS,
+    Digests,
+    Label,
+    Record,
+    unpacked,
+)
 from .reports import CachedResult, FunctionStats, visible
 
 T = TypeVar("T")
 
-MAX_SYMBOLS: Final = 1000  # of a version, and inputs of a result; a change of others is not named
-MAX_LABEL_CHARS: Final = 200
-MAX_ENTRY_BYTES: Final = 2**20
-MAX_ENTRY_ITEMS: Final = 3 * MAX_SYMBOLS + 20  # in its CBOR: a symbol has three
 MAX_MARKED: Final = 10_000  # results that `Catalog.clear` marks as invalidated
 MAX_CHECKED: Final = 50  # functions in a limited listing; each takes a few round trips
-KEPT_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outlives it
-BRIEFLY_KEPT_S: Final = 600.0  # the same for a cheap one, of which there may be millions
 MAX_WRITE_S: Final = 2.0  # that a caller waits for its record, however long its timeout is
 REWRITE_S: Final = 60.0  # between two tries to add the same version for cheap results
 CHECKED_PARTS: Final = 4  # of a large result, for a listing
@@ -86,31 +87,6 @@ BATCH: Final = 1000  # keys that are asked for at once
 _SPACE = Space(CATALOG)
 _MARK = b""
 _DEFAULT_KEY = re.compile(r"\{[0-9a-f]{32}\}:([0-9a-f]{16}):[0-9a-f]{32}$")
-_Seconds = Annotated[float, Range(0, 2**40)]
-_Label = Annotated[str, Size(4 * MAX_LABEL_CHARS)]  # in UTF-8
-Digests = tuple[tuple[_Label, Annotated[bytes, Size(4)]], ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Record:
-    """What is known of one result. ``stored_at``: a Unix time. ``tokens``: those of its tags, in an
-    envelope without a value. ``inputs``: see `Call`."""
-
-    namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
-    function: Annotated[str, Size(MAX_KEY_BYTES - len(":{"))]  # `prune` scans with this ending
-    key: Annotated[bytes, Size(MAX_KEY_BYTES, least=1)]
-    version: Annotated[str, Size(16)]
-    arguments: _Label
-    size_bytes: Unsigned
-    stored_at: _Seconds
-    cost_s: _Seconds
-    ttl_s: float | None
-    tokens: Annotated[bytes, Size(1024), unseal]
-    inputs: Digests
-
-    @property
-    def age_s(self) -> float:
-        return max(time.time() - self.stored_at, 0.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +98,7 @@ class Symbols:
 class Imports:
     """The user's modules that one call has imported while it ran; see `imports`."""
 
-    modules: tuple[_Label, ...]
+    modules: tuple[Label, ...]
 
 
 def shortened(digests: Mapping[str, bytes]) -> Digests:
@@ -149,7 +125,7 @@ class Catalog:
     def add(self, record: Record, symbols: Mapping[str, bytes], flags: int) -> Procedure[None]:
         """``flags``: those of the result's entry, with which the record survives a crash."""
         is_costly, kind = record.cost_s >= COSTLY_S, bytes((RAW | flags & PERSISTENT,))
-        ttl_s = _extended(record.ttl_s, KEPT_S if is_costly else BRIEFLY_KEPT_S)
+        ttl_s = _extended(record.ttl_s, record.kept_s)
         key, now = _record_key(self.start, record.key), monotonic()
         writes = [StoreOp(Mode.SET, (key,), (_packed(record),), kind, ttl_s)]
         if symbols and (is_costly or self._added[0] != record.version or now > self._added[1]):
@@ -361,17 +337,10 @@ def _packed(entry: Record | Symbols | Imports) -> bytes:
     return codec.dumps(codec.to_plain(entry))
 
 
-def _unpacked(kind: type[T], data: bytes | None) -> T | None:
-    try:
-        return codec.from_plain(kind, codec.loads(data or b"", MAX_ENTRY_BYTES, MAX_ENTRY_ITEMS))
-    except ValueError:  # a mark, from another release, or forged
-        return None
-
-
 def _record(encoded_key: bytes, data: bytes | None) -> Record | None:
     """Nodes check rights by the key. A record that names another namespace than its key does could
     make `prune` delete the results there."""
-    record = _unpacked(Record, data)
+    record = unpacked(Record, data)
     if record is None or record.namespace.startswith(b"\0"):  # an internal one has no functions
         return None
     start = _start(record.namespace, f"{record.function}:")
@@ -383,11 +352,11 @@ def _record_or_mark(encoded_key: bytes, data: bytes | None) -> Record | bytes | 
 
 
 def _symbols(encoded_key: bytes, data: bytes | None) -> Symbols | None:
-    return _unpacked(Symbols, data)
+    return unpacked(Symbols, data)
 
 
 def _imports(encoded_key: bytes, data: bytes | None) -> Imports | None:
-    return _unpacked(Imports, data)
+    return unpacked(Imports, data)
 
 
 def _count(encoded_key: bytes, data: bytes | None) -> int:

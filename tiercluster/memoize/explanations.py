@@ -20,10 +20,11 @@ from tiercluster.values.serialization import RAW, Metadata, in_envelope
 from tiercluster.values.shapes import LIBRARIES
 
 from .arguments import Argument, ClassOf
-from .catalog import Catalog, Digests, Record, shortened
+from .catalog import Catalog, shortened
 from .default_keys import Call, listed
 from .fingerprints import SCALARS
 from .function_keys import FunctionKeys
+from .records import Digests, Record
 from .reports import Explanation, Reason, visible
 
 MAX_COMPARED: Final = 100  # records among which the most similar call is sought

@@ -29,6 +29,7 @@ EVERYBODY = {
 ADMINS = {Kind.PROPOSE, Kind.PROBE, Kind.FAULT, Kind.TOP_KEYS}
 NODES = {
     Kind.INSPECT,
+    Kind.RETIRE,
     Kind.DROP_VALUES,
     Kind.TRANSACT,
     Kind.TRANSACT_READ,

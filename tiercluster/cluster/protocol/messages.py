@@ -617,9 +617,24 @@ class Peek(Fields):
 class Inspect(Fields):
     """A Get by which a node finds out whether a large value can still be read; it counts as no hit.
     MISS is answered only if it is sure, else LEFT_OUT. Values above MAX_INSPECTED_BYTES come
-    empty."""
+    empty. ``heads``: no value is read, and the flags say which entries are persistent."""
 
     keys: Keys
+    heads: bool = False
+
+
+@message
+class Retire(Fields):
+    """Those of the entries that still have these ``versions`` cease to be persistent, and expire
+    within ``ttls``. They keep their values and versions. See `node/store/ledger/orphans.py`."""
+
+    keys: Keys
+    versions: Int64s
+    ttls: Ttls
+
+    def check(self, body_bytes: int) -> None:
+        if not len(self.keys) == len(self.versions) == len(self.ttls):
+            raise WireError("a retirement whose lists differ in length")
 
 
 @message
@@ -1010,6 +1025,7 @@ class Kind(IntEnum):
     FIND_PARTS = 13, FindParts, PartStates, Role.CLIENT, Route.ENGINE
     MOVE_PART = 14, MovePart, PartMoved, Role.CLIENT, Route.ENGINE
     SYNC = 15, Sync, Ack, Role.CLIENT, Route.ENGINE
+    RETIRE = 16, Retire, Flags, Role.NODE, Route.WRITE
     HELLO = 20, Hello, Welcome, Role.CLIENT, Route.REPORTS
     SUBSCRIBE = 21, Subscribe, MapUpdate, Role.CLIENT, Route.SUBSCRIBERS
     MAP_PUSH = 22, None, MapUpdate
@@ -1055,7 +1071,7 @@ def kinds_for(*routes: Route) -> frozenset[Kind]:
 WRITES = kinds_for(Route.WRITE, Route.WRITE_ALL)
 # Applied twice, these do no more than applied once. Clients and nodes take any other write for one
 # that must not be repeated, except a plain SET, which has rules of its own (`node.shard.retries`).
-REPEATABLE_WRITES = frozenset((Kind.DELETE, Kind.TOUCH, Kind.DELETE_PREFIX))
+REPEATABLE_WRITES = frozenset((Kind.DELETE, Kind.TOUCH, Kind.DELETE_PREFIX, Kind.RETIRE))
 
 
 # --- Whole messages -------------------------------------------------------------------------------

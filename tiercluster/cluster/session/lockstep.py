@@ -100,15 +100,17 @@ def _kind_of(operation: Operation) -> object:
         return type(operation), operation.mode, operation.ttl, operation.is_costly
     if type(operation) is GetOp:
         return GetOp, operation.meta
-    return PeekOp if type(operation) is PeekOp else None
+    return (PeekOp, operation.with_heads) if type(operation) is PeekOp else None
 
 
 def _merge(operations: list[Any]) -> Operation:
     first, keys = operations[0], [one.keys[0] for one in operations]
-    if not isinstance(first, StoreOp):
-        return GetOp(keys, first.meta) if isinstance(first, GetOp) else PeekOp(keys)
+    if isinstance(first, GetOp):
+        return GetOp(keys, first.meta)
+    if isinstance(first, PeekOp):
+        return PeekOp(keys, with_heads=first.with_heads)
     datas, flags = [one.datas[0] for one in operations], b"".join(one.flags for one in operations)
-    bulk = type(first)(first.mode, keys, datas, flags, first.ttl)
+    bulk: StoreOp = type(first)(first.mode, keys, datas, flags, first.ttl)
     bulk.is_costly, bulk.each_expected = first.is_costly, [one.expected for one in operations]
     return bulk
 
@@ -123,3 +125,4 @@ def _answer(operation: Any, bulk: Any, at: int) -> None:
     operation.versions[0] = bulk.versions[at]
     if isinstance(operation, PeekOp):
         operation.ttls[0], operation.flags[0] = bulk.ttls[at], bulk.flags[at]
+        operation.heads[0] = bulk.heads[at]

@@ -450,7 +450,7 @@ class PeekOp(Operation):
         self, keys: Sequence[bytes], is_at: bool = False, *, with_heads: bool = False
     ) -> None:
         self.keys, self.is_at = keys, is_at
-        self._with_heads = with_heads
+        self.with_heads = with_heads
         self.heads = [b""] * len(keys)
         self.versions = [0] * len(keys)
         self.ttls: list[float | None] = [None] * len(keys)
@@ -462,7 +462,7 @@ class PeekOp(Operation):
         self.heads[index] = b""
 
     def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
-        return Peek(picked(self.keys, subset), self.is_at, self._with_heads), b""
+        return Peek(picked(self.keys, subset), self.is_at, self.with_heads), b""
 
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields
@@ -471,7 +471,7 @@ class PeekOp(Operation):
         check({*map(len, columns)} == {len(subset)}, "versions, TTLs and flags")
         for i, version, ttl, flags in zip(subset, *columns, strict=True):
             self.versions[i], self.ttls[i], self.flags[i] = version, ttl, flags
-        if self._with_heads:
+        if self.with_heads:
             check(len(fields.heads) == len(subset), "heads")
             for i, head in zip(subset, fields.heads, strict=True):
                 self.heads[i] = head

@@ -68,6 +68,7 @@ from tiercluster.node.store.entries.tiering import SecondChance, Tiering
 from tiercluster.node.store.entries.verbs import Verbs
 from tiercluster.node.store.entries.versions import Versions
 from tiercluster.node.store.entries.walk import Walk
+from tiercluster.node.store.ledger.orphans import Orphans
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
@@ -183,6 +184,7 @@ class ShardEngine:
             self.replica_state.owner_of,
             lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
         )
+        self._orphans = Orphans(settings.id, store, self._reads, parts.collector, peers)
         self.quotas = Quotas(view, store, walk, parts)
         self.probes = Probes(
             store,
@@ -388,6 +390,7 @@ class ShardEngine:
         if self.store.accounts:
             self.quotas.tick(now)
         self.parts.tick(now)
+        self._orphans.tick(now)
         self._drains.tick(now)
         self._second_chance.tick(now)
         self.tiering.tick(now)
@@ -451,6 +454,7 @@ class ShardEngine:
             self.auditor,
             self.parts,
             self.ledger,
+            self._orphans,
             self._recovery,
         )
         return (

@@ -126,6 +126,12 @@ def touches(draw: st.DrawFn) -> tuple[wire.Touch, bytes]:
 
 
 @st.composite
+def retirements(draw: st.DrawFn) -> tuple[wire.Retire, bytes]:
+    keys = draw(messages(wire.Inspect)).keys
+    return wire.Retire(keys, (7,) * len(keys), draw(st.tuples(*[TTLS] * len(keys)))), b""
+
+
+@st.composite
 def transactions(draw: st.DrawFn) -> tuple[wire.Transact, bytes]:
     plain = draw(messages(wire.Transact))
     return replace(plain, protocol=draw(st.sampled_from([2, 3]))), draw(st.binary(max_size=9))
@@ -135,6 +141,7 @@ def transactions(draw: st.DrawFn) -> tuple[wire.Transact, bytes]:
 def requests(draw: st.DrawFn) -> Request:
     kind = draw(st.sampled_from(list(KINDS)))
     whole = {Kind.STORE: stores(), Kind.REPLICATE: replicates(), Kind.TOUCH: touches()}
+    whole[Kind.RETIRE] = retirements()
     whole |= dict.fromkeys((Kind.TRANSACT, Kind.TRANSACT_READ), transactions())
     others = st.tuples(messages(KINDS[kind].request), st.binary(max_size=9))
     fields, body = draw(whole.get(kind, others))

@@ -44,7 +44,7 @@ REQUESTS: dict[str, dict[wire.Fields, Right]] = {
     "USAGE": {wire.UsageQuery(): NONE},
 }
 for _name in (
-    *("PROPOSE", "FAULT", "PROBE", "TOP_KEYS", "INSPECT", "DROP_VALUES"),
+    *("PROPOSE", "FAULT", "PROBE", "TOP_KEYS", "INSPECT", "RETIRE", "DROP_VALUES"),
     *("TRANSACT", "TRANSACT_READ", "PEER_PING", "PEER_PACE", "PEER_CLUSTER", "REPLICATE"),
     *("REPLICA_GET", "REPLICA_KEYS", "REPLICA_VERSIONS", "BACKFILL", "LOCKS_QUERY", "LOCKS_REPORT"),
 ):

@@ -41,7 +41,7 @@ WALL_CLOCK = {
     "contrib/fsspec.py",
     "client/local/node.py",
     "common/file_stamps.py",
-    "memoize/catalog.py",
+    "memoize/records.py",
     "memoize/cached_calls.py",
 }
 

@@ -36,6 +36,7 @@ from tiercluster.cluster.protocol.messages import (
     Refusal,
     Request,
     Result,
+    Retire,
     Scan,
     Status,
     Store,
@@ -152,6 +153,8 @@ class Verbs:
                 return self.peek(args, slots, origin, now)
             case Inspect():
                 return self.inspect(args, slots, origin, now)
+            case Retire():
+                return self.retire(args, slots, origin, now)
             case Scan():
                 return self.scan(args, origin, now)
             case DeletePrefix():
@@ -282,14 +285,17 @@ class Verbs:
         """Answer an `Inspect`: which of the keys exist, with the values of small entries. An entry
         in a tier that is out may come back, so it is left out, not reported as a miss.
 
-        Large values depend on these entries, so they return to hot, or get a second chance."""
+        Large values depend on the entries whose values are asked for, so those return to hot, or
+        get a second chance."""
         store, keys = self._store, list(zip(args.keys, slots, strict=True))
-        gathering = Gathering(False, [0] * len(keys), [0] * len(keys), [b""] * len(keys))
+        gathering = Gathering(args.heads, [0] * len(keys), [0] * len(keys), [b""] * len(keys))
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             max_promoted = self._tiering.promoted + MAX_PROMOTED
             for at, one in enumerate(outcomes):
-                if isinstance(one, Found):
+                if isinstance(one, Found) and args.heads:
+                    gathering.fill(at, one._replace(value=b""))
+                elif isinstance(one, Found):
                     is_shown = len(one.value) <= MAX_INSPECTED_BYTES
                     gathering.fill(at, one if is_shown else one._replace(value=b""))
                     if one.address:
@@ -301,7 +307,7 @@ class Verbs:
 
         until = (now + until_of(origin, now)) / 2
         return self._lookup.run(
-            Query(keys, answer, origin, until, False, max_bytes=PORTION_BYTES), now
+            Query(keys, answer, origin, until, args.heads, max_bytes=PORTION_BYTES), now
         )
 
     def _keep_inspected(
@@ -494,7 +500,7 @@ class Verbs:
         if self._replication.is_on:
             self._replication.drop(slot, key, was_there, idempotency_key)
 
-    # --- DELETE, TOUCH ----------------------------------------------------------------------------
+    # --- DELETE, TOUCH, RETIRE --------------------------------------------------------------------
 
     def delete(
         self, args: Delete, slots: Sequence[int], origin: Origin, now: float
@@ -541,6 +547,28 @@ class Verbs:
         self._store.retime(key, slot, expires)
         if self._replication.is_on:
             self._replication.touch(slot, key, version, expires)
+
+    def retire(
+        self, args: Retire, slots: Sequence[int], origin: Origin, now: float
+    ) -> Answer | None:
+        """Store the entries again with the same versions, on which callers may have claims."""
+        keys = list(zip(args.keys, slots, strict=True))
+        idempotency_key = NO_IDEMPOTENCY_KEY if self._replication.is_on else None
+
+        def change(found: list[Found | None], now: float) -> Answer:
+            retired = [False] * len(keys)
+            for at, (one, (key, slot)) in enumerate(zip(found, keys, strict=True)):
+                if one and one.version == args.versions[at] and one.flags & PERSISTENT:
+                    record = Record(key, one.version, one.flags & ENCODING, one.value)
+                    expires = min(one.expires, expires_at(args.ttls[at], now))
+                    self._put(Batch.of(record, slot, expires), idempotency_key, now)
+                    retired[at] = True
+            self._tiering.make_room(now)
+            return OK, Flags(tuple(retired)), b""
+
+        if self.is_disk_behind(slots):
+            return DISK_BEHIND
+        return self._change(keys, change, origin, now, heads=False)
 
     # --- TRANSACT: for `redis/owner.py` -----------------------------------------------------------
 

@@ -44,6 +44,7 @@ PLAIN_LIVES, COSTLY_LIVES, POINTER_LIVES = 1, 8, 64  # pointers: manifests, and 
 # The last bits of a row's number say how large it is at most: 512 B, 2 KiB, and so on to 8 MiB.
 _SIZE_BITS, _SMALLEST_BITS = 3, 9
 _SIZE_MASK = (1 << _SIZE_BITS) - 1
+_MANIFEST_BIT = 1 << _SIZE_BITS  # the next one says that it is a manifest, for `orphans.py`
 
 
 def address_of(id: int) -> int:
@@ -53,6 +54,10 @@ def address_of(id: int) -> int:
 
 def id_at(address: int) -> int:
     return -address // MAX_ENTRIES
+
+
+def is_manifest_at(address: int) -> bool:
+    return bool(id_at(address) & _MANIFEST_BIT)
 
 
 @dataclass(slots=True)
@@ -216,7 +221,8 @@ class LedgerTable:
         key, version, flags, value = record
         size_bytes = len(key) + len(value)
         size = min(max(size_bytes.bit_length() - _SMALLEST_BITS + 1, 0) // 2, _SIZE_MASK)
-        self.last_row = number = (self.last_row | _SIZE_MASK) + 1 | size
+        kind = _MANIFEST_BIT if is_manifest(value, flags) else 0
+        self.last_row = number = (self.last_row | _MANIFEST_BIT | _SIZE_MASK) + 1 | kind | size
         id, is_pointer = slot << ROW_BITS | number, key.startswith(TAGS_MARK, 1)
         lives = POINTER_LIVES if is_pointer or is_manifest(value, flags) else PLAIN_LIVES
         self.index.put(key, slot, number, expires, size_bytes)

@@ -65,7 +65,7 @@ SHRUNK_S = 300.0  # for which a full file system lowers the ledger's limit
 CLOCK_STEP_S = 0.5  # of the wall clock; a larger one is recorded at once
 MAX_HELD, MAX_HELD_BYTES = 2**14, 64 * 2**20  # answers
 HELD_S = 30.0  # for a request without a deadline
-LAST_ROW = ROW_MASK - 2**32  # 137 billion writes; then the ledger is replaced by a new one
+LAST_ROW = ROW_MASK - 2**32  # 68 billion writes; then the ledger is replaced by a new one
 
 _ABOUT_ALL_KEYS = Kind.SCAN, Kind.DELETE_PREFIX
 _HAVE_REMEDY = FailureKind.NO_SPACE, FailureKind.READ_ONLY

@@ -15,7 +15,7 @@ any time. The reasons are in docs/decisions/0035-large-values.md.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from itertools import islice
 from math import inf
 
@@ -32,6 +32,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.errors import SerializationError
 from tiercluster.large.parts import Manifest, Part, lease_key, read_manifest
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.tiermap import NodeState
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal
 
@@ -116,9 +117,9 @@ class Collector:
         # 2. It stores the manifest, and gives up its lease.
         # 3. We find no lease, and remove a value that has just been acknowledged.
         values = yield from self._without_lease(values)
-        entries = yield from self._inspect(value.key for value in values)
+        entries = yield from self.inspect(value.key for value in values)
         opened = {one: _opened(one, entries[one.key]) for one in values if one.key in entries}
-        tokens = yield from self._inspect(key for its in opened.values() if its for key in its[1])
+        tokens = yield from self.inspect(key for its in opened.values() if its for key in its[1])
         alive = {}
         for value, its in opened.items():
             if its is None or _has_changed(its[1], tokens):
@@ -129,37 +130,51 @@ class Collector:
 
     def _without_lease(self, values: list[LargeValue]) -> Steps[list[LargeValue]]:
         unfinished = {lease_key(one.id, one.key): one for one in values if not one.is_finished}
-        for key, lease in (yield from self._inspect(unfinished)).items():
+        for key, lease in (yield from self.inspect(unfinished)).items():
             if lease is None:
                 self._table.note_finished(unfinished[key])
         return [value for value in values if value.is_finished]
 
     def _look_for(self, parts: list[Part]) -> Steps[None]:
         """End the values of which a part is nowhere, as after the loss of all its holders."""
+        for part in (yield from self._nowhere(parts, (PartState.ABSENT, PartState.NO_DISK))):
+            self._end(part.id, "large_values_lost")
+
+    def gone(self, parts: list[Part]) -> Steps[list[Part]]:
+        """Those of the parts that can never be read again: a member knows that their values have
+        ended, or nobody has them while no disk is away that might."""
+        members, has_ended = self._files.placement.map.members, self._table.has_ended
+        asked = [part for part in parts if not has_ended(part.id)]
+        nowhere = yield from self._nowhere(asked, (PartState.ABSENT,))
+        is_sure = self._files.takes_parts and all(m.state is not NodeState.DOWN for m in members)
+        return [part for part in parts if has_ended(part.id) or (is_sure and part in nowhere)]
+
+    def _nowhere(self, parts: list[Part], lacks: Container[int]) -> Steps[list[Part]]:
+        """The parts for which all members that are UP have one of these states, under one map."""
         placement = self._files.placement
         if placement.map.is_stopped or not placement.up:  # members come back with their disks
-            return
+            return []
         orders = {part: placement.search_order(part) for part in parts}
         while any(orders.values()):
             asked = [(order.pop(0), part) for part, order in orders.items()]
             states = yield from self._replicator.find(asked, placement)
             for node, part in asked:
-                if states.get((node, part)) not in (PartState.ABSENT, PartState.NO_DISK):
+                if states.get((node, part)) not in lacks:
                     del orders[part]
-        for part in orders:
-            self._end(part.id, "large_values_lost")
+        return list(orders)
 
     def _end(self, id: bytes, counter: str) -> None:
         self._table.counts[counter] += not self._table.has_ended(id)
         self._table.end(id)
 
-    def _inspect(self, keys: Iterable[bytes]) -> Steps[dict[bytes, Entry]]:
-        """The entries of those keys for which their owners have given a sure answer."""
+    def inspect(self, keys: Iterable[bytes], heads: bool = False) -> Steps[dict[bytes, Entry]]:
+        """The entries of those keys for which their owners have given a sure answer. ``heads``: see
+        `Inspect`."""
         by_owner = defaultdict[str, list[bytes]](list)
         for key in dict.fromkeys(keys):
             by_owner[self._owner_of(slot_of(key))].append(key)
         asked = [
-            (owner, Inspect(tuple(its[at : at + MAX_REQUEST_KEYS])))
+            (owner, Inspect(tuple(its[at : at + MAX_REQUEST_KEYS]), heads))
             for owner, its in by_owner.items()
             for at in range(0, len(its) if owner else 0, MAX_REQUEST_KEYS)
         ]

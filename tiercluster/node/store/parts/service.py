@@ -100,9 +100,9 @@ class PartService:
         self._table = table = store.parts
         self.replicator = Replicator(view, table, files, peers, usual_holders)
         table.on_removal = self.replicator.forget
-        self._collector = Collector(table, files, self.replicator, peers, owner_of)
+        self.collector = Collector(table, files, self.replicator, peers, owner_of)
         self._room = Room(
-            view, store, self._collector, outbox, settings.cold.capacity_bytes, self._are_moving
+            view, store, self.collector, outbox, settings.cold.capacity_bytes, self._are_moving
         )
         self._offer = ChannelOffer()
         self._tickets: dict[bytes, _Ticket] = {}  # the oldest first
@@ -157,7 +157,7 @@ class PartService:
     def tick(self, now: float) -> None:
         if self._table.changes or self._store.packed.disk.wanted_bytes:
             if not self._store.is_sealed:
-                self._collector.tick(now)
+                self.collector.tick(now)
                 self.replicator.tick(now)
                 self._room.end_loan_if_due(self.replicator)
             self._room.tick(now)

@@ -209,7 +209,7 @@ def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_a_ledger_that_has_used_all_numbers_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer, "LAST_ROW", 36)
+    monkeypatch.setattr(writer, "LAST_ROW", 72)
     node = filled(4)
     node.start()
     node.set("last", b"1")

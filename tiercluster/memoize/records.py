@@ -1,0 +1,63 @@
+"""The record of one result in the catalog (`catalog.py`).
+
+A node reads records too, to find those whose results have gone (`node/store/ledger/orphans.py`).
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import Annotated, Final, TypeVar
+
+from tiercluster.common import codec
+from tiercluster.common.codec import Range, Size, Unsigned
+from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
+from tiercluster.values.limits import MAX_KEY_BYTES
+from tiercluster.values.serialization import COSTLY_S, unseal
+
+T = TypeVar("T")
+
+MAX_SYMBOLS: Final = 1000  # of a version, and inputs of a result; a change of others is not named
+MAX_LABEL_CHARS: Final = 200
+MAX_ENTRY_BYTES: Final = 2**20
+MAX_ENTRY_ITEMS: Final = 3 * MAX_SYMBOLS + 20  # in its CBOR: a symbol has three
+KEPT_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outlives it
+BRIEFLY_KEPT_S: Final = 600.0  # the same for a cheap one, of which there may be millions
+
+_Seconds = Annotated[float, Range(0, 2**40)]
+Label = Annotated[str, Size(4 * MAX_LABEL_CHARS)]  # in UTF-8
+Digests = tuple[tuple[Label, Annotated[bytes, Size(4)]], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """What is known of one result. ``stored_at``: a Unix time. ``tokens``: those of its tags, in an
+    envelope without a value. ``inputs``: see `Call`."""
+
+    namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
+    function: Annotated[str, Size(MAX_KEY_BYTES - len(":{"))]  # `prune` scans with this ending
+    key: Annotated[bytes, Size(MAX_KEY_BYTES, least=1)]
+    version: Annotated[str, Size(16)]
+    arguments: Label
+    size_bytes: Unsigned
+    stored_at: _Seconds
+    cost_s: _Seconds
+    ttl_s: float | None
+    tokens: Annotated[bytes, Size(1024), unseal]
+    inputs: Digests
+
+    @property
+    def age_s(self) -> float:
+        return max(time.time() - self.stored_at, 0.0)
+
+    @property
+    def kept_s(self) -> float:
+        """How long it outlives its result, to explain the miss."""
+        return KEPT_S if self.cost_s >= COSTLY_S else BRIEFLY_KEPT_S
+
+
+def unpacked(kind: type[T], data: bytes | None) -> T | None:
+    try:
+        return codec.from_plain(kind, codec.loads(data or b"", MAX_ENTRY_BYTES, MAX_ENTRY_ITEMS))
+    except ValueError:  # a mark, from another release, or forged
+        return None

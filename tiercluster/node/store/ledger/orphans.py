@@ -1,0 +1,168 @@
+"""Finds the rows of the ledger that only describe something that has gone, and retires them.
+
+    a manifest            --its value's first part is gone------------> an orphan
+    a catalog's record    --its result is absent, or not persistent---> an orphan
+
+Nobody is told when a value is evicted or lost, and these rows are too small to be evicted soon. So
+their owner goes round its ledger, a page at a time and for ever. Only sure answers count.
+
+An orphan is *retired*, not deleted: it leaves the ledger on all holders, and stays for a while as
+an ordinary entry of the same version. See docs/decisions/0078-listings-of-a-full-cache.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.messages import Flags, Kind, Retire
+from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.large.parts import Part, manifest_in
+from tiercluster.memoize import records
+from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.store.entries.block_reads import BlockReads, Reading
+from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.store.entries.key_hashes import ALL_WORDS
+from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch
+from tiercluster.node.store.parts.collector import BUSY_PAUSE_S, BUSY_S, QUIET_PAUSE_S, Collector
+from tiercluster.node.store.parts.tasks import Steps, Task, ask
+from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.values.keys import CATALOG, namespaced_key, scope_of
+from tiercluster.values.serialization import PERSISTENT
+
+from .table import is_manifest_at
+
+PAGE_ROWS, PAGE_BYTES = 64, 256 * 2**10  # that are read in one round
+PAGE_CHECKS = 4096  # rows of the index that are looked at in one round
+MANIFEST_KEPT_S = 86_400.0  # as long as a claim lasts
+
+_CATALOG = namespaced_key(CATALOG, b"")
+
+
+class _Orphan(NamedTuple):
+    key: bytes
+    version: int
+    kept_s: float
+
+
+class Orphans:
+    """Checks the manifests and records in the slots that ``node``, this one, owns."""
+
+    def __init__(
+        self,
+        node: str,
+        store: EntryStore,
+        reads: BlockReads,
+        collector: Collector,
+        peers: PeerRequests,
+    ) -> None:
+        self._node, self._store, self._reads = node, store, reads
+        self._collector, self._peers = collector, peers
+        self._task = Task()
+        self._is_reading = False
+        self._position = 0, 0  # slot and word at which the next page begins
+        self._commit, self._changed_at = 0, -inf
+        self._retired = 0
+        self._last_retired = 0  # by the last round
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return (("orphans_retired", self._retired),)
+
+    def tick(self, now: float) -> None:
+        store = self._store
+        if not store.ledger.index.count or self._is_reading or not self._task.is_idle:
+            return
+        if self._commit != store.ledger.commit:
+            self._commit, self._changed_at = store.ledger.commit, now
+        is_readable = store.tier_health.tiers[COLD].is_readable and not store.is_sealed
+        if is_readable and now >= self._task.now + self._pause_s(now):
+            self._read(self._next_page(now), now)
+
+    def _pause_s(self, now: float) -> float:
+        """The more orphans a page has had, the sooner comes the next. So the rounds keep up with
+        any rate of evictions, and cost little without any."""
+        pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_S else QUIET_PAUSE_S
+        return pause_s / (1 + self._last_retired)
+
+    # --- reading ----------------------------------------------------------------------------------
+
+    def _next_page(self, now: float) -> list[NeedsFetch]:
+        ledger, in_catalog = self._store.ledger, self._store.hashes.words_of(_CATALOG)
+        page: list[NeedsFetch] = []
+        size_bytes = 0
+        for checks, (slot, word, address, expires) in enumerate(self._rows()):
+            if len(page) >= PAGE_ROWS or size_bytes >= PAGE_BYTES or checks >= PAGE_CHECKS:
+                self._position = slot, word
+                return page
+            if expires > now and (word in in_catalog or is_manifest_at(address)):
+                page.append(NeedsFetch(slot, address))
+                size_bytes += ledger.locate(address)[2]
+        self._position = 0, 0
+        return page
+
+    def _rows(self) -> Iterator[tuple[int, int, int, float]]:
+        """Slot, word, address and expiry of the rows from the position on."""
+        ledger, owned = self._store.ledger, self._store.directory.owned
+        first_slot, first_word = self._position
+        for slot in range(first_slot, SLOTS):
+            if owned[slot] and slot in ledger.index.leaves:
+                words = ALL_WORDS[first_word:] if slot == first_slot else ALL_WORDS
+                for row in ledger.rows(slot, words, with_copied=True):
+                    yield slot, *row
+
+    def _read(self, page: list[NeedsFetch], now: float) -> None:
+        fetched: Fetched = {}
+
+        def arrived(now: float) -> None:
+            self._is_reading = False
+            rows = [one for one in fetched.values() if isinstance(one, Record)]
+            self._task.start(self._round(rows), now)
+
+        self._is_reading = True
+        self._reads.start(Reading(page, fetched, arrived, now + TIMEOUT_S), now)
+
+    # --- judging ----------------------------------------------------------------------------------
+
+    def _round(self, rows: list[Record]) -> Steps[None]:
+        self._last_retired = 0
+        orphans = (yield from self._manifests(rows)) + (yield from self._records(rows))
+        if not orphans:
+            return
+        # By a request, so that it passes the gate, and is replicated like any other write.
+        retire = Retire(*zip(*orphans, strict=True))
+        (reply,) = yield [ask(self._peers, self._node, Kind.RETIRE, retire)]
+        if reply is not None and isinstance(reply.fields, Flags):
+            self._last_retired = sum(reply.fields.found)
+            self._retired += self._last_retired
+
+    def _manifests(self, rows: list[Record]) -> Steps[list[_Orphan]]:
+        """One part tells enough: the holders of a value that has lost any other remove it, too."""
+        asked: dict[Part, Record] = {}
+        for row in rows:
+            if manifest := manifest_in(row.value, row.flags):
+                asked[manifest.part(row.key, 0)] = row
+        gone = yield from self._collector.gone(list(asked))
+        return [_Orphan(part.key, asked[part].version, MANIFEST_KEPT_S) for part in gone]
+
+    def _records(self, rows: list[Record]) -> Steps[list[_Orphan]]:
+        # The record is read before its result is asked for, and retired by its version. Otherwise:
+        # 1. We find that the result is absent.
+        # 2. A caller computes it again, and stores a new record.
+        # 3. We retire that record, and the result would soon be missing from the listings.
+        asked = [
+            (namespaced_key(record.namespace, record.key), row, record.kept_s)
+            for row in rows
+            if (record := _record_in(row))
+        ]
+        results = yield from self._collector.inspect([one[0] for one in asked], heads=True)
+        gone = {key for key, entry in results.items() if not (entry and entry[0] & PERSISTENT)}
+        return [_Orphan(row.key, row.version, kept_s) for key, row, kept_s in asked if key in gone]
+
+
+def _record_in(row: Record) -> records.Record | None:
+    """A record that names another namespace than its key is forged. Its retirement would tell its
+    writer which keys exist there."""
+    record = records.unpacked(records.Record, row.value) if row.key.startswith(_CATALOG) else None
+    return record if record and record.namespace == scope_of(row.key) else None
