@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
-from itertools import count
 from math import inf
 from random import Random
 from types import SimpleNamespace
@@ -19,7 +18,7 @@ from tests.harness.small_parts import small_parts
 from tiercluster.calls import api, files, scans
 from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.messages import MovePart
-from tiercluster.cluster.session.steps import FileWork, Pause, Procedure
+from tiercluster.cluster.session.steps import Pause, Procedure
 from tiercluster.errors import TierclusterError
 from tiercluster.large import download, transfer, upload
 from tiercluster.large.parts import Part, read_part
@@ -27,7 +26,6 @@ from tiercluster.node.store.parts import collector, table
 from tiercluster.node.store.parts import files as part_files
 from tiercluster.values.keys import Space
 
-from .channel_model import Thread, run_job, run_thread
 from .client_model import SimClient
 from .excuses import Excuses
 from .loop import Loop
@@ -35,7 +33,8 @@ from .network import Network
 from .node_model import SimNode
 from .part_checkers import LOOK_S, judge_files, watch_size
 from .plan import Plan
-from .promises import UNKNOWN_S, Call, Violation
+from .promises import UNKNOWN_S, Violation
+from .scripts import CALL_S, Scripts, Traced
 
 WHOLE, KEPT = "a large value is whole", "a large value is kept"
 STALE = "stale read"
@@ -44,7 +43,6 @@ SIZES = (20, 4500, 4500, 4500, 10_000, 10_000)  # few, so that a mix would have 
 KEYS = [f"big{number}" for number in range(3)]
 TAG = "t"
 USERS = 2  # for each client
-CALL_S = 1.0
 SLOW, SLOW_S = 0.2, 0.2  # of the calls wait so long before each step
 SLOW_MOVES = 0.1  # but only so many of the requests to move a part, of which there are dozens
 CRASHES = 0.1  # of the writes
@@ -99,15 +97,6 @@ class Change:
     parts: dict[Part, None] = field(default_factory=dict, repr=False)
 
 
-class _Traced(api.Swallowed):
-    def __init__(self, loop: Loop) -> None:
-        super().__init__()
-        self._loop = loop
-
-    def note(self, error: TierclusterError, consequence: str = "") -> None:
-        self._loop.note("-", f"{consequence}: {error}")
-
-
 class LargeUsers:
     """Misses are judged unless the disks are so small that they evict."""
 
@@ -120,19 +109,18 @@ class LargeUsers:
         excuses: Excuses,
     ) -> None:
         self._loop, self._plan, self._nodes, self._excuses = network.loop, plan, nodes, excuses
-        self._network = network
+        self._scripts = Scripts(network)
         self._client, self._random = clients[0], Random(f"large users {plan.seed}")
         options = make_options(
             "sim:1", "", None, "cbor", CALL_S, "raise", 0, persist=plan.has_persistence or None
         )
-        self._api = api.Api(options, Space(b"large"), _Traced(self._loop))
+        self._api = api.Api(options, Space(b"large"), Traced(self._loop))
         self._changes: list[Change] = []
         self._misses: list[tuple[str, float, float]] = []  # that no fault excuses
-        self._is_on, self._working = True, 0
-        self._steps = count()
+        self._is_on = True
         self._lasting: list[str] = []  # keys that are written once, and so meet all later faults
         for client in clients * USERS:
-            self._start(client, self._work())
+            self._scripts.start(client, self._work())
         for node in nodes:
             watch_size(self._loop, node)
         if plan.is_roomy:
@@ -143,13 +131,13 @@ class LargeUsers:
 
     def finish(self) -> None:
         """When all is well again, the disks hold just the values that can be read."""
-        self._wait()
+        self._scripts.wait()
         until = self._loop.now + COLLECTED_S
         while True:
             read: dict[str, bytes | None] = {}
             for key in (*KEYS, *self._lasting):
-                self._start(self._client, self._read_at_last(key, read))
-            self._wait()
+                self._scripts.start(self._client, self._read_at_last(key, read))
+            self._scripts.wait()
             while self._misses:
                 self._judge_miss(*self._misses.pop(0))
             hits = [one for one in self._changes if one.value and one.value in read.values()]
@@ -160,10 +148,6 @@ class LargeUsers:
                 if self._loop.now >= until:
                     raise
             self._loop.run(self._loop.now + 1.0)
-
-    def _wait(self) -> None:
-        while self._working:
-            self._loop.run(self._loop.now + 0.1)
 
     # --- what clients do ------------------------------------------------------------------------
 
@@ -342,46 +326,3 @@ class LargeUsers:
         has_ended = any(c.is_brief or not c.is_done or not (c.value or c.has_tag) for c in seen)
         if seen and not (has_ended or is_invalid):
             raise Violation(KEPT, f"{key} is absent in [{began:.4f}, {ended:.4f}], beside {seen}")
-
-    # --- running scripts ------------------------------------------------------------------------
-
-    def _start(self, client: SimClient, procedure: Procedure[None]) -> None:
-        self._working += 1
-        self._go_on(client, procedure)
-
-    def _run_jobs(self, client: SimClient, procedure: Any, together: Any) -> None:
-        """In place of `transfer._run_together`."""
-        (jobs,), ended = together.args, count(1)
-
-        def thread(job: transfer.Job) -> Thread[None]:
-            yield from run_job(self._network, client, job)
-            self._loop.note(client.name, f"channel to {job.node}: {job.moved_bytes} {job.error!r}")
-            if next(ended) == len(jobs):
-                self._go_on(client, procedure)
-
-        for job in jobs:
-            run_thread(self._loop, thread(job), lambda: client.is_running)
-
-    def _go_on(self, client: SimClient, procedure: Any, error: BaseException | None = None) -> None:
-        if not client.is_running:
-            self._loop.after(0.05, self._go_on, client, procedure, error)
-            return
-        try:
-            step = procedure.send(None) if error is None else procedure.throw(error)
-        except StopIteration:
-            self._working -= 1
-            return
-        if isinstance(step, Pause):
-            self._loop.after(step.seconds, self._go_on, client, procedure)
-            return
-        if isinstance(step, FileWork):
-            self._run_jobs(client, procedure, step.function)
-            return
-        step.until = min(step.until, self._loop.now + CALL_S)
-        name = b"-%d" % next(self._steps)  # the other checkers must not compare two of them
-        call = Call(client.name, f"step of a large value {step.kind.name}", name)
-
-        def ended(call: Call) -> None:
-            self._loop.after(0.0, self._go_on, client, procedure, call.error)
-
-        client.begin(step, call, step.until - self._loop.now, ended)
