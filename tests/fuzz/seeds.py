@@ -50,6 +50,8 @@ from tiercluster.tiermap import (
     Barrier,
     ChangeVoters,
     Command,
+    DiskPlaced,
+    DiskUnplaced,
     Drain,
     Drained,
     LimitNamespace,
@@ -217,6 +219,8 @@ def _commands() -> tuple[Command, ...]:
         UseLedgers(id="l1", **who),
         LimitNamespace(id="q1", namespace=b"team", limit_bytes=2**30, **who),
         VoidLedger(id="l2", node="n1", known=4, **who),
+        DiskUnplaced(id="p1", node="n3", incarnation="n3#1", **who),
+        DiskPlaced(id="p2", node="n3", known=4, **who),
         Barrier(id="b", **who),
     )
 

@@ -14,6 +14,8 @@ from tiercluster.tiermap import (
     Barrier,
     ChangeVoters,
     Command,
+    DiskPlaced,
+    DiskUnplaced,
     Drain,
     Drained,
     Health,
@@ -108,6 +110,8 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
     st.builds(
         TierRecovered, **envelope, ref=refs, generation=generations, keep=flags, evidence=evidences
     ),
+    st.builds(DiskUnplaced, **envelope, node=nodes, incarnation=incarnations.filter(bool)),
+    st.builds(DiskPlaced, **envelope, node=nodes, known=st.integers(0, 40)),
     st.builds(Drain, **envelope, node=nodes, tiers=tiers, force=flags),
     st.builds(
         Drained,

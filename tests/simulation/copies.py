@@ -204,6 +204,8 @@ class ReplicationReceiver:
         for member in self.newest_map.members:
             if member.backfilling:
                 return f"{member.id} is backfilling"
+            if not member.is_placed:
+                return f"{member.id} has stand-ins"
             if member.out_of_sync:
                 return f"{member.id} is out of sync with {member.out_of_sync}"
             if member.catching_up and member.serves:

@@ -18,6 +18,7 @@ import tiercluster.node.peers.replication.replica_state
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.operations import GetOp, StoreOp
+from tiercluster.node.control import disk_placement
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.failover import recovery
 from tiercluster.node.peers.membership.timeout_multiplier import MANY
@@ -62,6 +63,7 @@ DECIDED_S = 9.0  # until the outcome of every operator's request is certain
 STOPPED_S = 9.0  # until a stopping node has handed over its data
 CALM_S = 0.5
 OVERRUN_S = 2.0  # instead of 30, until a node asks again for what it had no room for
+UNPLACE_AFTER_S = 1.0  # instead of 15, so that the longer faults of a disk reach it
 AGREE_S = 3.0  # until all copies are there after the last change
 SWEPT_S = 2.5  # for two rounds of the sweep through the index
 PARTITIONED_S = 2.5  # until nobody waits for a node that its owner does not reach
@@ -237,6 +239,7 @@ class World:
     @contextmanager
     def _caps(self) -> Iterator[None]:
         with ExitStack() as stack:
+            stack.enter_context(patch.object(disk_placement, "UNPLACE_AFTER_S", UNPLACE_AFTER_S))
             stack.enter_context(patch.object(recovery, "SHRINK_QUIET_S", OVERRUN_S))
             stack.enter_context(patch.object(store, "SHRUNK_S", OVERRUN_S))
             if self.plan.has_users or self.plan.has_transactions:

@@ -7,7 +7,13 @@ from dataclasses import dataclass
 
 from tiercluster.client.admin import Admin
 from tiercluster.errors import DeadlineExceeded, Unavailable, UnknownRef
-from tiercluster.node.monitoring.health.findings import TIER_OUT, Finding, FindingKind, awaited
+from tiercluster.node.monitoring.health.findings import (
+    TIER_OUT,
+    Finding,
+    FindingKind,
+    awaited,
+    findings,
+)
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import NodeState, TierRef, TierState
 
@@ -58,10 +64,12 @@ def pending(view: View, nodes: int, faults: Faults) -> list[str]:
         noticed = ["the loss of the quorum has not been noticed"] if view.has_quorum else []
         return noticed + [f"{ref} is still in use" for ref in _untripped(view, faults)]
     up = {member.id for member in view.map.members if member.state is NodeState.UP}
+    # `status --wait` does without a disk that has left the placement, but a healed one must return.
+    found = dict.fromkeys([*awaited(view), *(f for f in findings(view) if f.kind in TIER_OUT)])
     return [
         *(f"{node} is still UP" for node in sorted(faults.dead & up)),
         *(f"{ref} is still in service" for ref in faults.failed if not _is_out(view, ref)),
-        *(finding.text for finding in awaited(view) if not faults.explain(finding)),
+        *(finding.text for finding in found if not faults.explain(finding)),
     ]
 
 

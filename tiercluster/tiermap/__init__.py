@@ -66,6 +66,7 @@ from .types import (
     first_member_of,
     listed,
     process_of,
+    relied_on,
 )
 
 if TYPE_CHECKING:
@@ -77,6 +78,8 @@ if TYPE_CHECKING:
         ChangeVoters,
         Command,
         CommandHeader,
+        DiskPlaced,
+        DiskUnplaced,
         Drain,
         Drained,
         HandedOver,
@@ -104,7 +107,14 @@ if TYPE_CHECKING:
         VoidLedger,
         VoterReady,
     )
-    from .machine import Guard, apply, outcome_of, refusal_of_slow
+    from .machine import (
+        Guard,
+        apply,
+        has_working_disk,
+        outcome_of,
+        refusal_of_slow,
+        refusal_of_unplacing,
+    )
 else:
 
     def __getattr__(name: str) -> object:
@@ -141,6 +151,8 @@ __all__ = [
     "ClusterStop",
     "Command",
     "CommandHeader",
+    "DiskPlaced",
+    "DiskUnplaced",
     "Drain",
     "Drained",
     "Event",
@@ -207,9 +219,12 @@ __all__ = [
     "event_to_json",
     "evidence",
     "first_member_of",
+    "has_working_disk",
     "listed",
     "outcome_of",
     "patch",
     "process_of",
     "refusal_of_slow",
+    "refusal_of_unplacing",
+    "relied_on",
 ]

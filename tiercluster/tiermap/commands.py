@@ -284,6 +284,24 @@ class TierRecovered(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DiskUnplaced(CommandHeader):
+    """The node's disk has stayed out, so the next members take its copies. Guarded."""
+
+    node: NodeId
+    incarnation: Id
+    evidence: Evidence = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiskPlaced(CommandHeader):
+    """The node's disk works, and has all entries that version ``known`` of the map assigns to it,
+    so its stand-ins may give theirs up. Stale under any other version."""
+
+    node: NodeId
+    known: Count
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Drain(CommandHeader):
     """An operator takes tiers of one node out of service. Guarded unless ``force``. ``along``:
     further members, such as the others of its machine. It takes effect for all or none."""
@@ -421,6 +439,8 @@ Command = (
     | TierFailed
     | TierRecovering
     | TierRecovered
+    | DiskUnplaced
+    | DiskPlaced
     | Drain
     | Drained
     | Restore

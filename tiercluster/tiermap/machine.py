@@ -33,6 +33,8 @@ from .commands import (
     Barrier,
     ChangeVoters,
     Command,
+    DiskPlaced,
+    DiskUnplaced,
     Drain,
     Drained,
     HandedOver,
@@ -106,7 +108,19 @@ MIN_OTHER_TIERS = 2  # tiers of the class that stay in service when a slow one i
 MIN_DOMAINS = 3  # for a majority of the grantors to survive the loss of any one domain
 _ROUNDING = 1e-9  # a third of three is one, however the setting was rounded
 _OWNERS_CHANGED = "keys changed owner in version {}"
-_MOVE_KEYS = Drain, Drained, NodeBackfilled, Rebalanced, HandedOver, ReplicaOutOfSync, ReplicaInSync
+_MOVE_KEYS = (
+    Drain,
+    Drained,
+    DiskUnplaced,
+    DiskPlaced,
+    NodeBackfilled,
+    Rebalanced,
+    HandedOver,
+    ReplicaOutOfSync,
+    ReplicaInSync,
+)
+_UNPLACED = "left the placement: other nodes take its copies"
+_PLACED = "back in the placement: it has all its copies again"
 
 _ForSeveral = TypeVar("_ForSeveral", Restore, RemoveNode)
 
@@ -121,7 +135,7 @@ def apply(state: MapState, command: Command) -> MapState:
         return state
     verdict = _judge(state.map, command)
     after = _committed(state.map, verdict, command)
-    events = tuple(_events(state.map, after, command))
+    events = (*_events(state.map, after, command), *_placement_events(state, after, command))
     changes = brief(", ".join(f"{e.ref} {e.to_state}" for e in events))
     reason = verdict.reason or changes or "recorded"
     outcome = Outcome(command.id, verdict.code, reason, after.version)
@@ -176,6 +190,10 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return tier_recovering(tier_map, command)
         case TierRecovered():
             return tier_recovered(tier_map, command)
+        case DiskUnplaced():
+            return disk_unplaced(tier_map, command)
+        case DiskPlaced():
+            return disk_placed(tier_map, command)
         case Drain():
             return drain(tier_map, command)
         case Drained():
@@ -256,6 +274,7 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
     return (
         any(node not in was or was[node] > is_leaving for node, is_leaving in now.items())
         or bool(before.old_ring)
+        or bool(before.unplaced - after.unplaced)
         or (before.ring, before.copies) != (after.new_ring, after.copies)
         or any(host for *_, host in before.ring)
         or any(m.out_of_sync or m.catching_up for m in (*before.members, *after.members))
@@ -343,6 +362,20 @@ def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> E
     """The event for a member that has gained or lost its vote."""
     was, is_now = ("VOTER" if member.raft else "NON_VOTER" for member in (old, new))
     return _event(after, command, new.id, was, is_now, _voters_text(after), ())
+
+
+def _placement_events(state: MapState, after: TierMap, command: Command) -> Iterator[Event]:
+    """The event for a failed disk that has left the placement, or has returned to it. The tier's
+    state stays the same. Of a drained disk, both go without saying."""
+    if not isinstance(command, DiskUnplaced | DiskPlaced) or after is state.map:
+        return
+    was = state.map.member(command.node)
+    assert was is not None
+    ref, shown = str(TierRef(was.id, Tier.COLD)), was.tier(Tier.COLD).state
+    if isinstance(command, DiskUnplaced):
+        yield _event(after, command, ref, shown, shown, _UNPLACED, command.evidence)
+    elif any((e.version, e.reason) == (was.unplaced_in, _UNPLACED) for e in state.events):
+        yield _event(after, command, ref, shown, shown, _PLACED, ())
 
 
 def _tier_event(
@@ -720,6 +753,7 @@ def _readmit(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
         state=NodeState.DOWN,
         incarnation="",
         out_of_sync_version=0,
+        unplaced_in=0,
         reason=reason,
         tiers=tiers,
     )
@@ -1123,6 +1157,51 @@ def _subject(node: str, tiers: tuple[Tier, ...]) -> str:
     return f"{names} {'are' if len(tiers) > 1 else 'is'}"
 
 
+# --- The placement of disks (decision 0076) -------------------------------------------------------
+
+
+def disk_unplaced(tier_map: TierMap, command: DiskUnplaced) -> Verdict:
+    """Stop counting a member as one of the copies of its slots, unless too few disks work."""
+    member = _up_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    if not member.is_placed:
+        return noop(f"{member.id}/cold has left the placement already")
+    if refusal := refusal_of_unplacing(tier_map, member.id):
+        return refused(f"refused by the guard: {refusal}")
+    after = with_member(tier_map, replace(member, unplaced_in=tier_map.version + 1))
+    return done(after, f"{member.id}/cold has {_UNPLACED}")
+
+
+def disk_placed(tier_map: TierMap, command: DiskPlaced) -> Verdict:
+    """Count a member as one of the copies of its slots again, which releases its stand-ins."""
+    member = present_member(tier_map, command.node)
+    if isinstance(member, Verdict):
+        return member
+    if member.is_placed:
+        return noop(f"{member.id}/cold is in the placement already")
+    # The member was complete when it proposed this, but may not be under any later map:
+    #   1. X has all its entries, and proposes DiskPlaced.
+    #   2. Its disk fails again, or it restarts, falls out of sync, or gains slots.
+    #   3. DiskPlaced is committed. Unchecked, the stand-ins would drop entries that X lacks.
+    if command.known != tier_map.version:
+        return stale(f"the map has version {tier_map.version}, not {command.known}")
+    if not (member.serves and has_working_disk(member)):
+        return stale(f"{member.id}/cold is not in service")
+    after = with_member(tier_map, replace(member, unplaced_in=0))
+    return done(after, f"{member.id}/cold is {_PLACED}")
+
+
+def _with_drained_disks_unplaced(tier_map: TierMap, version: int) -> TierMap:
+    """Take each drained or draining disk out of the placement, as far as the guard allows. A member
+    that is drained as a whole needs no stand-ins, because it hands its slots over."""
+    for member in tier_map.present:
+        is_drained = member.tier(Tier.COLD).admin is not AdminState.IN and member.has_usable
+        if is_drained and member.is_placed and not refusal_of_unplacing(tier_map, member.id):
+            tier_map = with_member(tier_map, replace(member, unplaced_in=version))
+    return tier_map
+
+
 # --- Replication, and planned moves of keys, which copy first whatever `replicas` says -----------
 #
 # A new member backfills: it receives copies of its keys, and owns them once it has them all.
@@ -1205,7 +1284,8 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
         return stale("no other member is serving")
     if any(serving.intersection(m.out_of_sync) for m in others):
         return stale(f"writes of {who} do not reach all others")
-    newest = max(tier_map.ring_version, *(m.out_of_sync_version for m in others))
+    marked_in = (max(m.out_of_sync_version, m.unplaced_in) for m in others)
+    newest = max(tier_map.ring_version, *marked_in)
     if newest > command.known:
         return stale(_OWNERS_CHANGED.format(newest))
     # Without replicas, the next owners have copies only for as long as the member is leaving:
@@ -1291,8 +1371,9 @@ def _up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdi
 
 
 def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """Derive what a change means for replication: which members must backfill or catch up, and
-    whether a rebalance begins. ``version`` is the version that ``after`` will get.
+    """Derive what a change means for replication: which members must backfill or catch up, which
+    disks leave the placement, and whether a rebalance begins. ``version`` is the version that
+    ``after`` will get.
 
     If no member serves, there is no source to copy from, so backfilling members serve at once."""
     earlier = {m.id: m for m in before.members}
@@ -1309,7 +1390,8 @@ def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap
             replace(m, backfilling=False, emptied_in=(was if m.id in joined else m).emptied_in)
             for was, m in zip(back, members, strict=True)
         )
-    return replace(after, members=members, old_ring=_old_ring(before, after, members))
+    after = replace(after, members=members, old_ring=_old_ring(before, after, members))
+    return _with_drained_disks_unplaced(after, version)
 
 
 def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> Places:
@@ -1768,7 +1850,11 @@ class Guard:
 
     The first two do not apply while all of those tiers are in one host or zone: `is_one_fault`.
 
-    A slow tier has a stricter rule: `refusal_of_slow`."""
+    For planned work they leave out the failed disks that other members stand in for:
+    `_written_off`.
+
+    A slow tier has a stricter rule: `refusal_of_slow`. Whether other members may stand in for a
+    disk is decided by `refusal_of_unplacing`."""
 
     max_unavailable: float = DEFAULT_MAX_UNAVAILABLE
 
@@ -1787,16 +1873,18 @@ class Guard:
 
     def refusal(self, before: TierMap, after: TierMap, *, is_planned: bool = False) -> str:
         """The reason to refuse the step from ``before`` to ``after``; empty if it is allowed."""
-        reasons = (self._refusal_in(tier, before, after) for tier in TIERS)
+        reasons = (self._refusal_in(tier, before, after, is_planned) for tier in TIERS)
         found = next((reason for reason in reasons if reason), "")
         return found or (_refusal_of_last_tier(before, after) if is_planned else "")
 
-    def _refusal_in(self, tier: Tier, before: TierMap, after: TierMap) -> str:
+    def _refusal_in(self, tier: Tier, before: TierMap, after: TierMap, is_planned: bool) -> str:
         """Check rules 1 and 2 for one class of tiers; empty if the step is allowed."""
         were_out, are_out = unavailable(before, tier), unavailable(after, tier)
         if not set(are_out) - set(were_out):
             return ""
         members = after.present
+        if is_planned and tier is Tier.COLD:
+            are_out = tuple(node for node in are_out if node not in _written_off(after))
         if is_one_fault(after, [m for m in members if m.id in are_out]):
             return ""
         allowed = self.allowed_out(len(members))
@@ -1809,6 +1897,36 @@ class Guard:
                 f"max_unavailable allows {self.max_unavailable:.0%}"
             )
         return ""
+
+
+def _written_off(tier_map: TierMap) -> set[str]:
+    """The members whose failed disks hold up no planned work: they have left the placement, and
+    enough working disks remain for all copies."""
+    working = [m for m in tier_map.present if m.is_placed and has_working_disk(m)]
+    if len(working) < tier_map.copies:
+        return set()
+    return {m.id for m in tier_map.up if not (m.is_placed or _is_healthy(m.tier(Tier.COLD)))}
+
+
+def refusal_of_unplacing(tier_map: TierMap, node: str) -> str:
+    """The reason to keep a member's disk in the placement; empty if it may leave.
+
+    At least half of all disks must be left to take its copies, unless the missing ones are a single
+    fault. Otherwise the copies would overload the few disks that work, or have nowhere to go."""
+    present = tier_map.present
+    missing = [m for m in present if m.id == node or not (m.is_placed and has_working_disk(m))]
+    if 2 * len(missing) <= len(present) or is_one_fault(tier_map, missing):
+        return ""
+    return f"only {len(present) - len(missing)} of {len(present)} disks could take its copies"
+
+
+def has_working_disk(member: Member) -> bool:
+    """Whether the member's disk is in service, and the map knows of no failure of it."""
+    return is_available(member, Tier.COLD) and _is_healthy(member.tier(Tier.COLD))
+
+
+def _is_healthy(record: TierRecord) -> bool:
+    return record.health is Health.UP and not record.suspect
 
 
 def is_one_fault(tier_map: TierMap, members: Sequence[Member]) -> bool:

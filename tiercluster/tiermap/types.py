@@ -11,6 +11,10 @@ Health of a tier (proposed by its own node, from evidence):
 Admin state of a tier (the operator's intent; a probe never changes it):
 
     IN --Drain--> DRAINING --Drained--> OUT --Restore--> IN (with health RECOVERING)
+
+Placement of a member's disk (whether it counts as one of a slot's copies; decision 0076):
+
+    placed --DiskUnplaced, or a drain of cold--> unplaced --DiskPlaced--> placed
 """
 
 from __future__ import annotations
@@ -343,6 +347,7 @@ class Member:
     emptied_in: Count = 0  # the last version in which its earlier entries became invalid
     has_crashed: bool = False  # the disk of ``disk_of`` has only its ledger
     ledger_void_until: Count = 0  # the last version under which its ledger may have missed changes
+    unplaced_in: Count = 0  # the version in which its disk left the placement; 0: it is placed
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -377,10 +382,15 @@ class Member:
     @property
     def changed_in(self) -> int:
         """The last version that changed the member's incarnation, `NodeState` or tiers, or marked
-        the member out of sync."""
-        return max(
-            self.since_version, self.out_of_sync_version, *(t.since_version for t in self.tiers)
-        )
+        the member out of sync or unplaced."""
+        marked_in = max(self.out_of_sync_version, self.unplaced_in)
+        return max(self.since_version, marked_in, *(t.since_version for t in self.tiers))
+
+    @property
+    def is_placed(self) -> bool:
+        """Whether the member counts as one of the copies of the slots that it holds. If not, it
+        keeps its slots, and the next members on their lists stand in for its disk."""
+        return not self.unplaced_in
 
     @property
     def lifecycle(self) -> MemberState:
@@ -427,6 +437,13 @@ class Member:
         """Whether the member is BACKFILLING. The stored flag alone does not tell, because a cluster
         stop preserves the flag of a member that is DOWN."""
         return self.backfilling and self.lifecycle is MemberState.BACKFILLING
+
+
+def relied_on(members: Sequence[Member]) -> Sequence[Member]:
+    """Those of ``members`` that must be fully synced before planned work may count on their
+    copies. An unplaced member may never be, and its stand-ins have its entries. So it is waited for
+    only if no placed member is left."""
+    return [m for m in members if m.is_placed] or members
 
 
 def _check_order(members: tuple[Member, ...]) -> None:
@@ -681,11 +698,16 @@ class TierMap:
     @_CachedProperty
     def is_replicating(self) -> bool:
         """Whether any slot may have replicas now. Even with one copy of each entry, a slot that is
-        about to move is replicated to its next owners."""
+        about to move is replicated to its next owners, and an unplaced member has stand-ins."""
         is_moving = bool(self.old_ring) or any(
             m.lifecycle in (MemberState.BACKFILLING, MemberState.LEAVING) for m in self.members
         )
-        return self.copies > 1 or is_moving
+        return self.copies > 1 or is_moving or bool(self.unplaced)
+
+    @_CachedProperty
+    def unplaced(self) -> frozenset[str]:
+        """The members whose disks have left the placement."""
+        return frozenset([m.id for m in self.present if not m.is_placed])
 
     @_CachedProperty
     def present(self) -> tuple[Member, ...]:

@@ -15,6 +15,7 @@ from tiercluster.cli.admin import goals, proposals
 from tiercluster.errors import NoQuorum
 from tiercluster.tiermap import (
     ChangeVoters,
+    DiskPlaced,
     Drain,
     Member,
     NodeState,
@@ -100,7 +101,7 @@ def n2(cluster: StagedCluster) -> Member:
 
 
 def let_n2_work(cluster: StagedCluster) -> None:
-    """It ends its drains, and probes what is being restored."""
+    """It ends its drains, probes what is being restored, and gets its copies back."""
     for record in () if "n2" in cluster.silent else n2(cluster).tiers:
         ref, name = f"n2/{record.tier}", f"{record.tier}@{cluster.map.version}"
         if record.state is TierState.DRAINING:
@@ -112,6 +113,9 @@ def let_n2_work(cluster: StagedCluster) -> None:
                 id=name, by="n2", ref=TierRef.parse(ref), generation=record.generation, keep=False
             )
             cluster.commit(back)
+    if "n2" not in cluster.silent and not n2(cluster).is_placed:
+        version = cluster.map.version
+        cluster.commit(DiskPlaced(id=f"placed@{version}", by="n2", node="n2", known=version))
 
 
 @pytest.fixture

@@ -201,13 +201,15 @@ def test_a_drain_names_the_one_that_began_before_it(run: Run) -> None:
     assert "first" not in run("tier", "drain", "n3/warm", *NOW).err
 
 
-def test_a_drained_disk_is_not_waited_for_until_it_is_restored(
+def test_the_stand_ins_of_a_drained_disk_are_waited_for_in_its_place(
     run: Run, cluster: StagedCluster
 ) -> None:
     cluster.said = {"n2": {"counters": NO_ROOM}}
     assert run("tier", "restore", "n2/cold", *NOW).code == 5, "the map has its disk in service"
     cluster.later = [drained("n2/cold")]
     assert run("tier", "drain", "n2/cold", "--wait", "--timeout", "5").code == 0
+    assert run("status", *NOW).code == 0
+    cluster.said["n3"] = {"counters": {"slots_to_backfill": 3}}
     assert run("status", *NOW).code == 5
     assert run("check").code == 1
 

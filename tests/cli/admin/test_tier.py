@@ -9,7 +9,7 @@ import pytest
 from tests.cli.conftest import Run
 from tests.cli.staged import StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed, joined
-from tiercluster.tiermap import TierRecovered, TierRef, apply
+from tiercluster.tiermap import DiskUnplaced, TierRecovered, TierRef, apply
 
 
 def recovered(ref: str, generation: int) -> TierRecovered:
@@ -182,9 +182,21 @@ def test_a_dry_run_shows_what_would_move_and_the_share_of_hits(
         "refused": None,
         "entries": 10,
         "bytes": 2048,
-        "goes_to": "other nodes, which have replicas",
+        "goes_to": "other nodes, which take its copies",
         "share_of_hits": 0.25,
     }
+
+
+def test_why_and_status_tell_that_a_disk_has_left_the_placement(
+    run: Run, cluster: StagedCluster
+) -> None:
+    cluster.commit(failed("n2/cold"))
+    cluster.commit(DiskUnplaced(id="out", by="n2", node="n2", incarnation="n2-a"))
+    said = run("tier", "why", "n2/cold").out
+    assert f"since version {cluster.map.version}: out of the placement" in said
+    assert "left the placement: other nodes take its copies" in said
+    assert run("tier", "why", "n2/cold", "--json").json["unplaced_in"] == cluster.map.version
+    assert "n2/cold has left the placement" in run("status", "--wait", "--timeout", "1").out
 
 
 def test_a_dry_run_invents_no_figures(run: Run, cluster: StagedCluster) -> None:

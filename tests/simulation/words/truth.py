@@ -104,7 +104,9 @@ class Truth:
             if kept or not may_drain:
                 yield from self._serves(member)
             for tier in kept:
-                yield from self._works(member.id, tier)
+                # `status --wait` does without a disk that has stand-ins, and `check` does not.
+                if may_drain or tier is not Tier.COLD or member.is_placed:
+                    yield from self._works(member.id, tier)
         yield from self._copies(spares_diskless=False)
 
     def quorum(self) -> Untrue:
@@ -139,7 +141,7 @@ class Truth:
             node: Any = self._nodes[member.id]
             if not member.has_tier or node.core is None:
                 continue
-            if spares_diskless and not _uses(node, Tier.COLD):
+            if (spares_diskless or not member.is_placed) and not _uses(node, Tier.COLD):
                 continue
             if (
                 member.backfilling

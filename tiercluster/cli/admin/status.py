@@ -73,7 +73,8 @@ def status(ctx: click.Context, name: str | None, wait: bool, timeout: float, as_
     are out of service are listed. Pass NAME, a node or a host, to list all tiers of that machine.
 
     With --wait, the command returns once it is safe to stop or drain the next node: all members are
-    serving, every tier is working or DRAINED, and no replicas are missing. Until then, it prints
+    serving, no replicas are missing, and every tier is working, DRAINED, or a failed disk whose
+    copies other nodes have taken. Until then, it prints
     what it is waiting for.
 
     \b

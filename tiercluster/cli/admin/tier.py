@@ -28,6 +28,7 @@ from tiercluster.tiermap import (
     apply,
     event_to_json,
     outcome_of,
+    refusal_of_unplacing,
 )
 
 from . import proposals
@@ -107,8 +108,9 @@ def drain(
     A DRAINING tier accepts no new entries but stays readable while its entries are moved; then it
     becomes DRAINED. If entries would be left behind, which is always the case for cold, the tier
     stays DRAINING until the other nodes have all the replicas they need (for at most 30 s if the
-    tier has failed). The cluster refuses (exit code 6) if too little would remain in service.
-    --force overrides both rules. Draining a drained tier does nothing and exits with 0.
+    tier has failed). That includes the copies of a cold tier, which the next nodes take. The
+    cluster refuses (exit code 6) if too little would remain in service. --force overrides both
+    rules. Draining a drained tier does nothing and exits with 0.
 
     --wait reports progress and any entries left behind, and returns once the tier is DRAINED. It is
     then safe to remove the disk.
@@ -239,6 +241,7 @@ def _explained(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[st
         "state": str(state_of(member, record)),
         "generation": record.generation,
         "suspect": record.suspect,
+        "unplaced_in": member.unplaced_in if ref.tier is Tier.COLD else 0,
         "reason": reason_of(member, record),
         "by": record.by,
         "since_version": record.since_version,
@@ -255,8 +258,12 @@ def _summary(found: dict[str, Any]) -> list[str]:
     """A tier's state and its reason, in a few lines."""
     suspect = "   SUSPECT: its failover was refused by the guard" if found["suspect"] else ""
     state = f"{found['ref']}   {found['state']}   generation {found['generation']}{suspect}"
-    reason = f"since version {found['since_version']}: {found['reason']}"
-    return [state, reason] if found["reason"] else [state]
+    lines = [state]
+    if found["reason"]:
+        lines.append(f"since version {found['since_version']}: {found['reason']}")
+    if version := found["unplaced_in"]:
+        lines.append(f"since version {version}: out of the placement; other nodes hold its copies")
+    return lines
 
 
 def _print_why(found: dict[str, Any]) -> None:
@@ -331,4 +338,6 @@ def _goes_to(view: View, member: Member, drained: Tier) -> str:
     for tier in TIERS[TIERS.index(drained) + 1 :]:
         if member.tier(tier).is_usable:
             return f"{member.id}/{tier}"
+    if drained is Tier.COLD and not refusal_of_unplacing(view.map, member.id):
+        return "other nodes, which take its copies"
     return "other nodes, which have replicas" if view.map.copies > 1 else "nowhere: they are lost"

@@ -142,11 +142,15 @@ class Ring:
         """For every slot the best of the ``serving`` nodes; None if there is none."""
         return _owners(self.nodes, frozenset(serving))
 
-    def best(self, among: Iterable[str], count: int) -> Choices:
+    def best(self, among: Iterable[str], count: int, unplaced: Iterable[str] = ()) -> Choices:
         """For every slot, the first ``count`` nodes of its preference list that are in ``among``.
         If these nodes share a failure domain, the result is extended by up to EXTRA_HOLDERS nodes,
-        provided that this reaches another domain."""
-        return _best(self.nodes, frozenset(among), count)
+        provided that this reaches another domain. ``unplaced`` nodes keep their places but do not
+        count, so the next nodes stand in for them."""
+        among = frozenset(among)
+        if uncounted := among.intersection(unplaced):
+            return _with_stand_ins(self.nodes, among, count, uncounted)
+        return _best(self.nodes, among, count)
 
 
 def ring_of(tier_map: TierMap) -> Ring:
@@ -222,6 +226,28 @@ def _best(nodes: Places, among: frozenset[str], count: int) -> Choices:
 
 
 @lru_cache(CACHED)
+def _with_stand_ins(
+    nodes: Places, among: frozenset[str], count: int, unplaced: frozenset[str]
+) -> Choices:
+    """`_best`, with each list that has an unplaced node continued as far as the best of the placed
+    nodes reach, or to its end if those are too few."""
+    # No node in between is left out, because it may become the owner: see `Domains.needed`.
+
+    def extended(
+        order: Sequence[str], usual: Sequence[str], placed: Sequence[str]
+    ) -> Iterator[str]:
+        if unplaced.isdisjoint(usual):
+            return iter(usual)
+        end = len(order)
+        if len(placed) >= count:
+            end = max(order.index(usual[-1]), order.index(placed[-1])) + 1
+        return filter(among.__contains__, order[:end])
+
+    tables = _choices(nodes), _best(nodes, among, count), _best(nodes, among - unplaced, count)
+    return tuple(map(tuple, map(extended, *tables)))
+
+
+@lru_cache(CACHED)
 def _owners(nodes: Places, serving: frozenset[str]) -> tuple[str | None, ...]:
     return tuple([best[0] if best else None for best in _best(nodes, serving, 1)])
 
@@ -243,7 +269,8 @@ def holders(tier_map: TierMap) -> Choices:
     """For every slot its owner, then its replicas; () if no member serves.
 
     The holders are the first `TierMap.copies` serving members on the slot's preference list, and up
-    to EXTRA_HOLDERS more if needed to reach another failure domain.
+    to EXTRA_HOLDERS more if needed to reach another failure domain. A member whose disk has left
+    the placement keeps its slots, but counts as no copy: the next member is its *stand-in*.
 
     Future holders are replicas too, so that a slot's entries arrive before the slot moves. These
     are the members that will hold the slot once all backfills end, by the current ring and, during
@@ -260,8 +287,9 @@ def holders(tier_map: TierMap) -> Choices:
     out_of_sync = tuple((m.id, m.out_of_sync) for m in tier_map.members if m.out_of_sync)
     catching_up = tuple((m.id, m.catching_up) for m in tier_map.members if m.catching_up)
     if not out_of_sync and not catching_up and not backfilling and not leaving and upcoming == ring:
-        return ring.best(serving, copies)
-    return _holders(ring, upcoming, serving, backfilling, leaving, out_of_sync, catching_up, copies)
+        return ring.best(serving, copies, tier_map.unplaced)
+    roles = serving, backfilling, leaving, tier_map.unplaced
+    return _holders(ring, upcoming, *roles, out_of_sync, catching_up, copies)
 
 
 @lru_cache(CACHED)
@@ -271,6 +299,7 @@ def _holders(
     serving: frozenset[str],
     backfilling: frozenset[str],
     leaving: frozenset[str],
+    unplaced: frozenset[str],
     out_of_sync: OutOfSync,
     catching_up: OutOfSync,
     copies: int,
@@ -279,14 +308,15 @@ def _holders(
     map that matter, so that maps which agree in them share a cached table."""
     among = serving | backfilling
     returning = backfilling & {node for node, *_ in ring.nodes}  # new members all serve in one step
-    soon = ring.best(among, copies), _in_line(ring, among, backfilling | leaving)
-    later = upcoming.best(among, copies), _in_line(upcoming, among, returning)
+    passing = backfilling | leaving | unplaced
+    soon = ring.best(among, copies, unplaced), _in_line(ring, among, passing)
+    later = upcoming.best(among, copies, unplaced), _in_line(upcoming, among, returning | unplaced)
     if not out_of_sync and not catching_up:
-        rows = list(zip(ring.best(serving, copies), *soon, *later, strict=True))
+        rows = list(zip(ring.best(serving, copies, unplaced), *soon, *later, strict=True))
         merged = {row: tuple(dict.fromkeys(chain(*row))) if row[0] else () for row in set(rows)}
         return tuple(map(merged.__getitem__, rows))
     # Each owner reports an unreachable member in a separate map: recompute only affected slots.
-    found = list(_holders(ring, upcoming, serving, backfilling, leaving, (), (), copies))
+    found = list(_holders(ring, upcoming, serving, backfilling, leaving, unplaced, (), (), copies))
     unreached, lacking = _by_owner(out_of_sync), _by_owner(out_of_sync + catching_up)
     domains, most = _domains(ring.nodes), copies + EXTRA_HOLDERS
     for slot, (nodes, order) in enumerate(zip(found, _choices(ring.nodes), strict=True)):
@@ -298,6 +328,7 @@ def _holders(
         behind = {node for owner in owners for node in lacking.get(owner, ())}
         if not behind.isdisjoint(nodes):
             out = unreached.get(nodes[0], ())
+            behind |= unplaced
             sound = (n for n in order if n in serving and n not in behind)
             count = domains.needed([*islice(sound, most)], copies) if domains else copies
             reached = (n for n in order if n in serving and n not in out)
@@ -311,7 +342,7 @@ def _holders(
 @lru_cache(CACHED_RINGS)
 def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choices:
     """For every slot its possible next owners: the nodes of ``among`` in order of preference, up to
-    and including the first that is not ``passing`` (backfilling or leaving)."""
+    and including the first that is not ``passing`` (backfilling, leaving or unplaced)."""
     # Each needs the entries in advance, because no source may remain later. With one copy:
     # 1. A and B backfill, both ahead of the owner C. Only A, the first, gets the slot's entries.
     # 2. B finishes first, and owns the slot without them. C gives up the only complete copy.
@@ -331,7 +362,7 @@ def _with_temporary_replicas(
     reached: Iterable[str], behind: set[str], copies: int
 ) -> Iterator[str]:
     """Choose holders from the ``reached`` nodes, in order, until ``copies`` of them have missed no
-    writes. ``behind`` names the nodes that are out of sync or catching up."""
+    writes. ``behind`` names the nodes that are out of sync, catching up or unplaced."""
     # Each node that is behind takes copies, not only the first:
     # 1. B and C are catching up with the owner A, and D is the temporary replica.
     # 2. C, which would hold nothing of this slot, says that it has caught up.

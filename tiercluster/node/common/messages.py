@@ -129,6 +129,7 @@ class ShardTurn:
     ``sole_parts``: the parts of large values here that may be on no member that stays.
     ``has_ledger``: this node keeps persistent entries.
     ``ledger_to_void``: the version for a `VoidLedger` that the shard waits for; 0 for none.
+    ``writes_to_disk``: the cold tier takes new entries.
     """
 
     at: float
@@ -142,6 +143,7 @@ class ShardTurn:
     sole_parts: int = 0
     has_ledger: bool = False
     ledger_to_void: int = 0
+    writes_to_disk: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ Each question is answered by one module, which returns the `Proposal`s that it w
     resumption          does a stopped cluster serve again?
     failure_detector    which members are silent?
     replica_health      is this node backfilled, and which of its replicas must be replaced?
+    disk_placement      does this node's disk count as a copy?
     rebalance           may keys move to their next owners?
     tier_failover       which of this node's tiers go out, and which come back (`prober`)?
     slow_tiers          is one of this node's tiers much slower than those of its peers?
@@ -75,6 +76,7 @@ from .actions import (
     log,
 )
 from .admin_requests import AdminRequests, recover
+from .disk_placement import DiskPlacement
 from .failure_detector import FailureDetector
 from .identity import Identity
 from .lifecycle import JoinStage, Lifecycle
@@ -124,6 +126,7 @@ class Coordinator:
         self._slow = SlowTiers(settings)
         self._detector = FailureDetector(settings.detector, settings.id)
         self._replicas = ReplicaHealth(settings.id)
+        self._placement = DiskPlacement()
         self._rebalance = Rebalancer(settings.id)
         self._next_voters = NextVoters(settings.id)
         self._proposer = Proposer(new_id)
@@ -426,6 +429,9 @@ class Coordinator:
             proposals += self._replicas.proposals(
                 map_, incarnation, now, self._detector.timeout_multiplier, have_all
             )
+            if me is not None:
+                has_all = self._replicas.has_all(me, map_)
+                proposals += self._placement.proposals(map_, me, self._turn, has_all, now)
             proposals += self._rebalance.proposals(map_)
             proposals += self._rebalance.hand_over_proposals(map_, self._lifecycle.may_leave(now))
             proposals += self._next_voters.proposals(map_, self._quorum.is_voting)

@@ -12,9 +12,9 @@ A clean stop is announced with NodeStopping, and then goes one of two ways:
         --NodeStopped applied, or STOPPED_S over--> Finish
     the cluster stops --> the shard saves, NodeSaved --all have, and are DOWN--> dismissed, Finish
 
-A handover does not time out while it waits for a member whose disk is drained. That member makes no
-progress until an operator restores the disk, and this node may have the only copies meanwhile. Both
-the drain and the stop are planned work, which must not lose entries.
+A handover does not time out while it waits for a member whose disk is drained and has no stand-in.
+That member makes no progress until an operator restores the disk, and this node may have the only
+copies meanwhile. Both the drain and the stop are planned work, which must not lose entries.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ from tiercluster.tiermap import (
     TierMap,
     TierRef,
     process_of,
+    relied_on,
 )
 
 from .actions import Action, BecomeReady, Finish, TellShard, log
@@ -610,7 +611,7 @@ class Lifecycle:
             return []
         return [
             TierRef(member.id, Tier.COLD)
-            for member in tier_map.serving
+            for member in relied_on([m for m in tier_map.serving if m is not me])
             if member.id in lacking and member.tier(Tier.COLD).admin is AdminState.OUT
         ]
 

@@ -4,7 +4,8 @@
     this node stops, or is drained --all other serving members are fully synced--> HandedOver
 
 A member is fully synced under a map if it has all entries that this map assigns to it. Members
-report that in their pings. The first serving member proposes `Rebalanced`. A member also stays
+report that in their pings. Nobody waits for one whose disk has left the placement, but for its
+stand-ins (`relied_on`). The first serving member proposes `Rebalanced`. A member also stays
 until it has passed on its parts of large values (`node/store/parts/replicator.py`).
 
 Members of one machine that stop together, or are drained together, hand over in one step. Otherwise
@@ -13,11 +14,12 @@ each would wait until the previous member's keys had been copied again (decision
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from tiercluster.cluster.protocol.routing import holders
 from tiercluster.node.common.proposals import Proposal
-from tiercluster.tiermap import HandedOver, Member, NodeState, Rebalanced, TierMap
+from tiercluster.tiermap import HandedOver, Member, NodeState, Rebalanced, TierMap, relied_on
 
 
 def is_newcomer(tier_map: TierMap, member: Member) -> bool:
@@ -63,25 +65,22 @@ class Rebalancer:
         if not tier_map.old_ring or not serving or serving[0].id != self._node:
             return []
         names, version = {m.id for m in serving}, tier_map.version
-        has_all = all(
-            self._is_fully_synced(m, version)
-            and names.isdisjoint(m.out_of_sync)
-            and not m.unreachable_by
-            for m in tier_map.members
-            if m.serves or is_newcomer(tier_map, m)
-        )
-        if not has_all:
+        members = [m for m in tier_map.members if m.serves or is_newcomer(tier_map, m)]
+        are_reached = all(names.isdisjoint(m.out_of_sync) and not m.unreachable_by for m in members)
+        if not (are_reached and self._have_all(members, version)):
             return []
         command = Rebalanced(id="", by=self._node, known=version)
         return [Proposal("rebalance", version, command)]
 
     def serving_have_all(self, tier_map: TierMap) -> bool:
-        """Whether every serving member is fully synced under this map."""
-        return all(self._is_fully_synced(member, tier_map.version) for member in tier_map.serving)
+        """Whether the serving members are fully synced under this map."""
+        return self._have_all(tier_map.serving, tier_map.version)
 
-    def _is_fully_synced(self, member: Member, version: int) -> bool:
-        """Whether the member's current incarnation is fully synced under this very map version."""
-        return self._fully_synced.get(member.id) == (member.incarnation, version)
+    def _have_all(self, members: Sequence[Member], version: int) -> bool:
+        """Whether the current incarnations of these members, or of their stand-ins among them, are
+        fully synced under this very map version."""
+        said = self._fully_synced
+        return all(said.get(m.id) == (m.incarnation, version) for m in relied_on(members))
 
     def has_to_hand_over(self, tier_map: TierMap) -> bool:
         """Whether this node can hold entries, and another member stays that could take them. That
@@ -125,10 +124,8 @@ class Rebalancer:
         in sync with the members that go."""
         names, version = {m.id for m in going}, tier_map.version
         others = [m for m in tier_map.serving if m.id not in names]
-        are_fully_synced = all(
-            self._is_fully_synced(m, version) and names.isdisjoint(m.out_of_sync) for m in others
-        )
-        return bool(others) and are_fully_synced
+        are_in_sync = all(names.isdisjoint(m.out_of_sync) for m in others)
+        return bool(others) and are_in_sync and self._have_all(others, version)
 
 
 def _leaving_together(me: Member, tier_map: TierMap, is_stopping: bool) -> list[Member]:
@@ -147,6 +144,6 @@ def _can_do_without(going: list[Member], tier_map: TierMap) -> bool:
     names = {m.id for m in going}
     members = (replace(m, handed_over=True) if m.id in names else m for m in tier_map.members)
     after = replace(tier_map, members=tuple(members))
-    staying = {m.id for m in after.serving}
+    staying = {m.id for m in relied_on(after.serving)}
     changes = set(zip(holders(tier_map), holders(after), strict=True))
     return all(staying.intersection(was, will_be) for was, will_be in changes)

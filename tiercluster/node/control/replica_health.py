@@ -93,16 +93,15 @@ class ReplicaHealth:
         # A newcomer's backfill is ended by `Rebalanced` instead.
         ends_own_backfill = me.backfilling and not is_newcomer(tier_map, me)
         # Never give up without replicas: the present owners would drop the only copies of the rest.
-        gives_up = tier_map.copies > 1 and (
-            self._is_full or now > self._phase_at + BACKFILL_TIMEOUT_S
-        )
-        if ends_own_backfill and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
+        has_replicas = tier_map.copies > 1 or not me.is_placed
+        gives_up = has_replicas and (self._is_full or now > self._phase_at + BACKFILL_TIMEOUT_S)
+        if ends_own_backfill and (self.has_all(me, tier_map) or (gives_up and others_have_all)):
             found.append(self._backfilled(tier_map, me))
         # Only a node that serves may say that it has caught up:
         # 1. This node is drained, holds no slots, and so is fully synced. Its proposal is delayed.
         # 2. It is restored, and begins its backfill.
         # 3. The proposal is committed, and it would own its keys without their entries.
-        if me.catching_up and me.serves and self._has_all(me, tier_map):
+        if me.catching_up and me.serves and self.has_all(me, tier_map):
             changes.append(self._backfilled(tier_map, me))
         return found + self._damper.due(
             changes, tier_map, max(timeout_multiplier, self._timeout_multiplier), now
@@ -158,7 +157,7 @@ class ReplicaHealth:
             found.append(Proposal(f"copies:{member.id}", (member.incarnation, wanted), command))
         return found
 
-    def _has_all(self, me: Member, tier_map: TierMap) -> bool:
+    def has_all(self, me: Member, tier_map: TierMap) -> bool:
         """Whether this node has all copies that this map assigns to it.
 
         Never while it is out of sync with a serving owner, because the shard does not count that

@@ -146,6 +146,16 @@ class TierHealth:
             return True
         return has_cold_elsewhere(self._view.map, self._node)
 
+    @property
+    def is_unplaced(self) -> bool:
+        """Whether the disk has left the placement, so that other members stand in for it."""
+        return self._node in self._view.map.unplaced
+
+    @property
+    def are_copies_kept(self) -> bool:
+        """Whether the cluster keeps each entry on several members."""
+        return self._view.map.copies > 1
+
     def generation(self, place: int) -> int:
         """The place's current generation in the map; 0 if there is none yet."""
         record = self.tiers[place].record

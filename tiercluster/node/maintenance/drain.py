@@ -3,9 +3,10 @@
     DRAINING in the map --> moving --> waiting for other copies --> closing --> closed, DrainDone
 
 Entries that are not moved, which includes all of cold, survive only as copies on other members. So
-a drain that is not forced waits until all other serving members are fully synced. Two members must
-not rely on each other's copies, so drains take turns: each waits for earlier drains and for leaving
-members. During its turn, this node no longer reports itself as fully synced.
+a drain that is not forced waits until all other serving members are fully synced. A draining disk
+has left the placement, so by then the next members have taken its copies. Two members must not rely
+on each other's copies, so drains take turns: each waits for earlier drains and for leaving members.
+During its turn, this node no longer reports itself as fully synced.
 
 A failed tier may also have the only copies, and may recover. Its drain waits in the same way, but
 for at most OUTAGE_S, or a dead disk could never be replaced. Entries that are given up are reported
@@ -38,7 +39,7 @@ from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
-from tiercluster.tiermap import FORCED, TIERS, AdminState
+from tiercluster.tiermap import FORCED, TIERS, AdminState, relied_on
 
 DRAIN_BYTES_PER_S = 32 * 2**20
 DRAIN_STEP_BYTES = 2**20  # at most, per tick
@@ -206,11 +207,16 @@ class Drains:
 
     def _needs_copies(self, drain: _Drain) -> bool:
         """Whether entries remain after the move that other members must have before the tier
-        closes. False if this node does not serve, or the cluster keeps no replicas."""
+        closes. False if this node does not serve, or has no replicas."""
         me = self._view.me
-        if me is None or not me.serves or self._view.map.copies == 1:
+        if me is None or not me.serves or not self._has_replicas:
             return False
         return self._is_moved(drain) and self._store.count(drain.place) > 0
+
+    @property
+    def _has_replicas(self) -> bool:
+        """Whether other members hold this node's slots too, if only as stand-ins for its disk."""
+        return self._view.map.copies > 1 or self._view.node in self._view.map.unplaced
 
     def _has_turn(self, drain: _Drain) -> bool:
         """Whether this drain is next: no other serving member is leaving or began one earlier."""
@@ -236,18 +242,15 @@ class Drains:
         members are fully synced and in sync with this node, and it is this drain's turn."""
         me, fully_synced_in = self._view.me, self._replicas.contact.fully_synced_in
         others = [member for member in self._view.map.serving if member is not me]
-        are_fully_synced = all(
-            fully_synced_in.get(member.id) == self._view.version
-            and me
-            and me.id not in member.out_of_sync
-            for member in others
-        )
-        return self._replicas.is_on and bool(others) and are_fully_synced and self._has_turn(drain)
+        are_in_sync = all(self._view.node not in member.out_of_sync for member in others)
+        versions = {fully_synced_in.get(member.id) for member in relied_on(others)}
+        have_all = are_in_sync and versions == {self._view.version}
+        return self._replicas.is_on and have_all and self._has_turn(drain)
 
     def _are_parts_moved(self, drain: _Drain) -> bool:
         """Whether the disk's parts of large values are on members that stay. Those that no member
-        takes are given up only where entries would be: in a cluster that keeps no replicas."""
-        is_stuck = self._parts.stranded and self._view.map.copies > 1 and self._view.others_up
+        takes are given up only where entries would be: on a node that has no replicas."""
+        is_stuck = self._parts.stranded and self._has_replicas and self._view.others_up
         return drain.place != COLD or not (self._parts.pending or is_stuck)
 
     def _close_if_due(self, drain: _Drain, now: float) -> None:

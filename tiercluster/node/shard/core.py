@@ -70,6 +70,7 @@ from tiercluster.node.peers.membership.heartbeats import Heartbeats, Pulse
 from tiercluster.node.peers.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import MapState, Member, NodeState, TierMap
 
 from . import events
@@ -559,10 +560,11 @@ class ShardCore:
         is_full = self.engine.receiver.waits_for_room
         self._heartbeats.sole_parts = sole_parts = self.engine.parts.sole_parts
         ledger = self.engine.store.ledger.is_used, self.engine.ledger.version_to_void
-        gist = facts, is_full, sole_parts > 0, ledger
+        has_disk = COLD in self.engine.tier_health.writable
+        gist = facts, is_full, sole_parts > 0, ledger, has_disk
         is_news, self._reported_turn = gist != self._reported_turn, gist
         multiplier = self._lease.timeout_multiplier
-        turn = ShardTurn(now, *facts, is_news, is_full, multiplier, sole_parts, *ledger)
+        turn = ShardTurn(now, *facts, is_news, is_full, multiplier, sole_parts, *ledger, has_disk)
         self._outbox.append(ToControl(turn))
 
 

@@ -43,6 +43,7 @@ from tiercluster.node.common.latency import IDLE
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ShardStats, TierStats
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.common.stand_in_rate import StandInRate
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.recovery import Recovery, Sized
 from tiercluster.node.failover.tier_health import TierHealth
@@ -122,7 +123,9 @@ class ShardEngine:
         )
         self._versions = Versions(store, queue)
         self._checks = Checks(store, self._versions, sender, peers, outbox)
-        self._backfill = Backfill(store, tiering, lookup, walk, replicas, sender, self._checks)
+        self._backfill = Backfill(
+            store, tiering, lookup, walk, replicas, sender, self._checks, StandInRate(view)
+        )
         self.receiver = ReplicationReceiver(
             settings.id,
             self.view,

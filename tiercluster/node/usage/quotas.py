@@ -70,9 +70,11 @@ class Quotas:
             self._rounds.pop(account, None)
         # A member without slots may still be asked to stand in for a part.
         share = len(self._store.directory.kept) / SLOTS or 1
-        # Members take over the parts of a disk that is out, without its slots and their entries.
-        takers = sum(map(takes_parts, tier_map.serving))
-        factor = min(len(tier_map.serving) / takers if takers else 1, 1 / share)
+        # Members take over the parts of a disk that is out at once, and its slots only when it has
+        # left the placement.
+        placed = [member for member in tier_map.serving if member.is_placed]
+        takers = sum(map(takes_parts, placed))
+        factor = min(len(placed) / takers if takers else 1, 1 / share)
         for name, limit_bytes in limits.items():
             if name not in accounts:
                 accounts[name], self._listed_epoch = Account(name), -1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -234,3 +235,30 @@ def test_without_a_serving_member_no_slot_has_holders() -> None:
     out = [replace(m, state=NodeState.DOWN) for m in plain(3)]
     tier_map = map_of(*out)
     assert set(holders(tier_map)) == {()}
+
+
+def without_disk(members: list[Member], node: str = "n2") -> list[Member]:
+    return [replace(m, unplaced_in=1) if m.id == node else m for m in members]
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+def test_an_unplaced_member_keeps_its_slots_and_the_next_stands_in(replicas: int) -> None:
+    before = map_of(*plain(5), replicas=replicas)
+    table = holders(map_of(*without_disk(plain(5)), replicas=replicas))
+    for slot, usual in enumerate(holders(before)):
+        count = replicas + 1 if "n2" in usual else replicas
+        assert table[slot] == ring_of(before).preference(slot)[:count]
+
+
+def test_stand_ins_keep_the_copies_on_different_hosts() -> None:
+    members = [replace(m, host=f"h{at % 2}") for at, m in enumerate(plain(6))]
+    host_of = {m.id: m.host for m in members}
+    for kept_by in holders(map_of(*without_disk(members))):
+        assert {host_of[node] for node in kept_by if node != "n2"} == {"h0", "h1"}
+
+
+def test_an_unplaced_member_is_no_temporary_replica() -> None:
+    members = without_disk(plain(4))
+    members[2] = replace(members[2], out_of_sync=("n1",))
+    owned = [set(kept_by) for kept_by in holders(map_of(*members)) if kept_by[0] == "n1"]
+    assert all("n4" in kept_by for kept_by in owned)

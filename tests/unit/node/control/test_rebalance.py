@@ -58,3 +58,16 @@ def test_a_stopping_node_hands_over_once_all_others_are_fully_synced(
     world.tell(replace(said, node="n3", at=world.now, fully_synced=fully_synced, leaving=leaving))
     world.tick()
     assert bool(world.of(HandedOver)) is hands_over
+
+
+@pytest.mark.parametrize(("others", "hands_over"), [(("n2", "n3"), True), (("n2",), False)])
+def test_an_unplaced_member_is_waited_for_only_if_no_other_is_left(
+    others: tuple[str, ...], hands_over: bool
+) -> None:
+    stopping = Member("n1", "a:1", stopping=True)
+    members = [Member(node, "b:1", unplaced_in=5 if node == "n2" else 0) for node in others]
+    rebalancer = Rebalancer("n1")
+    for member in members:
+        rebalancer.note(member.id, member.incarnation, 9, is_fully_synced=member.is_placed)
+    tier_map = TierMap("c", 9, 9, (stopping, *members))
+    assert bool(rebalancer.hand_over_proposals(tier_map, is_stopping=True)) is hands_over

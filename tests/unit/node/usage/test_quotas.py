@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.harness.memory_cluster import joined
+from tests.harness.memory_cluster import failed, joined
 from tests.harness.memory_parts import PIECE, Make, Nodes, make, value
 from tests.unit.node.shard_world import key
 from tests.unit.node.store.ledger.world import Node, store
@@ -21,7 +21,7 @@ from tiercluster.node.store.entries import accounts
 from tiercluster.node.store.entries.accounts import ENTRY_BYTES, SHARED
 from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.usage import quotas
-from tiercluster.tiermap import Drain, LimitNamespace, Tier
+from tiercluster.tiermap import DiskUnplaced, Drain, LimitNamespace, Tier
 from tiercluster.values.keys import Space, scope_prefix
 from tiercluster.values.serialization import PERSISTENT
 
@@ -234,15 +234,22 @@ def test_the_drain_of_a_disk_evicts_nothing(make: Make) -> None:
     assert len(nodes.table("n2")) == len(nodes.sent_parts())
 
 
-def test_entries_get_no_larger_share_while_the_disk_of_another_node_is_out(make: Make) -> None:
+def test_entries_get_a_larger_share_only_when_another_disk_has_left_the_placement(
+    make: Make,
+) -> None:
     nodes = make(nodes=2, replicas=1)
     limit_large(nodes, 1)
-    nodes.cluster.commit(Drain(id="d", by="", node="n1", tiers=(Tier.COLD,)))
+    nodes.cluster.commit(failed("n1/cold"))
     keys = [f"{{{nodes.cluster.key_of('n2')}}}{number}" for number in range(40)]
     for name in keys:
         assert nodes.set(name, value(0, LARGE // 40))
     nodes.wait(2)
     assert 15 <= sum(map(nodes.has, keys)) <= 21
+    nodes.cluster.commit(DiskUnplaced(id="u", by="n1", node="n1", incarnation="n1-a"))
+    for name in keys:
+        assert nodes.set(name, value(0, LARGE // 40))
+    nodes.wait(2)
+    assert 30 <= sum(map(nodes.has, keys)) <= 40
 
 
 def test_a_write_evicts_nothing_for_the_parts_that_move_to_a_new_member(make: Make) -> None:

@@ -27,7 +27,8 @@ def slots_in_one_domain(tier_map: TierMap) -> list[tuple[str, int]]:
     """The machines, or else zones, that have all copies of some slots, and of how many; most
     first. A slot with one copy does not count."""
     members, found = {m.id: m for m in tier_map.members}, Counter[str]()
-    for nodes, slots in Counter(holders(tier_map)).items():
+    for kept_by, slots in Counter(holders(tier_map)).items():
+        nodes = [node for node in kept_by if node not in tier_map.unplaced]
         shared = ({level(members[node]) for node in nodes} for level in _LEVELS)
         if len(nodes) > 1 and (names := next((s for s in shared if len(s) == 1), None)):
             found[names.pop()] += slots

@@ -28,6 +28,7 @@ from tiercluster.tiermap import (
     TierRecord,
     TierRef,
     TierState,
+    has_working_disk,
     listed,
 )
 
@@ -75,6 +76,7 @@ class FindingKind(StrEnum):
     DRAINING = auto()
     NODE_DRAINED = auto()
     TIER_DRAINED = auto()
+    UNPLACED = auto()
     DROPPED = auto()
     TOO_LARGE = auto()
     LOST = auto()
@@ -152,6 +154,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.DRAINING: Rule(Level.NOTE, "drain of {}", Runbook.DRAIN),
     FindingKind.NODE_DRAINED: Rule(Level.NOTE, "node {}", Runbook.NOT_SERVING),
     FindingKind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", None, is_awaited=False),
+    FindingKind.UNPLACED: Rule(Level.NOTE, "copies of {}", Runbook.TIER_DOWN, is_awaited=False),
     FindingKind.DROPPED: Rule(Level.NOTE, "disk of {}", Runbook.SLOW_DISK, is_awaited=False),
     FindingKind.TOO_LARGE: Rule(Level.NOTE, "sizes of {}", Runbook.COPIES, is_awaited=False),
     FindingKind.LOST: Rule(Level.NOTE, "losses at {}", Runbook.COPIES, is_awaited=False),
@@ -168,6 +171,7 @@ IDLE = frozenset(
 )
 # The tier holds nothing that can be read, and no operator wants it so.
 TIER_OUT = frozenset({FindingKind.TIER_DOWN, FindingKind.TIER_FAILING, FindingKind.TIER_RECOVERING})
+_TIER_FAILED = TIER_OUT - {FindingKind.TIER_RECOVERING}
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,8 +228,15 @@ def findings(view: View) -> list[Finding]:
 
 
 def awaited(view: View) -> list[Finding]:
-    """The reasons why the next node cannot be stopped yet."""
-    return [one for one in findings(view) if RULES[one.kind].is_awaited]
+    """The reasons why the next node cannot be stopped yet. A failed disk is none once it has left
+    the placement: its stand-ins are awaited instead."""
+    unplaced = {str(TierRef(node, Tier.COLD)) for node in view.map.unplaced}
+    return [
+        one
+        for one in findings(view)
+        if RULES[one.kind].is_awaited
+        if not (one.kind in _TIER_FAILED and unplaced.issuperset(one.subjects))
+    ]
 
 
 def causes(found: list[Finding]) -> list[Finding]:
@@ -528,8 +539,10 @@ def _of_drains(member: Member) -> Iterator[Finding]:
 
 def _of_copies(view: View, member: Member) -> Iterator[Finding]:
     node, backfill = member.id, view.backfill(member.id)
-    if backfill.waits_for == "room" and not _has_disk(view, member):
-        advice = "bring its disk back before you stop or drain anything else"
+    if not member.is_placed:
+        yield from _of_unplaced(view, member)
+    elif backfill.waits_for == "room" and not _has_disk(view, member):
+        advice = "wait until its disk has left the placement, or bring the disk back"
         yield Finding(FindingKind.NO_ROOM, node, f"{node} {backfill.text}", advice)
     elif backfill.slots:
         progress = "" if backfill.waits_for or member.backfilling else _progress(view, node)
@@ -544,8 +557,21 @@ def _of_copies(view: View, member: Member) -> Iterator[Finding]:
         )
 
 
+def _of_unplaced(view: View, member: Member) -> Iterator[Finding]:
+    """What the member lacks is no finding while its disk is out, because it counts as no copy."""
+    node, ref = member.id, str(TierRef(member.id, Tier.COLD))
+    if _has_disk(view, member):
+        text = f"{node} has its disk back, and is getting the replicas that it lacks"
+        yield Finding(FindingKind.LACKS_COPIES, node, text + _progress(view, node), _HOLD_ON)
+    elif member.tier(Tier.COLD).admin is AdminState.IN:  # of a drained one, it goes without saying
+        text = f"{ref} has left the placement: other nodes hold its copies"
+        advice = "they give them up when the disk works again, or has been replaced"
+        yield Finding(FindingKind.UNPLACED, ref, text, advice)
+
+
 def _has_disk(view: View, member: Member) -> bool:
-    return member.tier(Tier.COLD).is_usable and not view.tier(member.id, Tier.COLD).is_tripped
+    report = view.tier(member.id, Tier.COLD)
+    return has_working_disk(member) and not (report.is_tripped or report.note == "read-only")
 
 
 def _progress(view: View, node: str) -> str:

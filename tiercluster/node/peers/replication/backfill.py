@@ -5,7 +5,8 @@
 
 Keys and entries are looked up as for a client, so an owner that is incomplete itself passes on what
 its other replicas have. Writes made meanwhile reach a replica through the same stream. The receiver
-sets the pace: a page waits while too much is unconfirmed, or the receiver's disk is busy.
+sets the pace: a page waits while too much is unconfirmed, or the receiver's disk is busy. Only
+the stand-ins of a disk get their copies at a fixed rate.
 
 A *position* is a key's place in an order that all nodes share (`entries.walk`), and a *page* is the
 keys between two positions.
@@ -19,6 +20,7 @@ from functools import partial
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.stand_in_rate import StandInRate
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
@@ -77,6 +79,7 @@ class Backfill:
         replicas: ReplicaReads,
         sender: ReplicationSender,
         checks: Checks,
+        rate: StandInRate,
     ) -> None:
         self._store = store
         self._completeness = store.completeness
@@ -86,6 +89,7 @@ class Backfill:
         self._replicas = replicas
         self._sender = sender
         self._checks = checks
+        self._rate = rate
         self._jobs: dict[str, _BackfillJob] = {}
         self._no_outage_at = 0.0  # when no tier with entries was out
         self.entries = self.bytes = 0
@@ -130,7 +134,8 @@ class Backfill:
     def _is_due(self, job: _BackfillJob, now: float) -> bool:
         """Whether the job may take a step: its last one has ended, and the receiver keeps up."""
         is_waiting = job.is_busy or now < job.due or self._pressure(job) & Pressure.BUSY
-        return not is_waiting and self._sender.backlog(job.node) < MAX_AHEAD_BYTES
+        keeps_up = not is_waiting and self._sender.backlog(job.node) < MAX_AHEAD_BYTES
+        return keeps_up and self._rate.allows(job.node, now)
 
     def tick(self, now: float) -> None:
         """Take one step of each backfill. Drop those that are done, whose stream has ended, or
@@ -257,6 +262,7 @@ class Backfill:
         self.bytes += len(found.value)
         if node:
             self._sender.send_backfill(node, slot, key, *found[:4])
+            self._rate.spend(node, len(found.value), now)
         else:
             self._tiering.place_copy(found.record(key), slot, found.expires, now)
 

@@ -474,7 +474,8 @@ class TemporaryReplicas:
         """The holders of each slot once those members are back; empty if nothing waits for that."""
         if tier_map.old_ring or not (expected := self.expected(tier_map, now)):
             return ()
-        return ring_of(tier_map).best(serving_nodes(tier_map) | expected, tier_map.copies)
+        among = serving_nodes(tier_map) | expected
+        return ring_of(tier_map).best(among, tier_map.copies, tier_map.unplaced)
 
     def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
         """The slots whose backfill is postponed now. ``leaving``: the members that wait to hand

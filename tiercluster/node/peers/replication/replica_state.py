@@ -421,15 +421,16 @@ def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
     replicas may differ, so all others start from scratch. ``owner``: the lost owner.
 
     Replicas that were out of sync or catching up, with that owner or with one before it on the
-    slot's list, come last. Among the rest, those outside the owner's failure domain come first: the
-    others may be dead too, and not voted out yet."""
+    slot's list, come last, and those without a disk before them. Among the rest, those outside the
+    owner's failure domain come first: the others may be dead too, and not voted out yet."""
     order = ring_of(old).preference(slot)
     owners = set(order[: order.index(owner) + 1])
     behind = {m.id for m in old.members if not owners.isdisjoint(m.out_of_sync + m.catching_up)}
     lost = old.member(owner)
     beside = {m.id for m in old.members if lost and m.domain == lost.domain}
     near = {m.id for m in old.members if lost and m.machine == lost.machine}
-    return min(replicas, key=lambda node: (node in behind, node in beside, node in near))
+    doubts = behind, old.unplaced, beside, near
+    return min(replicas, key=lambda node: [node in some for some in doubts])
 
 
 def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:
@@ -455,7 +456,7 @@ def _signature(tier_map: TierMap) -> object:
         for m in tier_map.members
         if m.state is not NodeState.LEFT
     )
-    return members, tier_map.copies, tier_map.old_ring
+    return members, tier_map.copies, tier_map.old_ring, tier_map.unplaced
 
 
 class DeduplicationWindow:

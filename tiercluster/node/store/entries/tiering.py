@@ -349,7 +349,7 @@ class Tiering:
         is_lagging = ledger.pending_bytes > MAX_LAG_BYTES and ledger.is_open
         flags |= Pressure.BUSY * (waiting > 0 or is_lagging)
         if COLD not in writable:
-            flags |= Pressure.NO_ROOM * (not self._has_room())
+            flags |= 0 if self._takes_backfills_without_disk else Pressure.NO_ROOM
         elif (excess := self._above(LEAVING_SHARE)) > 0 or leaving:
             is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
             flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)
@@ -357,6 +357,18 @@ class Tiering:
         if waiting <= MAX_LENT_BYTES // 8:
             return flags
         return flags | Pressure.BEHIND | Pressure.FULL * (waiting > MAX_LENT_BYTES // 2)
+
+    @property
+    def _takes_backfills_without_disk(self) -> bool:
+        """Whether a backfill into memory alone is of any use."""
+        store, health = self._store, self._tier_health
+        # A disk that is out with its entries either returns or gets stand-ins. Meanwhile:
+        # 1. A backfill brings x, which replaces the row of x on the disk.
+        # 2. Memory drops x. When the disk returns, x has to be sent once more.
+        if health.are_copies_kept and health.live[COLD] == NOT_LIVE and store.count(COLD):
+            return False
+        # Nobody waits for an unplaced node, so it does not ask again for what it has had to drop.
+        return self._has_room() and not (health.is_unplaced and store.completeness.postponed)
 
     def _has_room(self, size_bytes: int = 0) -> bool:
         """Whether memory takes a copy. Half of a tier is kept for writes and what is on its way."""

@@ -89,10 +89,15 @@ class Walk:
         listing.hot, listing.below, listing.unloaded, listing.end = [], [], [], END
         ledger = store.ledger
         with_copied = listing.with_copied or store.tier_health.live[HOT] == NOT_LIVE
+        # A backfill passes over a disk that has stand-ins, and takes those entries from the
+        # replicas. They stay on the disk, so that they need not be sent again when it returns.
+        is_disk_out = store.tier_health.live[COLD] == NOT_LIVE
+        skips_disk = not prefix and is_disk_out and store.tier_health.is_unplaced
+        skipped = (GONE, COLD) if skips_disk else (GONE,)
         count = size_bytes = checked = 0
         for slot in listing.slots:
             base, rows = slot << WORD_BITS, store.directory.rows[slot]
-            is_unloaded = slot in ledger.unloaded
+            is_unloaded = slot in ledger.unloaded and not skips_disk
             is_below = (
                 slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
             )
@@ -124,7 +129,8 @@ class Walk:
                 elif expires > store.expired_before(slot, now):
                     place, _, block_bytes = store.packed.locate(which)
                     size_bytes += read_bytes(block_bytes, listing.heads)
-                    listing.below += [NeedsFetch(slot, which)] * (place != GONE)
+                    if place not in skipped:
+                        listing.below.append(NeedsFetch(slot, which))
             if span.stop < words.stop:
                 listing.end = base + span.stop
                 return

@@ -6,7 +6,8 @@
 
 Whoever has a part pushes it, as in OpenStack Swift's replicator. So backfill, handoff and drain are
 one mechanism, and a node without parts sends nothing. A node or disk leaves only when each of its
-parts is on a member that stays (`sole_parts`).
+parts is on a member that stays (`sole_parts`). A disk that is drained alone also waits for its
+stand-ins.
 
 A second copy takes only free room: evicting for it would turn the loss of a node into the loss of
 values. The last copy of a part is worth as much as a new write.
@@ -37,6 +38,7 @@ from tiercluster.large.tickets import Detours
 from tiercluster.node.common.cold_messages import ColdMovePart
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.common.stand_in_rate import StandInRate
 
 from .files import PartFiles
 from .table import HeldPart, LargeValue, PartTable
@@ -80,6 +82,7 @@ class Replicator:
         self._stranded: set[HeldPart] = set()  # last copies that no member takes
         self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
+        self._rate = StandInRate(view)
         self._version, self._ticked_at = 0, 0.0
 
     # --- what others want to know -----------------------------------------------------------------
@@ -87,6 +90,12 @@ class Replicator:
     @property
     def _is_leaving(self) -> bool:
         return self._view.me is None or not takes_parts(self._view.me)
+
+    @property
+    def _awaits_stand_ins(self) -> bool:
+        """Whether this node stays while its disk leaves, and so has time to make all copies."""
+        me = self._view.me
+        return me is not None and not (me.is_placed or me.is_leaving) and self._files.is_readable
 
     @property
     def sole_parts(self) -> int:
@@ -164,7 +173,7 @@ class Replicator:
             self._start_over()
         self._mark_some()
         self._start_copies(now)
-        is_copying = not all(copier.is_idle for copier in self._copiers)
+        is_copying = self._to_copy or not all(copier.is_idle for copier in self._copiers)
         if is_copying or not self._task.is_idle or now < self._round_at:
             return
         table, self._round_at = self._table, now + RETRY_S
@@ -266,11 +275,12 @@ class Replicator:
         """Order the copies that the part lacks. True if nothing more is to be done for it here."""
         part, targets = held.part, self._targets(held, placement, states)
         lacking = [node for node in targets if states[node, part] != PartState.STORED]
-        if self._is_leaving:
-            # One copy that stays is enough: its node makes the others.
+        if self._is_leaving and lacking == targets:
             if not targets:
                 self._stranded.add(held)
-            lacking, evicts = lacking[:1] if lacking == targets else [], Evicts.ALWAYS
+            lacking, evicts = lacking[:1], Evicts.ALWAYS
+        elif self._is_leaving and not self._awaits_stand_ins:
+            return True  # one copy that stays is enough: its node makes the others
         else:
             is_replaced = not lacking and len(targets) >= placement.map.copies
             if is_replaced and self._is_surplus(part, placement):
@@ -300,13 +310,19 @@ class Replicator:
     def _copy_all(self, task: Task) -> Steps[None]:
         while self._to_copy:
             node, held = next(iter(self._to_copy))
+            if not self._rate.allows(node, task.now):
+                return
+            began = task.now
             evicts, version = self._to_copy.pop((node, held)), self._view.version
             state = yield from self._copy(task, node, held, evicts)
+            if state == PartState.STORED:
+                self._rate.spend(node, held.part.size_bytes, began)
+            is_enough = self._is_leaving and not self._awaits_stand_ins
             if state in _FULL and held in self._table:
                 self._full.setdefault(held, set()).add(node)
             elif state == PartState.BUSY and held in self._table:
                 self._deferred[held] = None
-            elif state == PartState.STORED and self._is_leaving and version == self._view.version:
+            elif state == PartState.STORED and is_enough and version == self._view.version:
                 # Not only at its next turn: a stop gives up unless `sole_parts` keeps falling.
                 self._table.unverified.pop(held, None)
             elif state == PartState.FAILED:  # each of the others would wait for a timeout, too

@@ -31,6 +31,7 @@ IDLE = {"serving": False}
 TOLD = {"quorum": False, "voting": False}  # of a quorum, by another member
 NO_ROOM = {"slots_to_backfill": 3, "backfill_waits_for_room": 1}
 TRIPPED = (TierReport("cold", breaker="half_open"),)
+UNPLACED = {"unplaced_in": 8}
 
 
 def view(
@@ -109,6 +110,22 @@ CASES: list[tuple[View, str, bool]] = [
         "no_room n2, tier_drained n2/cold",
         True,
     ),
+    (
+        view(cold(health=Health.DOWN) | UNPLACED, {"counters": NO_ROOM, "tiers": TRIPPED}),
+        "tier_down n2/cold, unplaced n2/cold",
+        False,
+    ),
+    (
+        view(UNPLACED, {"counters": NO_ROOM, "tiers": (TierReport("cold", note="read-only"),)}),
+        "tier_limited n2/cold, unplaced n2/cold",
+        False,
+    ),
+    (
+        view(cold(admin=AdminState.OUT) | UNPLACED, {"counters": NO_ROOM}),
+        "tier_drained n2/cold",
+        False,
+    ),
+    (view(UNPLACED), "lacks_copies n2", True),
     (view({"out_of_sync": ("n1",)}), "out_of_sync n2", True),
     (view(old_ring=(("n1", 1.0, 0, 0),)), "moving", True),
     (view({"disk_of": "i"}, stop=ClusterStop(8)), "stopped", True),

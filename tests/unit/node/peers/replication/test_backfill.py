@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, noise
 from tiercluster.cluster.protocol.messages import DeletePrefix, Kind, Status
+from tiercluster.node.common import stand_in_rate
 from tiercluster.node.common.messages import DrainDone
+from tiercluster.node.peers.replication import backfill
 from tiercluster.node.peers.replication.backfill import MAX_AHEAD_BYTES, OUTAGE_S
 from tiercluster.node.peers.replication.receiver import BACKFILLED_S, RESTART_S
 from tiercluster.node.settings import MiB
@@ -443,3 +447,29 @@ def test_an_owner_gets_back_a_write_that_it_lost_before_its_replica_had_it() -> 
     cluster.run_until_stable()
     assert cluster.answers[written][0] is Status.OK
     assert (cluster.lacking({name: b"new"}), cluster.incomplete) == ([], {})
+
+
+def test_a_stand_in_gets_its_copies_at_a_bounded_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stand_in_rate, "STAND_IN_ENTRIES_PER_S", 2)
+    cluster = Cluster()
+    values = cluster.fill(cluster.keys_of("n1", "n2", count=8), 10)
+    monkeypatch.setattr(backfill, "PORTION", 1)
+    members = [replace(m, unplaced_in=1) if m.id == "n2" else m for m in cluster.map.members]
+    cluster.use(tuple(members), is_new_ring=False)
+    cluster.tick(0.25, 8)
+    assert 3 <= len(cluster.lacking(values)) <= 5
+    monkeypatch.undo()
+    cluster.run_until_stable()
+    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
+
+
+def test_an_unplaced_disk_is_not_waited_for_and_needs_nothing_when_it_returns() -> None:
+    cluster, values = backfilled(12, 500_000)
+    cluster.fail("n1", Tier.COLD)
+    members = [replace(m, unplaced_in=1) if m.id == "n1" else m for m in cluster.map.members]
+    cluster.use(tuple(members), is_new_ring=False)
+    cluster.run_until_stable()
+    assert {node for node, _ in cluster.lacking(values)} == {"n1"}
+    assert cluster.incomplete.keys() <= {"n1"}
+    cluster.recover("n1", Tier.COLD, keep=True)
+    assert cluster.lacking(values) == []

@@ -13,6 +13,7 @@ from tests.harness.memory_cluster import failed, joined
 from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_write, value
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.large.placement import Placement
+from tiercluster.node.common import stand_in_rate
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.parts import collector, replicator
@@ -461,3 +462,19 @@ def test_a_new_map_marks_a_few_parts_in_each_turn_and_a_handover_waits_for_all(
     monkeypatch.setattr(replicator, "MARKED_PARTS", 1)
     two.wait(SOON_S)
     assert (sole_parts(two, "n1"), len(two.table("n2"))) == (0, len(two.sent_parts()))
+
+
+def test_a_drain_of_a_disk_waits_for_the_stand_ins_which_get_parts_at_a_bounded_rate(
+    three: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stand_in_rate, "STAND_IN_ENTRIES_PER_S", 1)
+    three.set("k", WIDE)
+    three.wait(0.6)
+    drain(three, "n2")
+    three.wait(0.8)
+    assert three.count("parts_copied") <= 3 * replicator.MAX_COPIES
+    assert not three.cluster["n2"].drained
+    monkeypatch.undo()
+    three.wait(2 * SOON_S)
+    assert three.cluster["n2"].drained
+    assert all({"n1", "n3"} <= {*three.having(part)} for part in three.sent_parts())

@@ -1,0 +1,45 @@
+"""When a node proposes that its disk leave the placement, and that it return."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from tiercluster.node.common.messages import ShardTurn
+from tiercluster.node.control.disk_placement import CALM_S, UNPLACE_AFTER_S, DiskPlacement
+from tiercluster.tiermap import DiskPlaced, DiskUnplaced, Member, TierMap
+
+
+def proposed(
+    works_at: Callable[[int], bool], unplaced_in: int = 0, has_all: bool = False
+) -> tuple[int, type] | None:
+    """The first proposal within ten minutes, and its second. The map has the disk UP, as it has a
+    read-only one."""
+    me = Member("n1", "a:1", incarnation="i", unplaced_in=unplaced_in)
+    tier_map = TierMap("c", 9, 9, (me, Member("n2", "b:1"), Member("n3", "c:1")))
+    placement = DiskPlacement()
+    for now in range(600):
+        turn = ShardTurn(now, frozenset(), 9, writes_to_disk=works_at(now))
+        for proposal in placement.proposals(tier_map, me, turn, has_all, now):
+            return now, type(proposal.command)
+    return None
+
+
+def test_a_disk_that_takes_no_writes_leaves_after_a_while() -> None:
+    assert proposed(lambda now: now < 100) == (100 + UNPLACE_AFTER_S, DiskUnplaced)
+
+
+def test_a_disk_that_flaps_leaves_as_soon() -> None:
+    assert proposed(lambda now: now % 8 >= 2) == (16, DiskUnplaced)
+
+
+def test_short_outages_far_apart_move_nothing() -> None:
+    assert proposed(lambda now: now % (CALM_S + 20) >= 10) is None
+
+
+@pytest.mark.parametrize("has_all", [True, False])
+@pytest.mark.parametrize("works", [True, False])
+def test_a_disk_returns_when_it_works_and_has_all_its_copies(works: bool, has_all: bool) -> None:
+    expected = (0, DiskPlaced) if works and has_all else None
+    assert proposed(lambda now: works, 5, has_all) == expected

@@ -1,0 +1,132 @@
+"""When a disk leaves the placement and returns, and what the guard makes of that."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tiercluster.tiermap import (
+    TIERS,
+    DiskPlaced,
+    DiskUnplaced,
+    Drain,
+    HandedOver,
+    MapState,
+    Member,
+    OutcomeCode,
+    Rebalanced,
+    Tier,
+    TierFailed,
+    TierMap,
+    TierRecovered,
+    TierRef,
+    apply,
+)
+
+DONE, STALE, REFUSED = OutcomeCode.DONE, OutcomeCode.STALE, OutcomeCode.REFUSED
+
+
+class Log:
+    def __init__(self, count: int = 3) -> None:
+        members = tuple(Member(f"n{n + 1}", "a:1", incarnation="i") for n in range(count))
+        self.state = MapState(TierMap("c", 5, 5, members, replicas=2))
+
+    @property
+    def map(self) -> TierMap:
+        return self.state.map
+
+    def commit(self, kind: Any, **fields: Any) -> OutcomeCode:
+        self.state = apply(self.state, kind(id=str(len(self.state.outcomes)), by="n2", **fields))
+        return self.state.outcomes[-1].code
+
+    def fail(self, node: str) -> OutcomeCode:
+        return self.commit(TierFailed, ref=TierRef(node, Tier.COLD), generation=1, reason="eio")
+
+    def recover(self, node: str) -> OutcomeCode:
+        return self.commit(TierRecovered, ref=TierRef(node, Tier.COLD), generation=1, keep=True)
+
+    def unplace(self, node: str) -> OutcomeCode:
+        return self.commit(DiskUnplaced, node=node, incarnation="i")
+
+    def lose(self, node: str) -> None:
+        self.fail(node)
+        assert self.unplace(node) is DONE
+
+
+def test_the_events_tell_that_a_disk_left_the_placement_and_returned() -> None:
+    log = Log()
+    log.lose("n2")
+    log.recover("n2")
+    assert log.map.unplaced == {"n2"}, "the stand-ins stay until it is complete"
+    assert log.commit(DiskPlaced, node="n2", known=log.map.version) is DONE
+    assert not log.map.unplaced
+    assert [(e.ref, e.to_state, e.reason.partition(":")[0]) for e in log.state.events] == [
+        ("n2/cold", "DOWN", "eio"),
+        ("n2/cold", "DOWN", "left the placement"),
+        ("n2/cold", "UP", "probes succeeded, its data is kept"),
+        ("n2/cold", "UP", "back in the placement"),
+    ]
+    assert log.map.displaced_in == log.map.version
+
+
+def test_a_disk_returns_only_in_service_and_under_the_map_in_which_it_was_complete() -> None:
+    log = Log()
+    log.lose("n2")
+    known = log.map.version
+    assert log.commit(DiskPlaced, node="n2", known=known) is STALE
+    log.recover("n2")
+    assert log.commit(DiskPlaced, node="n2", known=known) is STALE
+
+
+@pytest.mark.parametrize(
+    ("count", "failed", "unplaced"), [(1, 1, 0), (3, 2, 0), (4, 2, 2), (5, 3, 0)]
+)
+def test_no_disk_leaves_the_placement_if_most_have_failed(
+    count: int, failed: int, unplaced: int
+) -> None:
+    log = Log(count)
+    nodes = [member.id for member in log.map.members[:failed]]
+    for step in log.fail, log.unplace:
+        for node in nodes:
+            step(node)
+    assert len(log.map.unplaced) == unplaced
+
+
+@pytest.mark.parametrize(
+    ("tiers", "unplaced"), [((Tier.COLD,), {"n2"}), ((Tier.HOT,), set()), (TIERS, set())]
+)
+def test_a_drain_of_the_disk_alone_takes_it_out_of_the_placement(
+    tiers: tuple[Tier, ...], unplaced: set[str]
+) -> None:
+    log = Log()
+    log.commit(Drain, node="n2", tiers=tiers)
+    assert log.map.unplaced == unplaced
+
+
+@pytest.mark.parametrize("tiers", [(Tier.COLD,), TIERS], ids=["disk", "node"])
+@pytest.mark.parametrize(("count", "code"), [(3, REFUSED), (4, DONE)])
+def test_a_dead_disk_with_stand_ins_holds_up_no_drain_that_leaves_enough_disks(
+    count: int, code: OutcomeCode, tiers: tuple[Tier, ...]
+) -> None:
+    log = Log(count)
+    log.fail("n2")
+    assert log.commit(Drain, node="n1", tiers=tiers) is REFUSED
+    log.unplace("n2")
+    assert log.commit(Drain, node="n1", tiers=tiers) is code
+
+
+def test_a_dead_disk_with_stand_ins_still_counts_against_further_failures() -> None:
+    log = Log(4)
+    log.lose("n2")
+    assert log.fail("n1") is REFUSED
+
+
+def test_keys_do_not_move_on_the_word_of_members_that_have_become_stand_ins_since() -> None:
+    log = Log(4)
+    log.state = MapState(replace(log.map, old_ring=log.map.new_ring[:3]))
+    known = log.map.version
+    log.unplace("n2")
+    assert log.commit(Rebalanced, known=known) is STALE
+    assert log.commit(HandedOver, node="n1", incarnation="i", known=known, stops=True) is STALE

@@ -1,0 +1,64 @@
+"""When this node's disk leaves the placement, and when it returns. Pure and level-triggered.
+
+    placed --it takes no writes, UNPLACE_AFTER_S after it first took none--> DiskUnplaced
+    unplaced --it works, and this node has all its copies--> DiskPlaced
+
+While the disk is unplaced, the next members hold its copies (`cluster/protocol/routing.py`). Ceph
+likewise marks a disk "out" some time after "down". A drain needs no proposal: the map unplaces a
+drained disk by itself. See docs/decisions/0076-a-disk-leaves-the-placement.md.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from tiercluster.node.common.messages import ShardTurn
+from tiercluster.node.common.proposals import Proposal
+from tiercluster.tiermap import (
+    DiskPlaced,
+    DiskUnplaced,
+    Member,
+    TierMap,
+    evidence,
+    has_working_disk,
+    refusal_of_unplacing,
+)
+
+UNPLACE_AFTER_S = 15.0  # a shorter outage is not worth copying a whole disk
+CALM_S = 60.0  # failures that are closer together count as one outage, so that flapping ends it
+SUBJECT = "placement"  # of this module's proposals
+
+
+class DiskPlacement:
+    """Times the outages of this node's disk, and turns them into proposals."""
+
+    def __init__(self) -> None:
+        self._outage_began = -inf
+        self._last_out = -inf  # when the disk was last seen to take no writes
+
+    def proposals(
+        self, tier_map: TierMap, me: Member, turn: ShardTurn, has_all: bool, now: float
+    ) -> list[Proposal]:
+        """``turn``: the shard's last report. ``has_all``: this node has all copies that the map
+        assigns to it."""
+        if turn.version < tier_map.version or not me.has_tier:
+            return []
+        if not turn.writes_to_disk:
+            return self._while_out(tier_map, me, now)
+        if me.is_placed or not (has_all and me.serves and has_working_disk(me)):
+            return []
+        placed = DiskPlaced(id="", by=me.id, node=me.id, known=tier_map.version)
+        return [Proposal(SUBJECT, tier_map.version, placed)]
+
+    def _while_out(self, tier_map: TierMap, me: Member, now: float) -> list[Proposal]:
+        if now > self._last_out + CALM_S:
+            self._outage_began = now
+        self._last_out = now
+        out_s = now - self._outage_began
+        if not me.is_placed or out_s < UNPLACE_AFTER_S or refusal_of_unplacing(tier_map, me.id):
+            return []
+        facts = evidence(out_s=round(out_s, 1))
+        command = DiskUnplaced(
+            id="", by=me.id, node=me.id, incarnation=me.incarnation, evidence=facts
+        )
+        return [Proposal(SUBJECT, me.incarnation, command)]
