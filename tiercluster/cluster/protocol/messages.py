@@ -954,12 +954,14 @@ class ReplicaGet(Fields):
 
 @message
 class ReplicaKeys(Fields):
-    """A page of a replica's keys with this prefix and slots, from ``slot`` and ``word`` on."""
+    """A page of a replica's keys with this prefix and slots, from ``slot`` and ``word`` on.
+    ``most``: keys in the page; 0 for the usual number."""
 
     prefix: bytes
     slots: Int32s
     slot: Unsigned
     word: Unsigned
+    most: Unsigned = 0
 
 
 @message

@@ -10,15 +10,18 @@ from math import inf
 
 from .map_view import MapView
 
-STAND_IN_BYTES_PER_S = 32 * 2**20
-STAND_IN_ENTRIES_PER_S = 5000
+STAND_IN_BYTES_PER_S = 16 * 2**20
+STAND_IN_PART_BYTES_PER_S = 64 * 2**20  # the bytes of parts do not pass through the shard
+STAND_IN_ENTRIES_PER_S = 2000
+STAND_IN_PORTION = 16  # entries in one step; a request waits for the step that is under way
 
 
 class StandInRate:
     """After each copy to a stand-in, the next waits for as long as the first may take at these
     rates. Times are monotonic seconds."""
 
-    def __init__(self, view: MapView) -> None:
+    def __init__(self, view: MapView, bytes_per_s: int = STAND_IN_BYTES_PER_S) -> None:
+        self._bytes_per_s = bytes_per_s
         self._view = view
         self._due = -inf
 
@@ -26,10 +29,14 @@ class StandInRate:
         """Whether a copy may be sent to this member now."""
         return now >= self._due or not self._may_stand_in(node)
 
+    def portion(self, node: str, usual: int) -> int:
+        """How many entries one step may copy to this member."""
+        return min(usual, STAND_IN_PORTION) if self._may_stand_in(node) else usual
+
     def spend(self, node: str, size_bytes: int, now: float) -> None:
         """Count an entry or a part whose sending to this member began at ``now``."""
         if self._may_stand_in(node):
-            takes_s = size_bytes / STAND_IN_BYTES_PER_S + 1 / STAND_IN_ENTRIES_PER_S
+            takes_s = size_bytes / self._bytes_per_s + 1 / STAND_IN_ENTRIES_PER_S
             self._due = max(self._due, now) + takes_s
 
     def _may_stand_in(self, node: str) -> bool:

@@ -182,7 +182,8 @@ class Backfill:
         elif check.position < check.end:
             self._checks.compare(check, partial(self._compared, job, check), now)
         else:
-            listing = Listing(b"", job.page, job.position, False, PORTION, PORTION)
+            most = self._rate.portion(job.node, PORTION)
+            listing = Listing(b"", job.page, job.position, False, most, most)
             listing.gives_up = self.gives_up(now)
             listing.until, listing.skips = check.end, check.kept
             self._walk.keys(listing, partial(self._listed, job, listing.fetched), now)

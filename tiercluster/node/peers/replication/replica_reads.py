@@ -44,7 +44,7 @@ from tiercluster.node.store.entries.lookup import NOT_NOW, Listed, Lookup, Outco
 from tiercluster.node.store.entries.store import FAILED, LATER, Completeness, Found, Keys
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import Gathering
-from tiercluster.node.store.entries.walk import END, Listing, Walk
+from tiercluster.node.store.entries.walk import END, PAGE, Listing, Walk
 from tiercluster.node.store.tiers.entry import DIVERGENT, NEVER, PARTIAL, REMOTE
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import head_of
@@ -152,11 +152,17 @@ class ReplicaReads:
         self._state.adopted(slot, now)
 
     def keys(
-        self, prefix: bytes, slots: Sequence[int], first: int, then: Listed, now: float
+        self,
+        prefix: bytes,
+        slots: Sequence[int],
+        first: int,
+        then: Listed,
+        now: float,
+        most: int = 0,
     ) -> None:
         """List one page of the replicas' keys in these slots, from position ``first``, for a scan
         or a backfill. ``then`` gets the keys and the next position, or None if the page must be
-        retried."""
+        retried. ``most``: see `ReplicaKeys`."""
         by_node = defaultdict[str, list[int]](list)
         for slot in slots:
             for node in self._sender.replicas_of(slot):
@@ -184,7 +190,7 @@ class ReplicaReads:
             then(None if is_in_doubt else page, now)
 
         for node, its in by_node.items():
-            asked = ReplicaKeys(prefix, tuple(its), *divmod(first, 1 << WORD_BITS))
+            asked = ReplicaKeys(prefix, tuple(its), *divmod(first, 1 << WORD_BITS), most=most)
             if not self._peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, TIMEOUT_S):
                 finish(None, now)
         if not by_node:
@@ -306,6 +312,7 @@ class ReplicaAnswers:
         if not self._may_answer(slots, request.map_version):
             return _NO_REPLICA
         listing = Listing(asked.prefix, slots, asked.slot << WORD_BITS | asked.word)
+        listing.enough = listing.most = min(asked.most or PAGE, PAGE)
         listing.gives_up = bool(asked.prefix) or self._gives_up(now)  # a backfill has no prefix
         self._walk.keys(listing, listed, now)
         return None

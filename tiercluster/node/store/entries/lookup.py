@@ -165,7 +165,13 @@ class Replicas(Protocol):
     def forget(self, from_replicas: ReplicaEntries) -> None: ...
 
     def keys(
-        self, prefix: bytes, slots: Sequence[int], first: int, then: Listed, now: float
+        self,
+        prefix: bytes,
+        slots: Sequence[int],
+        first: int,
+        then: Listed,
+        now: float,
+        most: int = 0,
     ) -> None:
         """``then`` gets the replicas' keys from the position ``first`` on (`walk`), and the
         position up to which that list is complete; None if one did not answer."""

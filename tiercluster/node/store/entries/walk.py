@@ -159,7 +159,9 @@ class Walk:
                     theirs = [key for key in keys if self._store.hashes.position_of(key) < end], end
                 finish(theirs, now)
 
-            self._replicas.keys(listing.prefix, doubtful, listing.first, joined, now)
+            self._replicas.keys(
+                listing.prefix, doubtful, listing.first, joined, now, most=listing.most
+            )
 
         def finish(page: tuple[list[bytes], int] | None, now: float) -> None:
             # 1. The page is chosen while its slot lacks x. Then a backfill brings x.

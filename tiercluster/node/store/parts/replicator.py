@@ -38,7 +38,7 @@ from tiercluster.large.tickets import Detours
 from tiercluster.node.common.cold_messages import ColdMovePart
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
-from tiercluster.node.common.stand_in_rate import StandInRate
+from tiercluster.node.common.stand_in_rate import STAND_IN_PART_BYTES_PER_S, StandInRate
 
 from .files import PartFiles
 from .table import HeldPart, LargeValue, PartTable
@@ -82,7 +82,7 @@ class Replicator:
         self._stranded: set[HeldPart] = set()  # last copies that no member takes
         self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
-        self._rate = StandInRate(view)
+        self._rate = StandInRate(view, STAND_IN_PART_BYTES_PER_S)
         self._version, self._ticked_at = 0, 0.0
 
     # --- what others want to know -----------------------------------------------------------------

@@ -11,7 +11,6 @@ from tests.unit.node.shard_world import key, noise
 from tiercluster.cluster.protocol.messages import DeletePrefix, Kind, Status
 from tiercluster.node.common import stand_in_rate
 from tiercluster.node.common.messages import DrainDone
-from tiercluster.node.peers.replication import backfill
 from tiercluster.node.peers.replication.backfill import MAX_AHEAD_BYTES, OUTAGE_S
 from tiercluster.node.peers.replication.receiver import BACKFILLED_S, RESTART_S
 from tiercluster.node.settings import MiB
@@ -453,7 +452,7 @@ def test_a_stand_in_gets_its_copies_at_a_bounded_rate(monkeypatch: pytest.Monkey
     monkeypatch.setattr(stand_in_rate, "STAND_IN_ENTRIES_PER_S", 2)
     cluster = Cluster()
     values = cluster.fill(cluster.keys_of("n1", "n2", count=8), 10)
-    monkeypatch.setattr(backfill, "PORTION", 1)
+    monkeypatch.setattr(stand_in_rate, "STAND_IN_PORTION", 1)
     members = [replace(m, unplaced_in=1) if m.id == "n2" else m for m in cluster.map.members]
     cluster.use(tuple(members), is_new_ring=False)
     cluster.tick(0.25, 8)
