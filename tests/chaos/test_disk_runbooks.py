@@ -16,7 +16,6 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.lab.preload import Call, SickDisk
 from tests.harness.mounts import Ext4Disk, fill, mount_tmpfs
 from tests.harness.process import WAIT_TIMEOUT_S
-from tiercluster.node.store.probes import TRIM_AFTER_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.root]
 
@@ -256,7 +255,7 @@ def test_with_all_disks_full_the_cluster_decides_and_the_tier_makes_room(site: S
         wait_until(
             lambda: not site.shows("its disk is full", "doctor"),
             "all have made room",
-            TRIM_AFTER_S + 2 * WAIT_TIMEOUT_S,
+            2 * WAIT_TIMEOUT_S,
         )
         site.do("tier", "drain", REF, "--force", *WAIT)
         assert not list(site.cold.glob("*.blocks"))

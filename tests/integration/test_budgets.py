@@ -163,6 +163,7 @@ COMMANDS: dict[bytes, Commands] = {
 
 Forms = list[tuple[Fields, bytes]]
 KEYS = tuple(b"\0" + key for key in LONG[:MAX_REQUEST_KEYS])
+OFFERED, WORTHS = KEYS[: wire.MAX_OFFERED_ROWS], (0x80E0,) * wire.MAX_OFFERED_ROWS
 PEERS_KEYS = tuple(b"\0" + key[-400:] for key in LONG[:MAX_KEYS])  # as long as a header allows
 BIG_KEYS = tuple(b"\0" + key for key in BIG)
 TEXT = "x" * (wire.MAX_HEADER_BYTES - 200)
@@ -231,6 +232,10 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
         wire.FindParts(tuple(map(Part.pack, PARTS)), wire.Use.HIT, (1,) * len(PARTS))
     ),
     Kind.DROP_VALUES: lambda: plain(wire.DropValues(tuple(part.id for part in PARTS))),
+    Kind.NOTE_READS: lambda: plain(wire.NoteReads("n2", OFFERED, WORTHS)),
+    Kind.ROWS_EVICTED: lambda: plain(wire.RowsEvicted(OFFERED, 2**40, False)),
+    Kind.OFFER_ROWS: lambda: plain(wire.OfferRows(OFFERED, WORTHS, True)),
+    Kind.WANT_ROWS: lambda: plain(wire.WantRows("n2", OFFERED)),
     Kind.TOUCH: lambda: plain(wire.Touch(KEYS, 9999.0), wire.Touch(BIG_KEYS * 125, 9999.0)),
     Kind.INCR: lambda: plain(wire.Incr(BIG_KEYS[0], 1, 0, None)),
     Kind.TRANSACT: lambda: transact(b"SET", bytes(9000), b"EX", b"999"),

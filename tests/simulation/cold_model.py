@@ -36,6 +36,7 @@ from tiercluster.node.common.cold_messages import (
     ColdPartCommand,
     ColdProbe,
     ColdRead,
+    ColdSpace,
     ColdTrim,
     ColdWrite,
     ColdWritten,
@@ -154,6 +155,7 @@ class ColdModel:
         self._is_dead = False
         self._count = self._kills = 0
         self.longest = 0
+        self._measured = math.inf
 
     def command(self, command: ColdCommand) -> bool:
         """False if the inbox is full."""
@@ -253,7 +255,14 @@ class ColdModel:
         self._is_busy = False
         if answer is not None:
             self._tell(answer)
+        self._measure()
         self.resume()
+
+    def _measure(self) -> None:
+        """Only after a command, so that writes also fail before the shard knows of a change."""
+        if self._is_open and self.disk.is_mounted and self._measured != self.disk.room_bytes:
+            self._measured = self.disk.room_bytes
+            self._tell(ColdSpace(int(min(self._measured, 2**60))))
 
     # --- operations -----------------------------------------------------------------------------
 
@@ -423,6 +432,6 @@ class ColdModel:
         if ledger.used_bytes > before.used_bytes and (full := self.no_room(disk.used_bytes)):
             disk.ledger = before
             return full
-        disk.evicted(ledger.keys(id for id, _ in committed.evicted))
+        disk.evicted(ledger.keys(id for id, *_ in committed.evicted))
         self._loop.note(self._host.name, ledger.describe(commit, committed))
         return committed

@@ -96,8 +96,8 @@ class Ledger(LedgerTables):
             "puts": [put[0] for put in commit.puts],
             "deletes": [id for id, expires in commit.expiries.items() if expires is None],
             "retimes": [id for id, expires in commit.expiries.items() if expires is not None],
-            "evicts": [id for id, _ in committed.evicted],
-            "sweeps": [id for id, _ in committed.swept],
+            "evicts": [id for id, *_ in committed.evicted],
+            "sweeps": [id for id, *_ in committed.swept],
         }
         said = [f"{verb} {self.keys(ids)}" for verb, ids in rows.items() if ids]
         said += ["anew"] * commit.is_new + ["without a header"] * (not commit.header)

@@ -69,6 +69,7 @@ from tiercluster.values.serialization import (
     Serializer,
     Tokens,
     checked_persist,
+    cost_flags,
     seal,
     seconds,
     tag_ids,
@@ -158,8 +159,10 @@ class Api:
         return (is_large or cost_s >= PERSIST_FROM_S) if chosen is None else chosen
 
     def mark(self, flags: int, metadata: Metadata, is_large: bool = False) -> int:
-        """The flags of an entry, with PERSISTENT if it `persists`."""
-        return flags | PERSISTENT * self.persists(metadata.persist, metadata.cost_s, is_large)
+        """The flags of an entry, with its cost, and with PERSISTENT if it `persists`."""
+        flags |= cost_flags(metadata.cost_s)
+        persists = self.persists(metadata.persist, metadata.cost_s, is_large)
+        return flags | PERSISTENT if persists else flags
 
     def metadata(
         self, tags: Iterable[Key], given: Metadata = NO_METADATA
@@ -445,9 +448,7 @@ class Api:
         entries = yield from self._entries_to_overwrite((key,), (encoded,), tags, metadata)
         if entries is None:
             return False
-        return (
-            yield from self._put_encoded(encoded_key, *entries[0], ttl, metadata, is_fill=False)
-        )
+        return (yield from self._put_encoded(encoded_key, *entries[0], ttl, is_fill=False))
 
     def _entries_to_overwrite(
         self,
@@ -486,9 +487,7 @@ class Api:
             except TierclusterError as error:
                 self.unconfirmed.add_pending(error, () if is_fill else (encoded_key,))
                 raise
-        return (
-            yield from self._put_encoded(encoded_key, data, flags, ttl, metadata, is_fill=is_fill)
-        )
+        return (yield from self._put_encoded(encoded_key, data, flags, ttl, is_fill=is_fill))
 
     def _put_encoded(
         self,
@@ -496,7 +495,6 @@ class Api:
         data: bytes | Large,
         flags: int,
         ttl: TTL | Default,
-        metadata: Metadata,
         *,
         is_fill: bool,
     ) -> Procedure[bool]:
@@ -504,8 +502,6 @@ class Api:
             ttl_s = self.ttl_of(ttl)
             return (yield from self.put_large(encoded_key, data, flags, ttl_s, is_fill=is_fill))
         operation = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), self.ttl_of(ttl))
-        if metadata is not NO_METADATA:
-            operation.is_costly = metadata.is_costly
         try:  # `Unconfirmed.invalidating` without its generator
             yield operation
         except TierclusterError as error:
@@ -620,10 +616,7 @@ class Api:
         not hold. Unavailable if it held but the value could not be stored."""
         encoded_key = self.space.encode_key(key)
         data, flags = yield from self.prepare(*self.values.encode(value, encoded_key), metadata)
-        store = self.store_encoded_once(
-            mode, encoded_key, data, flags, ttl, expected, metadata.is_costly
-        )
-        return (yield from store)
+        return (yield from self.store_encoded_once(mode, encoded_key, data, flags, ttl, expected))
 
     def store_encoded_once(
         self,
@@ -633,9 +626,8 @@ class Api:
         flags: int,
         ttl: TTL | Default,
         expected: int = 0,
-        is_costly: bool = False,
     ) -> Procedure[int]:
-        """`store_once` for a value that is prepared already. An ADD ignores ``is_costly``."""
+        """`store_once` for a value that is prepared already."""
         ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
         if isinstance(data, Large):
             return (
@@ -643,7 +635,7 @@ class Api:
             )
         if mode is Mode.ADD:
             return (yield from self.add_entry(encoded_key, ttl_s, flags, data))
-        return (yield from _store_if(mode, encoded_key, ttl_s, expected, flags, data, is_costly))
+        return (yield from _store_if(mode, encoded_key, ttl_s, expected, flags, data))
 
     def add(
         self,
@@ -878,10 +870,8 @@ def _store_if(
     expected: int,
     flags: int,
     data: bytes,
-    is_costly: bool = False,
 ) -> Procedure[int]:
     operation = OnceStoreOp(mode, (encoded_key,), (data,), bytes((flags,)), ttl_s, expected)
-    operation.is_costly = is_costly
     yield operation
     if operation.versions[0] == UNSTORED:
         raise Unavailable(NO_ROOM)

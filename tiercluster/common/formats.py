@@ -22,8 +22,8 @@ FORMATS: Final[Mapping[str, int]] = {
     "blocks": 1,  # node/cold/log.py, node/common/blocks.py
     "copies": 1,  # large/disk_cache.py
     "hashes": 1,  # node/store/entries/key_hashes.py, and their secret in the map
-    "index": 2,  # node/cold/directory.py, node/cold/marker.py, node/maintenance/restart.py
-    "ledger": 1,  # node/cold/ledger.py, node/store/ledger/; its header has the format of the index
+    "index": 3,  # node/cold/directory.py, node/cold/marker.py, node/maintenance/restart.py
+    "ledger": 2,  # node/cold/ledger.py, node/store/ledger/; its header has the format of the index
     "map": 1,  # tiermap/*encoding.py, node/workers/saved_map.py
     "parts": 1,  # large/part_files.py
     "raft": 1,  # tiermap/raft/: the journal, snapshot, vote and member files
@@ -31,7 +31,7 @@ FORMATS: Final[Mapping[str, int]] = {
     "values": 1,  # values/, large/parts.py: keys and their slots, encodings, envelopes, manifests
 }
 # The oldest versions that can be read. No release wrote the ones before them.
-OLDEST_FORMATS: Final[Mapping[str, int]] = {"index": 2}
+OLDEST_FORMATS: Final[Mapping[str, int]] = {"index": 3, "ledger": 2}
 FORMATS_FILE: Final = "formats"
 MAX_FILE_BYTES: Final = 4096  # that are read
 

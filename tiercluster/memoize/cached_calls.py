@@ -532,7 +532,7 @@ class ClaimedLoader(Loader):
         data, flags = yield from self.api.prepare(data, flags, metadata)
         self._entry = size_bytes, flags
         version = yield from self.api.store_encoded_once(
-            Mode.CAS, self.encoded_key, data, flags, self._ttl, self._version, metadata.is_costly
+            Mode.CAS, self.encoded_key, data, flags, self._ttl, self._version
         )
         self.is_superseded = version == 0
         return bool(version)

@@ -54,10 +54,12 @@ from tiercluster.values.keys import (
 from tiercluster.values.limits import MAX_TTL_S
 from tiercluster.values.serialization import (
     COSTLY_S,
+    ENCODING,
     PERSISTENT,
     RAW,
     RAW_FLAGS,
     TOKEN_BYTES,
+    cost_flags,
     is_claim,
     unseal,
 )
@@ -123,8 +125,9 @@ class Catalog:
         self._added = "", 0.0  # the last version, and until when not to add it again
 
     def add(self, record: Record, symbols: Mapping[str, bytes], flags: int) -> Procedure[None]:
-        """``flags``: those of the result's entry, with which the record survives a crash."""
-        is_costly, kind = record.cost_s >= COSTLY_S, bytes((RAW | flags & PERSISTENT,))
+        """``flags``: those of the result's entry, with which the record lasts as long."""
+        is_costly = record.cost_s >= COSTLY_S
+        kind = bytes((RAW | flags & ~ENCODING,))
         ttl_s = _extended(record.ttl_s, record.kept_s)
         key, now = _record_key(self.start, record.key), monotonic()
         writes = [StoreOp(Mode.SET, (key,), (_packed(record),), kind, ttl_s)]
@@ -134,17 +137,18 @@ class Catalog:
             writes.append(OnceStoreOp(Mode.ADD, (key,), (data,), kind, _extended(ttl_s, REWRITE_S)))
         with suppress(TierclusterError):
             for write in writes:
-                write.is_costly, write.until = is_costly, now + MAX_WRITE_S
+                write.until = now + MAX_WRITE_S
                 yield write
 
     def add_imports(
         self, call: str, modules: Sequence[str], ttl_s: float | None
     ) -> Procedure[None]:
         """``call``: from `DefaultKeys.imports_id`. ``ttl_s``: that of its result."""
-        data, kind = _packed(Imports(tuple(modules[:MAX_SYMBOLS]))), bytes((RAW | PERSISTENT,))
+        data = _packed(Imports(tuple(modules[:MAX_SYMBOLS])))
+        kind = bytes((RAW | PERSISTENT | cost_flags(COSTLY_S),))
         key, ttl_s = self._imports_key(call), _extended(ttl_s, BRIEFLY_KEPT_S)
         write = StoreOp(Mode.SET, (key,), (data,), kind, ttl_s)
-        write.is_costly, write.until = True, monotonic() + MAX_WRITE_S
+        write.until = monotonic() + MAX_WRITE_S
         with suppress(TierclusterError):
             yield write
 

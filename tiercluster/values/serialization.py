@@ -1,7 +1,7 @@
 """Values to bytes and back; the flags byte of an entry names its encoding.
 
-The top bit of that byte is `PERSISTENT`. A writer sets it and nodes keep it, but readers of values
-never see it.
+The upper half of that byte says how much the entry matters: `PERSISTENT`, and its `COST`.
+A writer sets it, and it stays with every copy of the entry, but readers of values never see it.
 
 Integers of up to 64 bits are stored as ASCII decimals under INT, whatever the serializer, so that
 the owner can increment them. The stored flag decides how a value is read, but the writer chooses
@@ -26,6 +26,7 @@ import math
 import pickle
 import re
 import struct
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from datetime import date, datetime, timedelta
@@ -108,8 +109,20 @@ IN_SECTIONS: Final = frozenset(map(int, (Encoding.CBOR_SECTIONS, Encoding.PICKLE
 RAW_FLAGS: Final = bytes((RAW,))  # for one value
 
 PERSISTENT: Final = 0x80  # in the flags of an entry that must survive a crash
-ENCODING: Final = 0x7F  # the other bits
+COST: Final = 0x70  # the bits of a position in COSTS_S
+COST_SHIFT: Final = 4
+ENCODING: Final = 0x0F
 TO_ENCODINGS: Final = bytes(flags & ENCODING for flags in range(256))  # for `bytes.translate`
+
+COSTLY_S: Final = 0.1  # a value that took less counts as having no cost
+# The least cost of each class after the first: 0.1 s, 0.5 s, and so on to 26 minutes.
+_LEAST_COSTS_S = tuple(COSTLY_S * 5**step for step in range(COST >> COST_SHIFT))
+COSTS_S: Final = (0.0, *(least_s * math.sqrt(5) for least_s in _LEAST_COSTS_S))  # the typical ones
+
+
+def cost_flags(cost_s: float) -> int:
+    """The bits COST of an entry whose value took so many seconds to compute."""
+    return bisect_right(_LEAST_COSTS_S, cost_s) << COST_SHIFT
 
 
 # --- Serializers ----------------------------------------------------------------------------------
@@ -449,7 +462,6 @@ class ValueCodec:
 MAX_TAGS = 32  # of one entry
 TOKEN_BYTES = 8
 MAX_HEAD_BYTES = 1024  # see `head_of`; enough for a manifest with all its tags
-COSTLY_S: Final = 0.1  # a full disk admits every entry that took so long to compute
 # The tag of every claim. It never has a token, so all reads treat a claim as an invalidated value.
 _NO_TAG = bytes(16)
 _HEAD = struct.Struct(">BBf")
@@ -476,10 +488,6 @@ class Metadata(NamedTuple):
     is_optional: bool = False
     persist: bool | None = None
     has_persistent_tokens: bool = False
-
-    @property
-    def is_costly(self) -> bool:
-        return self.cost_s >= COSTLY_S
 
 
 NO_METADATA = Metadata()

@@ -21,7 +21,7 @@ from tiercluster.memoize.cached_calls import CLAIM_S, CachedCalls, Caching, Fres
 from tiercluster.memoize.function_keys import FunctionKeys
 from tiercluster.memoize.single_flight import SINGLE_FLIGHT_LOCK_S, get_or_set
 from tiercluster.values.keys import encode_key
-from tiercluster.values.serialization import COSTLY_S, ENVELOPE
+from tiercluster.values.serialization import COST, COSTLY_S, ENCODING, ENVELOPE
 
 TTL_S = 60.0
 
@@ -418,8 +418,8 @@ def test_the_owner_learns_that_a_value_was_costly(memory: Memory, how: str, cost
     memory.run(calls[how])
     fields, _ = [one for one in memory.steps if isinstance(one, StoreOp)][-1].build_request((0,))
     assert isinstance(fields, Store)
-    assert fields.is_costly == (cost_s > COSTLY_S)
-    assert (ENVELOPE in fields.flags) == (how == "tagged")
+    assert (fields.flags[0] & COST > 0) == (cost_s > COSTLY_S)
+    assert (fields.flags[0] & ENCODING == ENVELOPE) == (how == "tagged")
 
 
 def test_what_a_long_call_relies_on_is_read_so_that_it_is_not_evicted(memory: Memory) -> None:

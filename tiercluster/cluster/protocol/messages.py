@@ -36,6 +36,7 @@ MAX_REQUEST_KEYS = 1000
 MAX_READ_BYTES = 16 * 2**20  # of values in the answer to a GET; the others are LEFT_OUT
 MAX_INSPECTED_BYTES = 1024  # enough for a manifest with all its tags
 MAX_FOUND_PARTS = 256  # in one FindParts or DropValues
+MAX_OFFERED_ROWS = 256  # in one message about the rows of ledgers
 MAX_SCAN_PAGE = 1000
 MAX_TRANSACTION_COMMANDS = 1000
 MAX_TRANSACTION_BYTES = 16 * 2**20  # of its commands; of the values that it writes; of its answers
@@ -72,6 +73,7 @@ class OpKind(IntEnum):
     DROP = 1
     TOUCH = 2
     ANSWER = 3  # changes nothing: the value is the answer to the transaction that it ends
+    COPY = 4  # a PUT of an entry that the owner has had before; a full disk may decline it
 
 
 _LAST_OP_KIND = max(OpKind)
@@ -160,12 +162,21 @@ class Via(IntEnum):
     FILE = 2
 
 
+class RowState(IntEnum):
+    """What a holder says to the offer of a row."""
+
+    HELD = 0
+    WANTED = 1  # it has asked the owner for it
+    LACKING = 2
+
+
 class Evicts(IntEnum):
-    """Whether live values are evicted to make room for a part."""
+    """Whether live values are evicted to make room for a part, or for the copy of an entry."""
 
     NEVER = 0
-    IF_WORTH_IT = 1  # not if its value is huge, and much cheaper to compute than they are
-    ALWAYS = 2
+    LESSER = 1  # only those that are worth much less
+    IF_WORTH_IT = 2  # not if its value is huge, and much cheaper to compute than they are
+    ALWAYS = 3
 
 
 # --- The types of fields --------------------------------------------------------------------------
@@ -228,6 +239,7 @@ def _unpack_ttl(plain: Any) -> Any:
 EncodedKey = Annotated[bytes, Form(_unpack_key)]  # see `namespaced_key`
 Prefix = Annotated[bytes, Form(partial(_unpack_key, min_bytes=0))]  # at least a whole namespace
 Keys = Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_REQUEST_KEYS)]
+OfferedKeys = Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_OFFERED_ROWS)]
 ManyKeys = Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_KEYS)]
 Ttl = Annotated[float, Form(_unpack_ttl)]  # seconds
 Ttls = Annotated[tuple[Ttl | None, ...], Size(MAX_KEYS)]
@@ -258,8 +270,8 @@ class Result:
 class Values(Result):
     """``sizes``: of the values in the body, in the order of the keys. MISS: absent; LEFT_OUT:
     not read, for lack of room or time; ask again. The last three fields are empty unless
-    ``meta`` was requested, and only then do ``flags`` include the bit PERSISTENT. ttl None: never
-    expires."""
+    ``meta`` was requested, and only then do ``flags`` include the bits PERSISTENT and COST. ttl
+    None: never expires."""
 
     sizes: Int32s
     flags: bytes
@@ -398,6 +410,13 @@ class PartStates(Result):
 
 
 @message
+class RowStates(Result):
+    """A `RowState` for each key."""
+
+    states: bytes
+
+
+@message
 class PartMoved(Result):
     """``state``: a `PartState`. ``written``: the bytes that the node has of a part that is being
     written. ``ticket``: for a channel (`large.tickets`); empty if the node offers none. A piece
@@ -526,7 +545,7 @@ class Get(Fields):
 class Store(Fields):
     """The values are in the body. ``ttls`` has one element for all keys, or one per key; None:
     never expires. ``versions`` is only for CAS. ``is_at``: ``ttls`` are Unix times, by the wall
-    clock of the keys' owner. ``is_costly``: a full disk must admit the values."""
+    clock of the keys' owner."""
 
     mode: Annotated[int, Range(0, len(Mode) - 1)]
     keys: Keys
@@ -535,7 +554,6 @@ class Store(Fields):
     ttls: Ttls
     versions: Int64s = ()
     is_at: bool = False
-    is_costly: bool = False
 
     def check(self, body_bytes: int) -> None:
         count, ttls = len(self.keys), len(self.ttls)
@@ -652,7 +670,8 @@ class MovePart(Fields):
     """Read or write the pieces between ``start`` and ``end`` in a part. The first write reserves
     the room for the whole part. By RELAY one piece is in the body. By FILE the client has written
     the pieces already. ``cost``: the seconds that each byte of the value took to compute.
-    ``value_bytes``: the size of the value, as far as its writer knows it."""
+    ``value_bytes``: the size of the value, as far as its writer knows it. ``hits``, from a holder:
+    how often the value was read."""
 
     part: bytes
     start: Unsigned
@@ -662,13 +681,19 @@ class MovePart(Fields):
     evicts: Annotated[int, Range(0, len(Evicts) - 1)] = 0
     cost: Annotated[float, Range(0, MAX_COST_S)] = 0.0
     value_bytes: Unsigned = 0
+    hits: Annotated[int, Range(0, 2**31 - 1)] = 0
 
 
 @message
 class DropValues(Fields):
-    """The sender has evicted its parts of the large values with these ids."""
+    """The sender has evicted its parts of the large values with these ids. ``is_final``: the others
+    must go, too. Otherwise the receiver decides, by the limit of the sender's disk, and by whether
+    that ``is_short`` of space."""
 
     ids: Annotated[tuple[bytes, ...], Size(MAX_FOUND_PARTS)]
+    is_final: bool = True
+    limit_bytes: Unsigned = 0
+    is_short: bool = False
 
 
 @message
@@ -942,6 +967,55 @@ class StartBackfill(Fields):
     ticket: Unsigned = 0
 
 
+def _check_worths(keys: tuple[bytes, ...], worths: tuple[int, ...]) -> None:
+    if len(worths) != len(keys) or not all(0 <= worth <= 0xFFFF for worth in worths):
+        raise WireError("each key needs a worth of 16 bits")
+
+
+@message
+class NoteReads(Fields):
+    """From the owner ``node``: clients have read these keys. ``worths``: of their rows in its
+    ledger (`node/store/ledger/worths.py`); only the hits, for a key without a row."""
+
+    node: str
+    keys: OfferedKeys
+    worths: Int32s
+
+    def check(self, body_bytes: int) -> None:
+        _check_worths(self.keys, self.worths)
+
+
+@message
+class RowsEvicted(Fields):
+    """From another holder: it has evicted these keys alone. The other fields are as in
+    `DropValues`."""
+
+    keys: OfferedKeys
+    limit_bytes: Unsigned
+    is_short: bool
+
+
+@message
+class OfferRows(Fields):
+    """From another holder: its ledger has these keys, with these worths. ``is_last``: it is about
+    to leave, so the receiver's copy would be the only one."""
+
+    keys: OfferedKeys
+    worths: Int32s
+    is_last: bool
+
+    def check(self, body_bytes: int) -> None:
+        _check_worths(self.keys, self.worths)
+
+
+@message
+class WantRows(Fields):
+    """Send the entries of these keys to ``node``, in the stream of your writes to it."""
+
+    node: str
+    keys: OfferedKeys
+
+
 @message
 class ReplicaGet(Fields):
     """From an owner that lacks entries: the replica's entries of these keys, with all metadata.
@@ -1051,6 +1125,10 @@ class Kind(IntEnum):
     LOCKS_REPORT = 48, Locks, Ack, Role.NODE, Route.ENGINE
     PEER_CLUSTER = 49, ClusterInfo, ClusterInfo, Role.NODE, Route.HEARTBEATS
     DROP_VALUES = 50, DropValues, Ack, Role.NODE, Route.ENGINE
+    NOTE_READS = 51, NoteReads, Ack, Role.NODE, Route.ENGINE
+    ROWS_EVICTED = 52, RowsEvicted, Ack, Role.NODE, Route.ENGINE
+    OFFER_ROWS = 53, OfferRows, RowStates, Role.NODE, Route.ENGINE
+    WANT_ROWS = 54, WantRows, Ack, Role.NODE, Route.ENGINE
 
     reply: type[Result]
     spec: Spec | None

@@ -97,7 +97,7 @@ def _kind_of(operation: Operation) -> object:
     if len(operation.keys) != 1 or operation.is_transfer:
         return None
     if type(operation) is StoreOp or type(operation) is OnceStoreOp:
-        return type(operation), operation.mode, operation.ttl, operation.is_costly
+        return type(operation), operation.mode, operation.ttl
     if type(operation) is GetOp:
         return GetOp, operation.meta
     return (PeekOp, operation.with_heads) if type(operation) is PeekOp else None
@@ -111,7 +111,7 @@ def _merge(operations: list[Any]) -> Operation:
         return PeekOp(keys, with_heads=first.with_heads)
     datas, flags = [one.datas[0] for one in operations], b"".join(one.flags for one in operations)
     bulk: StoreOp = type(first)(first.mode, keys, datas, flags, first.ttl)
-    bulk.is_costly, bulk.each_expected = first.is_costly, [one.expected for one in operations]
+    bulk.each_expected = [one.expected for one in operations]
     return bulk
 
 

@@ -275,12 +275,10 @@ class WatchOp(GetOp):
 
 class StoreOp(Operation):
     """``versions``: the version now stored for each key, 0 if the value was not stored. ``ttls``
-    and ``each_expected``: one for each key, in place of ``ttl`` and ``expected``. ``is_costly``: as
-    in `Store`."""
+    and ``each_expected``: one for each key, in place of ``ttl`` and ``expected``."""
 
     kind = Kind.STORE
     is_repeatable = True
-    is_costly = False
     ttls: Sequence[float | None] = ()
     each_expected: Sequence[int] = ()
 
@@ -316,7 +314,7 @@ class StoreOp(Operation):
         )
         ttls = picked(self.ttls, subset) if self.ttls else (self.ttl,)
         sizes, is_at = tuple(map(len, datas)), type(self.ttl) is UnixTime
-        fields = Store(self.mode, keys, sizes, flags, ttls, expected, is_at, self.is_costly)
+        fields = Store(self.mode, keys, sizes, flags, ttls, expected, is_at)
         return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:

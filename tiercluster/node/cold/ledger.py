@@ -6,8 +6,7 @@ with a checksum of its own: SQLite reads a row only up to the last column that i
 commit is synced before it is answered. The write-ahead log lets one thread read blocks while
 another waits for that.
 
-A full ledger evicts by GreedyDual (N. Young, 1994), on a clock that counts turnovers of its
-contents: a row's priority is the time of its last use, plus its ``lives``.
+A full ledger evicts its rows in the order of their ranks (`store/tiers/ranking.py`).
 """
 
 from __future__ import annotations
@@ -31,6 +30,7 @@ from tiercluster.node.store.ledger.batches import (
     CHECKED_BYTES,
     ROW_BITS,
     ROW_MASK,
+    WORTH_BITS,
     Commit,
     Committed,
     FoundLedger,
@@ -38,6 +38,7 @@ from tiercluster.node.store.ledger.batches import (
     Removed,
     SlotRows,
 )
+from tiercluster.node.store.tiers.ranking import LAST, Rank
 
 from .directory import LEDGER, NAME, remove_ledger
 from .disk import Damaged, drop_cached
@@ -54,20 +55,22 @@ _Columns = tuple[bytes, bytes, bytes]  # of the table of blocks: head, key and b
 _COUNTER = Struct("<Q")
 _SCHEMA = """
 BEGIN;
-CREATE TABLE state (last_commit, last_row, clock, header, processes);
-INSERT INTO state VALUES (0, 0, 0.0, x'', '');
+CREATE TABLE state (last_commit, last_row, clock, written, header, processes);
+INSERT INTO state VALUES (0, 0, 0.0, 0, x'', '');
 CREATE TABLE entries (
-    id INTEGER PRIMARY KEY, word, hash, size, expires, version, checked_in, lives, priority, bytes
+    id INTEGER PRIMARY KEY, word, hash, size, expires, version, checked_in,
+    worth, stamp, priority, bytes
 );
-CREATE INDEX by_priority ON entries (priority);
+CREATE INDEX by_rank ON entries (stamp, priority);
 CREATE INDEX by_expiry ON entries (expires) WHERE expires < 9e999;
 CREATE TABLE blocks (number INTEGER PRIMARY KEY, head, key, block);
-CREATE TABLE removed (id INTEGER PRIMARY KEY, word, is_evicted);
+CREATE TABLE removed (id INTEGER PRIMARY KEY, word, key, is_evicted);
 CREATE TABLE gaps (slot INTEGER PRIMARY KEY, began_in);
-CREATE TABLE parts (name PRIMARY KEY, part, cost, hits, worth, is_synced) WITHOUT ROWID;
+CREATE TABLE parts (name PRIMARY KEY, part, cost, hits, priority, stamp, is_synced) WITHOUT ROWID;
 COMMIT;
 """
 _EMPTY_PAGES = 10  # the roots of those tables and indexes, the schema, and a pointer map
+_STATE = "SELECT last_commit, last_row, clock, written, header, processes FROM state"
 _IN_SLOT = f"id BETWEEN :slot << {ROW_BITS} AND (:slot << {ROW_BITS}) + {ROW_MASK}"
 _IS_UNCHECKED = "checked_in < (SELECT began_in FROM gaps WHERE slot = :slot)"
 
@@ -105,7 +108,7 @@ class LedgerTables:
         ``is_complete`` is asked about each part whose file had not been synced."""
         with self._connection:
             self._run("BEGIN")
-            ((commit, last_row, _, header, earlier),) = self._run("SELECT * FROM state")
+            ((commit, last_row, clock, written, header, earlier),) = self._run(_STATE)
             processes = [*dict.fromkeys([*earlier.split(), process])]
             del processes[1 : 1 - MAX_PROCESSES]  # the map names the first until a later one joins
             self._run("UPDATE state SET processes = ?", (" ".join(processes),))
@@ -113,8 +116,14 @@ class LedgerTables:
             torn = [(name,) for name, part in unsynced if not is_complete(part)]
             self._connection.executemany("DELETE FROM parts WHERE name = ?", torn)
             self._run("UPDATE parts SET is_synced = 1 WHERE NOT is_synced")
-        parts = self._run("SELECT part, cost, hits, worth FROM parts").fetchall()
-        return FoundLedger(commit, last_row, self.size_bytes, header, processes, parts)
+        parts = self._run("SELECT part, cost, hits, priority, stamp FROM parts").fetchall()
+        ranks = (clock, written), self._lowest
+        return FoundLedger(commit, last_row, self.size_bytes, header, processes, parts, *ranks)
+
+    @property
+    def _lowest(self) -> Rank:
+        query = "SELECT stamp, priority FROM entries ORDER BY stamp, priority LIMIT 1"
+        return next(map(Rank._make, self._run(query).fetchall()), LAST)
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -136,6 +145,9 @@ class LedgerTables:
                 CASE WHEN {_IS_UNCHECKED} THEN -9e999 ELSE expires END, size
             FROM entries WHERE {_IN_SLOT} ORDER BY word, id"""
         large = f"SELECT id, version FROM entries WHERE {_IN_SLOT} AND version"
+        of_worths = f"""
+            SELECT ((id & {ROW_MASK}) << {WORTH_BITS}) | (worth & 65535)
+            FROM entries WHERE {_IN_SLOT} ORDER BY id"""
         loaded, count = [], 0
         for slot in slots:
             found = self._run(query, {"slot": slot}).fetchall()
@@ -147,7 +159,8 @@ class LedgerTables:
             replaced = [slot << ROW_BITS | row[1] & ROW_MASK for row in older]
             columns = [array(*one).tobytes() for one in zip("qqdB", zip(*rows))]  # noqa: B905
             versions = dict(self._run(large, {"slot": slot})) if rows else {}
-            loaded.append(SlotRows(slot, columns, versions, replaced))
+            worths = array("q", chain(*self._run(of_worths, {"slot": slot})) if rows else ())
+            loaded.append(SlotRows(slot, columns, versions, replaced, worths.tobytes()))
             if (count := count + len(rows)) >= LOADED_ROWS:
                 break
         return loaded
@@ -167,14 +180,15 @@ class LedgerTables:
                 self._run("DELETE FROM removed WHERE true")  # writes nothing if it is empty
             self._change(commit)
             self._sweep(commit)
-            self._evict(commit.max_bytes - new_bytes)
+            clock = self._evict(commit, puts, commit.max_bytes - new_bytes)
             self._add(puts, blocks, commit)
             self._record_parts(commit)
-            self._advance(commit, puts)
+            self._advance(commit, puts, clock)
         gaps = [slot for (slot,) in self._run("SELECT slot FROM gaps")]
         ((first,),) = self._run("SELECT min(expires) FROM entries WHERE expires < 9e999")
         evicted, swept = self._removed(is_evicted=True), self._removed(is_evicted=False)
-        return Committed(evicted, swept, gaps, inf if first is None else first, self.size_bytes)
+        earliest = inf if first is None else first
+        return Committed(evicted, swept, gaps, earliest, self.size_bytes, self._lowest, clock)
 
     def _columns(self, record: Record) -> _Columns:
         """The head is the block's front without the key, whose checksum it holds."""
@@ -188,7 +202,7 @@ class LedgerTables:
         # 1. A commit stores x, but takes too long. The next one evicts x, and stores it again.
         # 2. If the shard forgot the row, a delete of x would leave it for the next process to find.
         query = """
-            SELECT id, word FROM removed
+            SELECT id, word, key FROM removed
             WHERE is_evicted = ? AND NOT EXISTS (SELECT 1 FROM entries WHERE id = removed.id)"""
         return self._run(query, (is_evicted,)).fetchall()
 
@@ -200,22 +214,23 @@ class LedgerTables:
             "UPDATE entries SET expires = ?, checked_in = ? WHERE id = ?",
             [(expires, number, id) for id, expires in expiries.items() if expires is not None],
         )
-        renewal = "UPDATE entries SET priority = lives + (SELECT clock FROM state)"
-        self._in_bulk(renewal + " WHERE id IN ({})", [(id,) for id in commit.read])
+        self._connection.executemany(
+            "UPDATE entries SET worth = ?, priority = ? WHERE id = ?",
+            [(worth, priority, id) for id, (worth, priority) in commit.read.items()],
+        )
+        newcomers = "UPDATE entries SET stamp = 0 WHERE stamp > 0 AND stamp < ?"
+        self._run(newcomers, (commit.oldest_newcomer,))
 
     def _add(self, puts: list[Put], blocks: list[_Columns], commit: Commit) -> None:
-        ((clock,),) = self._run("SELECT clock FROM state")
         rows = []
         for put, block in zip(puts, blocks, strict=True):
-            size_bytes = _bytes_of(block)
-            clock += size_bytes / max(commit.max_bytes, size_bytes)
-            version = put.version * (len(put.value) >= CHECKED_BYTES)
-            rank = put.lives, clock + put.lives
-            rows.append((*put[:5], version, commit.number, *rank, size_bytes))
+            version = put.version if len(put.value) >= CHECKED_BYTES else 0
+            stamp = put.stamp if put.stamp >= commit.oldest_newcomer else 0
+            rank = put.worth, stamp, put.priority
+            rows.append((*put[:5], version, commit.number, *rank, _bytes_of(block)))
         self._insert("entries", rows)
         numbered = zip(puts, blocks, strict=True)
         self._insert("blocks", [(put.id & ROW_MASK, *block) for put, block in numbered])
-        self._run("UPDATE state SET clock = ?", (clock,))
 
     def _record_parts(self, commit: Commit) -> None:
         for name, part in commit.parts.items():
@@ -223,11 +238,12 @@ class LedgerTables:
                 self._run("DELETE FROM parts WHERE name = ?", (name,))
             else:
                 row = name, *part[0], part[1]
-                self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?, ?, ?)", row)
+                self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?, ?, ?, ?)", row)
 
-    def _advance(self, commit: Commit, puts: list[Put]) -> None:
+    def _advance(self, commit: Commit, puts: list[Put], clock: float) -> None:
         numbers = commit.number, max([put.id & ROW_MASK for put in puts], default=0)
         self._run("UPDATE state SET last_commit = ?, last_row = max(last_row, ?)", numbers)
+        self._run("UPDATE state SET clock = ?, written = ?", (clock, commit.ranking[1]))
         if commit.header:
             self._run("UPDATE state SET header = ?, processes = ?", (commit.header, commit.process))
 
@@ -242,27 +258,40 @@ class LedgerTables:
                 if self._may_remove:
                     self._run("DELETE FROM gaps WHERE slot = ?", (slot,))
 
-    def _evict(self, max_bytes: int) -> None:
+    def _evict(self, commit: Commit, puts: list[Put], max_bytes: int) -> float:
+        """Evict down to this size, as far as no part ranks lower. Return the clock after that."""
+        clock, _, newest = commit.ranking
+        newcomer = max([put.priority for put in puts], default=newest)
+        stamp, priority = commit.evicts_below
+        lower = "WHERE (stamp, priority) <= (:stamp, :priority) ORDER BY stamp, priority"
         while (excess := self.size_bytes - max(0, max_bytes)) > 0:
-            if not self._remove("ORDER BY priority", excess):
+            if not (ranks := self._remove(lower, excess, stamp=stamp, priority=priority)):
                 break
+            clock = max(clock, min(max(rank.priority for rank in ranks), newcomer))
+        return clock
 
     @property
     def _may_remove(self) -> bool:
         return min(self._rows_left, self._bytes_left) > 0
 
-    def _remove(self, which: str, most: float = inf, **values: float) -> bool:
-        """Remove the first of these rows, until the commit is long; False if none has gone. An
-        eviction also ends when they have ``most`` bytes."""
-        removed = []
-        with closing(self._run(f"SELECT id, word, bytes FROM entries {which}", values)) as rows:
+    def _remove(self, which: str, most: float = inf, **values: float) -> list[Rank]:
+        """Remove the first of these rows, until the commit is long, and return their ranks. An
+        eviction also ends when they have ``most`` bytes, and remembers their keys."""
+        is_eviction = most < inf
+        key = f"(SELECT key FROM blocks WHERE number = id & {ROW_MASK})" if is_eviction else "x''"
+        query = f"SELECT id, word, {key}, bytes, stamp, priority FROM entries {which}"
+        removed, ranks = [], []
+        with closing(self._run(query, values)) as rows:
             while most > 0 and self._may_remove and (row := rows.fetchone()):
-                removed.append((*row[:2], most < inf))
-                most, self._bytes_left = most - row[2], self._bytes_left - row[2]
+                id, word, its_key, size_bytes, *rank = row
+                removed.append((id, word, its_key if type(its_key) is bytes else b"", is_eviction))
+                ranks.append(Rank(*rank))
+                most -= size_bytes
+                self._bytes_left -= size_bytes
                 self._rows_left -= 1
         self._delete([row[0] for row in removed])
         self._insert("removed", removed)
-        return bool(removed)
+        return ranks
 
     def _delete(self, ids: Sequence[int]) -> None:
         self._in_bulk("DELETE FROM entries WHERE id IN ({})", [(id,) for id in ids])

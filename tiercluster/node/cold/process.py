@@ -44,6 +44,7 @@ from tiercluster.node.common.cold_messages import (
     ColdPartCommand,
     ColdProbe,
     ColdRead,
+    ColdSpace,
     ColdStarted,
     ColdStop,
     ColdTrim,
@@ -56,6 +57,7 @@ from tiercluster.node.store.tiers.injected_faults import FaultPlan, Faults
 
 from .frames import ColdFrameReader, Message, decode, encode, send
 from .parts import PartWorkers
+from .space import SpaceGauge
 from .store import ColdStore
 
 CHECK_S = 0.5  # between two checks of the directory
@@ -86,6 +88,7 @@ class ColdWorker:
         self._fault_frames = ColdFrameReader(faults)
         self._faults = Faults(self._delay)
         self._store = ColdStore(directory, self._faults, data)
+        self._gauge = SpaceGauge(directory, lambda size: self._send_unless_gone(ColdSpace(size)))
         self._packer = Packer()
         self._gone: Failure | None = None
         self._next_check = 0.0
@@ -323,6 +326,8 @@ class ColdWorker:
         if self._gone is not None and was_gone is None:
             self._send(ColdNote("error", "cold_store_gone", (("error", self._gone.detail),)))
             self._send(ColdFailed(UNASKED, self._gone, 0.0))
+        if self._store.check_open() is None:
+            self._gauge.poll()
 
 
 def _plan_of(fault: ColdFault) -> FaultPlan | None:

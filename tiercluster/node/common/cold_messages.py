@@ -283,6 +283,13 @@ class ColdOpening:
 
 
 @dataclass(frozen=True, slots=True)
+class ColdSpace:
+    """Answers no command. The store's files and the free space are so many bytes together."""
+
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class ColdPartDone:
     """The answer to a `ColdPartCommand` in which the disk has not failed. Its channel may have:
     in the middle (not ``is_complete``), or at the start (not even ``was_opened``)."""
@@ -328,6 +335,7 @@ ColdAnswer = (
     | ColdBlocks
     | ColdStarted
     | ColdOpening
+    | ColdSpace
     | ColdOpened
     | ColdFailed
     | ColdDied

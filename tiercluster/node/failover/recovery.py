@@ -62,6 +62,7 @@ class _Remedies:
     shrunk_at: deque[float] = field(default_factory=deque)  # times within the breaker's window
     shrinks: int = 0  # in total
     last_shrink: float = 0.0
+    is_shrunk: bool = False
     unproven: bool = False  # shrunk, and no write has succeeded since
     reads_work: bool = True
     since: int = 0
@@ -187,6 +188,7 @@ class Recovery:
         remedies, sized = self._remedies[place], self._sized[place]
         remedies.shrunk_at.append(now)
         remedies.shrinks += 1
+        remedies.is_shrunk = True
         remedies.last_shrink, remedies.unproven = now, True
         self.shrinks += 1
         self._remember(place)
@@ -227,16 +229,15 @@ class Recovery:
         for place, remedies in enumerate(self._remedies):
             is_quiet = now >= remedies.last_shrink + SHRINK_QUIET_S and not remedies.unproven
             is_in_use = self._tier_health.tiers[place].is_readable
-            if is_quiet and is_in_use and self._is_shrunk(place):
+            if is_quiet and is_in_use and remedies.is_shrunk:
                 self._restore(place)
         self._watch_emergency()
 
-    def _is_shrunk(self, place: int) -> bool:
-        return self._sized[place].capacity < self._full[place]
-
     def _restore(self, place: int) -> None:
-        sized = self._sized[place]
-        sized.capacity = max(sized.capacity, self._full[place])  # a disk may have been lent more
+        if self._remedies[place].is_shrunk:
+            sized = self._sized[place]
+            sized.capacity = max(sized.capacity, self._full[place])  # it may have been lent more
+        self._remedies[place].is_shrunk = False
         self._remedies[place].shrunk_at.clear()
         self._remedies[place].unproven = False
         self._remedies[place].reads_work = True
@@ -259,7 +260,7 @@ class Recovery:
         """``read-only``, ``shrunk``, or "" for a tier in its normal state."""
         if self._tier_health.tiers[place].is_read_only:
             return "read-only"
-        return "shrunk" if self._is_shrunk(place) else ""
+        return "shrunk" if self._sized[place].capacity < self._full[place] else ""
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (

@@ -22,7 +22,6 @@ from tiercluster.node.common.failures import COUNTS, FailureKind
 from tiercluster.tiermap import Health, Member, NodeState, OutcomeCode, Tier, TierMap, TierRef
 
 SHRINK_TO = 0.9  # of the bytes that the tier holds
-TRIM_AFTER_S = 30.0  # of a full disk; as long as a backfill waits for a tier that is out
 SHRINK_LIMIT = 3  # per breaker window; after that, something else fills the disk, or it is faulty
 
 

@@ -32,6 +32,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import DrainDone
 from tiercluster.node.peers.replication.backfill import OUTAGE_S
+from tiercluster.node.peers.replication.reconciler import Reconciler
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
@@ -85,9 +86,11 @@ class Drains:
         queue: ColdQueue,
         replicas: ReplicationSender,
         parts: Replicator,
+        rows: Reconciler,
         outbox: Outbox,
     ) -> None:
         self._parts = parts
+        self._rows = rows
         self._view = view
         self._store = store
         self._tier_health = store.tier_health
@@ -136,11 +139,12 @@ class Drains:
     @property
     def _lost(self) -> int:
         """The number of entries and parts lost to failures so far, without those of drained tiers.
-        Values that other members have evicted for our parts count, too. Any increase during a drain
-        is reported to the operator as left behind."""
+        Values that other members have evicted for our copies count, too. Any increase during a
+        drain is reported to the operator as left behind."""
         left, counts = self._store.left, self._store.parts.counts
         parts = counts["parts_lost"] + counts["large_values_displaced"]
-        return left["unreadable"] + left["tier_lost"] + parts - self._closed_with
+        entries = left["unreadable"] + left["tier_lost"] + self._store.ledger.counts["displaced"]
+        return entries + parts - self._closed_with
 
     def _evacuation(self, place: int) -> Evacuation | None:
         """The evacuation of a tier; None for cold, whose entries are read from replicas instead."""
@@ -262,6 +266,8 @@ class Drains:
         record = self._tier_health.tiers[drain.place].record
         is_forced = record is not None and record.reason == FORCED
         is_safe = not self._needs_copies(drain) or self._others_have_all(drain)
+        if drain.place == COLD and self._rows.lacking:  # a complete slot may lack an evicted row
+            is_safe = False
         if not (
             (is_safe and self._are_parts_moved(drain))
             or is_forced

@@ -37,6 +37,7 @@ from tiercluster.node.common.cold_messages import (
     ColdOpen,
     ColdOpened,
     ColdOpening,
+    ColdSpace,
     ColdStarted,
 )
 from tiercluster.node.common.effects import (
@@ -325,6 +326,8 @@ class ShardCore:
                 self._peer_replied(event.node, event.reply, now)
             case ColdStarted():
                 self.engine.startup.process_started(self._settings.cold_open_s, now)
+            case ColdSpace(size_bytes):
+                self.engine.store.note_space(size_bytes)
             case ColdOpening(size_bytes):
                 self.engine.startup.marker_found(size_bytes, now)
             case ColdOpened(token=token) | ColdFailed(token=token) if token == OPEN_TOKEN:
@@ -558,7 +561,8 @@ class ShardCore:
             self._unreachable(now),
         )
         is_full = self.engine.receiver.waits_for_room
-        self._heartbeats.sole_parts = sole_parts = self.engine.parts.sole_parts
+        sole_parts = self.engine.parts.sole_parts + self.engine.reconciler.lacking
+        self._heartbeats.sole_parts = sole_parts
         ledger = self.engine.store.ledger.is_used, self.engine.ledger.version_to_void
         has_disk = COLD in self.engine.tier_health.writable
         gist = facts, is_full, sole_parts > 0, ledger, has_disk

@@ -23,17 +23,21 @@ from tiercluster.cluster.protocol.messages import (
     Locks,
     LocksQuery,
     MovePart,
+    NoteReads,
+    OfferRows,
     Refusal,
     ReplicaGet,
     ReplicaKeys,
     Replicate,
     ReplicaVersions,
     Request,
+    RowsEvicted,
     StartBackfill,
     Status,
     Sync,
     TopKeysQuery,
     UsageQuery,
+    WantRows,
 )
 from tiercluster.cluster.protocol.usage import NodeUsage, encode_usage
 from tiercluster.node.access.audit import Denials
@@ -53,7 +57,9 @@ from tiercluster.node.peers.locks import LockRequests
 from tiercluster.node.peers.replication.auditor import Auditor
 from tiercluster.node.peers.replication.backfill import Backfill
 from tiercluster.node.peers.replication.check import Checks
+from tiercluster.node.peers.replication.intake import Intake
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
+from tiercluster.node.peers.replication.reconciler import Reconciler
 from tiercluster.node.peers.replication.replica_reads import ReplicaAnswers, ReplicaReads
 from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.peers.replication.sender import ReplicationSender
@@ -74,6 +80,7 @@ from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
 from tiercluster.node.store.probes import Probes, ReadOnlyProber, RoutineProbes
+from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tiers.cold import WholeDisk
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
@@ -123,8 +130,10 @@ class ShardEngine:
         )
         self._versions = Versions(store, queue)
         self._checks = Checks(store, self._versions, sender, peers, outbox)
+        self._second_copies = SecondCopies(view)
+        intake = Intake(view, store, tiering, self._second_copies)
         self._backfill = Backfill(
-            store, tiering, lookup, walk, replicas, sender, self._checks, StandInRate(view)
+            store, tiering, lookup, walk, replicas, sender, self._checks, StandInRate(view), intake
         )
         self.receiver = ReplicationReceiver(
             settings.id,
@@ -138,6 +147,21 @@ class ShardEngine:
             self.sender.contact,
             self.sender.uncommitted,
             self._checks,
+            intake,
+        )
+        self.reconciler = Reconciler(
+            view,
+            store,
+            self.verbs.reads.recent,
+            self._reads,
+            self.replica_state,
+            sender,
+            self._backfill,
+            intake,
+            self._second_copies,
+            peers,
+            outbox,
+            self.receiver.put_off,
         )
         self._as_replica = ReplicaAnswers(
             lookup,
@@ -167,6 +191,7 @@ class ShardEngine:
             self._headers.make,
             lambda: self.startup.is_undecided,
         )
+        self.ledger.on_evicted = self.reconciler.note_evicted
         self.startup: Startup = Startup(
             view, store, queue, self.locks, self.wall, outbox, replication, self.ledger, token
         )
@@ -186,6 +211,7 @@ class ShardEngine:
             outbox,
             self.replica_state.owner_of,
             lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
+            self._second_copies,
         )
         self._orphans = Orphans(settings.id, store, self._reads, parts.collector, peers)
         self.quotas = Quotas(view, store, walk, parts)
@@ -196,13 +222,14 @@ class ShardEngine:
             settings,
             outbox,
             self.startup.found_empty,
-            parts.shrink,
             self.ledger,
         )
         self._routine = RoutineProbes(store, queue, recovery, settings)
         self._readonly = ReadOnlyProber(store, queue, recovery, settings)
         self.sweep = ExpirySweep(store)
-        self._drains = Drains(view, store, tiering, writer, queue, sender, parts.replicator, outbox)
+        self._drains = Drains(
+            view, store, tiering, writer, queue, sender, parts.replicator, self.reconciler, outbox
+        )
         self.shutdown = Shutdown(
             store,
             tiering,
@@ -227,6 +254,7 @@ class ShardEngine:
         self.tier_health.update(now)
         self._recovery.restore_recovered()
         self.store.watch_tiers()
+        self._second_copies.use_map(now)
         self.parts.replicator.use_map()
         self._drains.update(now)
 
@@ -256,6 +284,7 @@ class ShardEngine:
             self._backfill.stop()
         self.peers.give_up(lambda node: node not in self.view.others_up, now)
         self.quotas.use_map()
+        self.reconciler.use_map()
         self._headers.use_map(tier_map, replica_state.incarnation)
         self.ledger.tick(now)
 
@@ -287,6 +316,8 @@ class ShardEngine:
                 return self._checks.offer(request, origin, self.receiver.may_answer, now)
             case StartBackfill():
                 return self.receiver.start_backfill(request)
+            case NoteReads() | RowsEvicted() | OfferRows() | WantRows():
+                return self.reconciler.handle(args, now)
             case FindParts() | MovePart() | DropValues():
                 return self.parts.handle(args, request.body, request.sender, origin, now)
             case Sync():
@@ -335,6 +366,7 @@ class ShardEngine:
         """Move hot and warm to cold, then close the store with a clean marker; see `StopServing`.
         No requests may follow."""
         self.seal()
+        self.reconciler.share_reads(now)
         self._second_chance.is_stopped = True
         self._routine.stop()
         self.shutdown.begin(now, grace_s)
@@ -351,7 +383,7 @@ class ShardEngine:
             and not (
                 self._purge.is_ready or self._second_chance.is_needed or self.tiering.is_overfull
             )
-            and (self._backfill.is_idle and not self.receiver.is_asking)
+            and (self._backfill.is_idle and not self.receiver.is_asking and self.reconciler.is_idle)
             and (self._drains.is_idle and self._routine.is_idle and self.parts.is_idle)
             and (not self.store.ledger.is_used or self.ledger.is_idle)
             and not (self.store.accounts and self.quotas.is_working)
@@ -381,6 +413,7 @@ class ShardEngine:
         self._purge.tick(now)
         self.peers.tick(now)
         self.receiver.tick(now)
+        self.reconciler.tick(now)
         self._backfill.tick(now)
         self._versions.tick(now)
         self.sender.tick(now)
@@ -454,6 +487,7 @@ class ShardEngine:
             self.receiver,
             self._backfill,
             self._checks,
+            self.reconciler,
             self.auditor,
             self.parts,
             self.ledger,

@@ -16,12 +16,7 @@ from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import Probed, ProbeDenied
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
-from tiercluster.node.failover.recovery_table import (
-    TRIM_AFTER_S,
-    TRIPS_AT_ONCE,
-    Strategy,
-    shrunk_capacity,
-)
+from tiercluster.node.failover.recovery_table import TRIPS_AT_ONCE, Strategy
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.entries.block_writer import trim
 from tiercluster.node.store.entries.cold_queue import SYNC_S, ColdQueue, ColdResult, Finish
@@ -53,9 +48,6 @@ class Probes:
                   --half-open, one is under way--> the result of that one is the answer
                   --open, or a drain is closing the tier--> ProbeDenied: not now
 
-    A cold tier that is out and finds its disk full keeps its blocks for TRIM_AFTER_S: they may be
-    the only copies, and the space may come back. Then each failed probe costs it a tenth of them.
-
     ``found_empty``: see `Startup`.
     """
 
@@ -67,13 +59,10 @@ class Probes:
         settings: NodeSettings,
         outbox: Outbox,
         found_empty: Callable[[bool], bool],
-        shrink_files: Callable[[int, float], None],
         ledger: LedgerWriter,
     ) -> None:
         self._queue, self._ledger = queue, ledger
         self._found_empty = found_empty
-        self._shrink_files = shrink_files
-        self._full_since: float | None = None  # of the probes in a row that found no space
         self._recovery = recovery
         self._store = store
         self._deadline_s = settings.cold.deadline_s
@@ -107,9 +96,6 @@ class Probes:
             self._end(place, token, probe_memory(self._store, place), 0.0, now)
 
     def _cold_probed(self, token: int | None, outcome: ColdResult, now: float) -> None:
-        self._trim_if_full(
-            isinstance(outcome, Failure) and outcome.kind is FailureKind.NO_SPACE, now
-        )
         match outcome:
             case ColdDone(_, took_s, is_empty, has_ledger):
                 is_emptied = self._note_losses(is_empty, has_ledger)
@@ -118,6 +104,9 @@ class Probes:
                     self._recovery.write_succeeded(COLD)
                 self._end(COLD, token, failure, took_s, now, is_emptied)
             case Failure():
+                disk = self._store.packed.disk
+                if outcome.kind is FailureKind.NO_SPACE and disk.has_leftovers:
+                    trim(self._store, self._queue, disk.size_bytes, now)
                 self._end(COLD, token, outcome, self._deadline_s, now)
             case _:
                 self._end(COLD, token, _BUSY, 0.0, now)
@@ -134,20 +123,6 @@ class Probes:
         if is_emptied := has_lost_index or has_lost_log or had_ledger:
             self._store.abandon(COLD)
         return is_emptied
-
-    def _trim_if_full(self, is_full: bool, now: float) -> None:
-        size_bytes = self._store.packed.disk.size_bytes
-        if not is_full or self._store.tier_health.tiers[COLD].is_readable:
-            self._full_since = None
-        elif self._full_since is None:
-            self._full_since = now
-        elif now >= self._full_since + TRIM_AFTER_S:
-            # Also at a size of 0: blocks that were given up stay on disk until the next write.
-            trim(self._store, self._queue, shrunk_capacity(size_bytes), now)
-            self._shrink_files(shrunk_capacity(self._store.packed.disk.file_bytes), now)
-            self._ledger.shrink(now)
-            if self._store.waits_for_ledger:  # no replica has what goes, so each step waits anew
-                self._full_since = now
 
     def _end(
         self,

@@ -4,7 +4,7 @@
                                 '--a sample of the ranks--> the rank up to which entries go
 
 A round reads no disk and runs in steps. A writer that outruns it must take the next steps itself,
-and is told to retry if they are not enough. Each holder evicts on its own, as from a full disk. A
+and is told to retry if they are not enough. Each holder evicts on its own. A
 key has only its newest value on a node (invariant I2), so no eviction uncovers an older one.
 See docs/decisions/0070-quotas.md.
 """

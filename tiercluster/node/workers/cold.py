@@ -38,6 +38,7 @@ from tiercluster.node.common.cold_messages import (
     ColdOpening,
     ColdPartCommand,
     ColdProbe,
+    ColdSpace,
     ColdStarted,
     ColdStop,
 )
@@ -111,7 +112,7 @@ class ColdProcess:
                         getattr(log, level)(event, **dict(fields))
                     case ColdDied(reason):
                         child.cause_of_death = reason  # reported together with the exit code
-                    case ColdStarted() | ColdOpening() as news:
+                    case ColdStarted() | ColdOpening() | ColdSpace() as news:
                         answers.append(news)
                     case answer:
                         child.count_answer(answer)

@@ -25,14 +25,17 @@ from tiercluster.node.common.blocks import Packer, Record, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.ledger.batches import Commit, Committed, Put
 from tiercluster.node.store.tiers.injected_faults import Faults
+from tiercluster.node.store.tiers.ranking import LAST
 
 FAULTS = Faults(lambda seconds: None)
 VALUE = b"an incompressible value"
 PART = Part(bytes(16), 0, 0, 100, b"\0k")
 
+ROOMY = 2**30, LAST, 0, (0.0, 0, 0.0)  # the fields of a commit that evicts nothing
+
 
 def commit(store: ColdStore, number: int, **changes: Any) -> Committed | Failure:
-    empty = Commit(number, number == 1, b"header", "p1", (), (), {}, {}, (), (), 0.0, 2**30)
+    empty = Commit(number, number == 1, b"header", "p1", (), (), {}, {}, {}, (), 0.0, *ROOMY)
     return store.commit(empty._replace(**changes), FAULTS)
 
 
@@ -41,7 +44,7 @@ def store(tmp_path: Path) -> Iterator[ColdStore]:
     store = ColdStore(str(tmp_path / "cold"), FAULTS)
     store.open(wipe=False)
     assert isinstance(
-        commit(store, 1, puts=[Put(8, 1, 1, 1, inf, 1, b"\0k", 1, 0, VALUE)]), Committed
+        commit(store, 1, puts=[Put(8, 1, 1, 1, inf, 1, 0, 0.0, b"\0k", 1, 0, VALUE)]), Committed
     )
     yield store
     store.release()
@@ -97,7 +100,7 @@ def test_a_damaged_value_is_never_read(store: ColdStore, tmp_path: Path) -> None
 
 @pytest.mark.skipif(sys.platform != "linux", reason="counts the bytes that the process reads")
 def test_a_key_is_read_without_its_value(store: ColdStore) -> None:
-    commit(store, 2, puts=[Put(16, 1, 1, 1, inf, 1, b"\0large", 7, 3, os.urandom(2**20))])
+    commit(store, 2, puts=[Put(16, 1, 1, 1, inf, 1, 0, 0.0, b"\0large", 7, 3, os.urandom(2**20))])
     before = psutil.Process().io_counters().read_chars
     blocks, _ = store.read([-16], heads=True)
     assert psutil.Process().io_counters().read_chars - before < 2**16
@@ -105,7 +108,7 @@ def test_a_key_is_read_without_its_value(store: ColdStore) -> None:
 
 
 def test_a_damaged_key_is_never_read(store: ColdStore, tmp_path: Path) -> None:
-    commit(store, 2, puts=[Put(16, 1, 1, 1, inf, 1, b"\0some key", 1, 0, VALUE)])
+    commit(store, 2, puts=[Put(16, 1, 1, 1, inf, 1, 0, 0.0, b"\0some key", 1, 0, VALUE)])
     store.close()
     file = tmp_path / "cold" / LEDGER
     file.write_bytes(file.read_bytes().replace(b"some key", b"same key", 1))
@@ -127,7 +130,7 @@ def test_an_unsynced_part_counts_only_if_it_is_complete(
         PartFile(PART, file.fileno()).allocate()
         PartFile(PART, file.fileno()).write(0, [b"x" * 100])
         os.pwrite(file.fileno(), bytes(10 * is_torn), 0)
-    commit(store, 2, parts={PART.name: (row := (PART.pack(), 1.0, 2, 3.0), False)})
+    commit(store, 2, parts={PART.name: (row := (PART.pack(), 1.0, 2, 3.0, 4), False)})
     assert opened(crashed(tmp_path)).ledger.parts == ([] if is_torn else [row])
 
 
@@ -177,7 +180,7 @@ def test_a_bad_sector_in_an_unsynced_part_does_not_keep_the_store_closed(
     store: ColdStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cold" / PART.name).touch()
-    commit(store, 2, parts={PART.name: (row := (PART.pack(), 1.0, 2, 3.0), False)})
+    commit(store, 2, parts={PART.name: (row := (PART.pack(), 1.0, 2, 3.0, 4), False)})
     monkeypatch.setattr(os, "preadv", Mock(side_effect=OSError(errno.EIO, "bad sector")))
     assert opened(crashed(tmp_path)).ledger.parts == [row]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from tests.unit.node.shard_world import World, counter, fill, noise, only
 from tiercluster.node.common.messages import Probed, TierTripped
 from tiercluster.node.settings import RecoverySettings
-from tiercluster.node.store.probes import TRIM_AFTER_S
 from tiercluster.tiermap import Tier
 
 ENTRIES = 100
@@ -38,43 +37,53 @@ def test_a_tier_in_use_makes_room_on_a_full_disk_without_waiting_for_a_write() -
     assert 85 <= kept(world) == ENTRIES - counter(world, "tier_lost") <= 90
 
 
-def test_a_tier_that_is_out_keeps_everything_if_space_comes_back_soon() -> None:
+def leave_room(world: World, size_bytes: float) -> None:
+    """Other programs fill the file system, and the cold process measures that."""
+    world.cold.room_bytes = size_bytes
+    world.shard.store.note_space(int(size_bytes))
+    world.shard.tick(world.now)
+    world.run()
+
+
+def test_a_tier_that_is_out_keeps_everything_while_its_file_system_reports_space() -> None:
     world = with_entries_on_disk()
     world.fail(Tier.COLD)
-    for _ in range(2):
-        world.cold.room_bytes = 0
-        assert probe(world, int(TRIM_AFTER_S)).failure
-        world.cold.room_bytes = 2**30
-        assert not probe(world).failure
+    world.cold.room_bytes = 0
+    assert probe(world, 60).failure
+    world.cold.room_bytes = 2**30
+    assert not probe(world).failure
     world.recover(Tier.COLD, keep=True)
     assert kept(world) == ENTRIES
 
 
-def test_a_disk_that_stays_full_is_trimmed_and_that_counts_as_a_loss() -> None:
+def test_a_full_disk_that_is_out_makes_room_and_that_counts_as_a_loss() -> None:
     world = with_entries_on_disk()
     world.fail(Tier.COLD)
-    world.cold.room_bytes = 0.75 * world.cold.size_bytes
-    assert not probe(world, int(TRIM_AFTER_S) + 10).failure
+    leave_room(world, 0.75 * world.cold.size_bytes)
+    assert not probe(world).failure
     world.recover(Tier.COLD, keep=True)
     assert world.shard.store.completeness.incomplete
     assert 65 <= kept(world) == ENTRIES - counter(world, "tier_lost") < 75
 
 
-def test_a_disk_is_trimmed_to_nothing_if_less_does_not_help() -> None:
+def test_a_disk_in_service_follows_its_file_system_before_a_write_fails() -> None:
     world = with_entries_on_disk()
-    world.fail(Tier.COLD)
-    world.cold.room_bytes = 0
-    assert probe(world, int(TRIM_AFTER_S) + 60).failure
-    assert (world.cold.blocks, counter(world, "tier_lost")) == ({}, ENTRIES)
+    leave_room(world, world.cold.size_bytes)
+    assert 90 <= kept(world) == ENTRIES - counter(world, "evicted") < 95
+    fill(world, ENTRIES)
+    assert (counter(world, "reallocations"), counter(world, "tier_lost")) == (0, 0)
+    assert world.shard.stats(world.now).tiers[-1].note == "shrunk"
+    leave_room(world, 2**40)
+    assert world.shard.stats(world.now).tiers[-1].note == ""
 
 
-def test_a_trim_also_frees_blocks_whose_entries_were_given_up_before() -> None:
+def test_a_probe_without_space_frees_blocks_whose_entries_were_given_up_before() -> None:
     world = with_entries_on_disk()
     world.fail(Tier.COLD)
     world.recover(Tier.COLD, keep=False)
     world.fail(Tier.COLD)
     world.cold.room_bytes = 0.75 * world.cold.size_bytes
-    assert not probe(world, int(TRIM_AFTER_S) + 10).failure
+    assert not probe(world, 2).failure
 
 
 def test_a_disk_that_comes_back_empty_leaves_its_slots_incomplete() -> None:

@@ -212,6 +212,7 @@ _DISK_LEVELS = {
     "parts_held": "Parts of large values stored on this node",
     "parts_to_copy": "Parts whose other copies this node has yet to find or make",
     "parts_without_room": "Parts that lack a copy because its node is full",
+    "rows_to_copy": "Costly or much-read persistent entries that another holder may lack",
     "persistent_entries": "Entries in this node's ledger",
     "persistent_entries_waiting": "Persistent entries that have not reached the ledger yet",
     "ledger_bytes": "Size of the ledger",

@@ -2,6 +2,7 @@
 
     for a replica that asks:  what it has (`check`) --> a page of the other keys --> into its stream
     for itself:               a page of the replicas' keys --> those that it lacks --> stored
+    a repair, which goes first:  the valuable keys that a holder has asked for (`reconciler`)
 
 Keys and entries are looked up as for a client, so an owner that is incomplete itself passes on what
 its other replicas have. Writes made meanwhile reach a replica through the same stream. The receiver
@@ -14,8 +15,10 @@ keys between two positions.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
@@ -26,18 +29,29 @@ from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.key_hashes import WORD_BITS
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
-from tiercluster.node.store.entries.store import OUT, EntryStore, Fetched, Found, Keys, Unknown
+from tiercluster.node.store.entries.store import (
+    LATER,
+    OUT,
+    EntryStore,
+    Fetched,
+    Found,
+    Keys,
+    Unknown,
+)
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.walk import END, Listing, Walk
-from tiercluster.node.store.tiers.entry import GONE, REMOTE
+from tiercluster.node.store.tiers.entry import GONE, HOT, REMOTE
+from tiercluster.values.serialization import PERSISTENT
 
 from .check import Check, Checks, Same
+from .intake import MAX_WANTED, Intake
 from .replica_reads import ReplicaReads
 from .sender import ReplicationSender
 
 MAX_AHEAD_BYTES = 4 * 2**20  # unconfirmed in the stream, so that writes do not wait long
 OUTAGE_S = 30.0  # a tier that is out may have the only copies, and is waited for this long
 PAUSE_S = 0.05  # after a page that could not be read
+REPAIRS_S = 0.2  # for which a backfill waits after a repair, as more are likely to come
 
 _SELF = ""  # the node of the job in which the owner backfills itself
 
@@ -51,6 +65,7 @@ class _BackfillJob:
     - ``keys``: the keys of that page that are still to be copied.
     - ``seen``: records that the listing has read from disk, so that the lookup need not read them
       again.
+    - ``wanted``: in a repair, which has no slots, the keys that are still to be copied.
     - ``check``: what the replica already has of this page, and perhaps of the next ones.
     """
 
@@ -61,6 +76,7 @@ class _BackfillJob:
     position: int = 0
     keys: Keys = field(default_factory=list)
     seen: Fetched = field(default_factory=dict)
+    wanted: dict[bytes, None] = field(default_factory=dict)
     check: Check | None = None
     is_busy: bool = False
     due: float = 0.0
@@ -80,6 +96,7 @@ class Backfill:
         sender: ReplicationSender,
         checks: Checks,
         rate: StandInRate,
+        intake: Intake,
     ) -> None:
         self._store = store
         self._completeness = store.completeness
@@ -90,6 +107,8 @@ class Backfill:
         self._sender = sender
         self._checks = checks
         self._rate = rate
+        self._intake = intake
+        self._repairs: dict[str, _BackfillJob] = {}
         self._jobs: dict[str, _BackfillJob] = {}
         self._no_outage_at = 0.0  # when no tier with entries was out
         self.entries = self.bytes = 0
@@ -109,18 +128,29 @@ class Backfill:
         job.tickets.update(dict.fromkeys(set(slots).difference(*begun), ticket))
         self._sender.note_room(node)
 
+    def repair(self, node: str, keys: Sequence[bytes]) -> None:
+        """Schedule the copying of these keys to a replica, or to this node if ``node`` is empty.
+        Any that are not copied will be asked for again."""
+        if node and not self._sender.epoch(node):
+            return
+        job = self._repairs.setdefault(node, _BackfillJob(node, 0))
+        job.wanted |= dict.fromkeys(keys[: max(MAX_WANTED - len(job.wanted), 0)])
+
     def stop(self) -> None:
         """Abandon all backfills, as when the holders have changed. Those who still lack entries
         will ask again."""
         self._jobs.clear()
+        self._repairs.clear()
 
     @property
     def is_idle(self) -> bool:
-        return not self._jobs
+        return not (self._jobs or self._repairs)
 
     def is_ready(self, now: float) -> bool:
         """Whether a backfill can take a step now, so that the shard should not sleep."""
-        return any(self._is_due(job, now) for job in self._jobs.values())
+        return any(
+            self._is_due(job, now) for job in (*self._jobs.values(), *self._repairs.values())
+        )
 
     def gives_up(self, now: float) -> bool:
         """Whether to go on without the entries in this node's failed tiers, because backfills have
@@ -145,6 +175,8 @@ class Backfill:
             self._no_outage_at = now
         if self._completeness.incomplete and _SELF not in self._jobs:
             self._begin_own(now)
+        for job in list(self._repairs.values()):
+            self._advance_repair(job, now)
         for node, job in list(self._jobs.items()):
             is_cut = node and not 0 < job.epoch == self._sender.epoch(node)
             if is_cut or not job.tickets or self._pressure(job) & Pressure.NO_ROOM:
@@ -152,6 +184,34 @@ class Backfill:
             elif self._is_due(job, now):
                 job.is_busy = True
                 (self._fetch if job.keys else self._list)(job, now)
+
+    def _advance_repair(self, job: _BackfillJob, now: float) -> None:
+        """Copy the next keys. The node's backfill waits, and then asks anew what the node has."""
+        if backfill := self._jobs.get(job.node):
+            backfill.due, backfill.check = now + REPAIRS_S, None
+        is_cut = job.node and not self._sender.epoch(job.node)
+        if is_cut or not (job.wanted or job.is_busy):
+            del self._repairs[job.node]
+        elif self._is_due(job, now):
+            keys = [(key, slot_of(key)) for key in islice(job.wanted, PORTION)]
+            act, job.is_busy = partial(self._repaired, job, keys), True
+            query = Query(keys, act, None, now + 2 * TIMEOUT_S, max_bytes=PORTION_BYTES)
+            query.doubts_absence = True
+            self._lookup.run(query, now)
+
+    def _repaired(self, job: _BackfillJob, keys: Keys, outcomes: list[Outcome], now: float) -> None:
+        """Keys that had no room in this step stay for the next, unless all had none."""
+        job.is_busy = False
+        if self._repairs.get(job.node) is not job:
+            return
+        is_stuck = all(one is LATER for one in outcomes)
+        for (key, slot), one in zip(keys, outcomes, strict=True):
+            if one is not LATER or is_stuck:
+                del job.wanted[key]
+            is_ours = self._store.directory.owned[slot]
+            if is_ours and isinstance(one, Found) and (job.node or one.place == REMOTE):
+                self._copy(job.node, key, slot, one, now)
+        self._tiering.make_room(now)
 
     def _begin_own(self, now: float) -> None:
         """Start to fetch from the replicas what this node lacks in the slots that it owns."""
@@ -262,10 +322,13 @@ class Backfill:
         self.entries += 1
         self.bytes += len(found.value)
         if node:
-            self._sender.send_backfill(node, slot, key, *found[:4])
+            # The replica knows the worth of a row, but not that of an entry in its log.
+            is_popular = found.place == HOT and self._store.directory.was_read(key, slot)
+            is_optional = bool(found.flags & PERSISTENT) or not is_popular
+            self._sender.send_backfill(node, slot, key, *found[:4], is_optional)
             self._rate.spend(node, len(found.value), now)
         else:
-            self._tiering.place_copy(found.record(key), slot, found.expires, now)
+            self._intake.take(found.record(key), slot, found.expires, now)
 
     def _end_page(self, job: _BackfillJob) -> None:
         """Mark the slots that end within this page as complete, here or through the replica's

@@ -62,6 +62,7 @@ from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, Tier, Ti
 from .backfill import Backfill
 from .check import Checks
 from .contact import Contact
+from .intake import Intake
 from .replica_state import ReplicaState
 from .stream import Clear, Op, keeps_in
 from .uncommitted_suffix import UncommittedSuffix
@@ -72,7 +73,7 @@ RESTART_S = 90.0  # how long a member is expected back after a clean stop
 BACKFILLED_S = 900.0  # the same, for a member that has rejoined and is backfilling
 UNCHECKED_S = 900.0  # without a step of any backfill; then unchecked entries are given up
 
-_PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
+_PUT, _DROP, _TOUCH, _ANSWER, _COPY = map(int, OpKind)
 _BEHIND = "this node has not applied that map yet"
 _OLD_MAP = "the slot assignment has changed since this was sent"
 _OTHER_INCARNATION = "the message is from or for another incarnation"
@@ -111,6 +112,7 @@ class ReplicationReceiver:
         contact: Contact,
         uncommitted: UncommittedSuffix,
         checks: Checks,
+        intake: Intake,
     ) -> None:
         self._node = node
         self._store = store
@@ -122,6 +124,7 @@ class ReplicationReceiver:
         self._contact = contact
         self._uncommitted = uncommitted
         self._checks = checks
+        self._intake = intake
         self._checks_due = math.inf  # when unchecked entries are given up
         self._min_epochs = list(replica_state.min_epochs)  # as of the last `use_min_epochs`
         self.temporary_replicas = TemporaryReplicas(node)
@@ -318,12 +321,17 @@ class ReplicationReceiver:
             expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.ttls]
         columns = Batch(slots, message.keys, message.versions, message.flags, expiries, values)
         self._applied_ops += len(slots)
-        if any(message.kinds) or not tiering.put_in_hot(columns):  # PUT is kind 0
+        kinds = message.kinds
+        if _COPY in kinds and self._intake.takes_all(message.flags):
+            kinds = kinds.replace(bytes((_COPY,)), bytes((_PUT,)))
+        if any(kinds) or not tiering.put_in_hot(columns):  # PUT is kind 0
             for kind, slot, key, version, flags, expires, value in zip(
-                message.kinds, *columns, strict=True
+                kinds, *columns, strict=True
             ):
                 if kind == _PUT:
                     tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
+                elif kind == _COPY:
+                    self._intake.take(Record(key, version, flags, value), slot, expires, now)
                 elif kind == _DROP:
                     self._store.forget(key, slot)
                 elif kind == _TOUCH:
@@ -386,7 +394,7 @@ class ReplicationReceiver:
         self.is_asking = self.is_put_off = False
         if self._tiering.pressure & Pressure.NO_ROOM:
             return
-        put_off = self.temporary_replicas.slots(self._view.map, self._contact.handing_over, now)
+        put_off = self.put_off(now)
         for owner, wanted in self._replica_state.wanted(now).items():
             member, slots = self._view.map.member(owner), [s for s in wanted if s not in put_off]
             self.is_put_off |= len(slots) < len(wanted)
@@ -396,6 +404,10 @@ class ReplicationReceiver:
                     self._node, me.incarnation, member.incarnation, tuple(slots), ticket
                 )
                 self._outbox.append(ToPeer(owner, Kind.BACKFILL, fields, b"", 0))
+
+    def put_off(self, now: float) -> set[int]:
+        """The slots that get no backfill now; see `TemporaryReplicas`."""
+        return self.temporary_replicas.slots(self._view.map, self._contact.handing_over, now)
 
     @property
     def waits_for_room(self) -> bool:

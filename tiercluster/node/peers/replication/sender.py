@@ -41,7 +41,7 @@ POLL_S = 0.005  # between two empty messages to a peer under pressure
 # How much one replica may have and another lack. Above it, writes are shed.
 MAX_UNREPLICATED_BYTES = 64 * 2**20
 
-_PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
+_PUT, _DROP, _TOUCH, _ANSWER, _COPY = map(int, OpKind)
 _slot_of = attrgetter("slot")
 # An owner's questions to this node as its replica. Our own streams do not concern their answers.
 _OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS))
@@ -401,11 +401,14 @@ class ReplicationSender:
         flags: int,
         expires: float,
         value: bytes,
+        is_optional: bool = True,
     ) -> None:
-        """Send an existing entry to one replica, as part of its backfill."""
+        """Send an existing entry to one replica, as part of its backfill. If it ``is_optional``, a
+        full disk may decline it."""
         if self.owned.is_kept_by(node, slot):
+            kind = _COPY if is_optional else _PUT
             self._queue(
-                Op(_PUT, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY), (node,)
+                Op(kind, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY), (node,)
             )
 
     def keep(self, node: str, keeps: Sequence[Keep]) -> None:

@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol.messages import OpKind
 
 from .stream import Clear, Op
 
-_PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
+_PUT, _DROP, _TOUCH, _ANSWER, _COPY = map(int, OpKind)
 
 
 @dataclass(slots=True, eq=False)
@@ -84,6 +84,8 @@ class UncommittedSuffix:
         applies to, and an answer is kept without its body."""
         if op.kind == _TOUCH and op.key in self._ops:
             return self._ops[op.key][0]._replace(expires=op.expires)
+        if op.kind == _COPY:
+            return op._replace(kind=_PUT)
         return op._replace(value=b"") if op.kind == _ANSWER else op
 
     def mark_replicated(self, source: str, position: int) -> None:
@@ -175,7 +177,11 @@ class UncommittedSuffix:
 
     def _has(self, op: Op) -> bool:
         """Whether this is a put of the very version that is remembered for its key."""
-        return op.kind == _PUT and op.key in self._ops and self._ops[op.key][0][:4] == op[:4]
+        return (
+            op.kind in (_PUT, _COPY)
+            and op.key in self._ops
+            and (self._ops[op.key][0][:4] == (_PUT, *op[1:4]))
+        )
 
     def slots_of_divergent_writes(self) -> set[int]:
         return {op.slot for op, changeset in self._ops.values() if not changeset}

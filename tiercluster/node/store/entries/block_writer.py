@@ -75,16 +75,25 @@ class BlockWriter:
         is_due = disk.size_bytes > disk.target_bytes if disk.size_bytes else disk.has_leftovers
         if not is_due or disk.waits_for_hand or self._is_trimming:
             return
-        if COLD not in store.tier_health.writable or now < self._pause_until:
-            return
-        self._is_trimming = True
+        if COLD in store.tier_health.writable and now >= self._pause_until:
+            self._trim(max(disk.size_bytes - 1, 0), now)
 
+    def give_way(self, now: float) -> None:
+        """Shrink the log of a tier that is too large for its file system, in service or not. That
+        must not wait for live entries to be moved: there may be no space for them."""
+        disk = self._packed.disk
+        is_due = disk.size_bytes > disk.target_bytes if disk.size_bytes else disk.has_leftovers
+        if is_due and not self._is_trimming and now >= self._pause_until:
+            self._trim(max(disk.target_bytes, disk.size_bytes - disk.excess_bytes), now)
+
+    def _trim(self, max_bytes: int, now: float) -> None:
         def finish(answer: ColdResult, now: float) -> None:
             self._is_trimming = False
             if not isinstance(answer, ColdWritten):
                 self._pause_until = now + PAUSE_S
 
-        trim(store, self._queue, max(disk.size_bytes - 1, 0), now, finish)
+        self._is_trimming = True
+        trim(self._store, self._queue, min(max_bytes, self._packed.disk.size_bytes), now, finish)
 
     def _leaving(self) -> Iterator[tuple[int, bytes, Blocks]]:
         leaving = self._packed.leaving

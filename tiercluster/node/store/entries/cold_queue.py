@@ -26,6 +26,7 @@ from tiercluster.node.common.cold_messages import (
     ColdFailed,
     ColdOpening,
     ColdRead,
+    ColdSpace,
     ColdStarted,
     ColdWrite,
     ColdWritten,
@@ -214,7 +215,7 @@ class ColdQueue:
                 self._tier_health.trip(COLD, failure, now)
             case ColdFailed(token, failure):
                 self._end(token, failure, now)
-            case ColdStarted() | ColdOpening():
+            case ColdStarted() | ColdOpening() | ColdSpace():
                 pass
             case _:
                 sent = self._in_flight.pop(answer.token, None)

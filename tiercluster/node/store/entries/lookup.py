@@ -21,6 +21,7 @@ from .block_reads import MAX_HELD_BYTES, BlockReads, Reading
 from .cold_queue import TIMEOUT_S
 from .store import (
     FAILED,
+    LACKING,
     LATER,
     OUT,
     EntryStore,
@@ -51,7 +52,8 @@ Listed = Callable[[tuple[list[bytes], int] | None, float], None]
 class Query:
     """``act`` gets the outcome for each key, and the time; its result answers ``origin``. The wait
     for disk and replicas ends at ``until``, and happens at most ``rounds`` times.
-    ``shows_out``: an entry in a tier that is out does not count as absent."""
+    ``shows_out``: an entry in a tier that is out does not count as absent.
+    ``doubts_absence``: the replicas are asked for an absent key even if its slot is complete."""
 
     keys: Keys
     act: Callable[[list[Outcome], float], Answer | None]
@@ -61,6 +63,7 @@ class Query:
     rounds: int = MAX_ROUNDS
     max_bytes: int = MAX_HELD_BYTES
     shows_out: bool = False
+    doubts_absence: bool = False
     fetched: Fetched = field(default_factory=dict)
     from_replicas: ReplicaEntries = field(default_factory=dict)
 
@@ -87,6 +90,8 @@ class Lookup:
         results = [
             find(key, slot, now, fetched, store.unpacked_bytes < most) for key, slot in query.keys
         ]
+        if query.doubts_absence:
+            results = [one or LACKING for one in results]
         unsure = [at for at, one in enumerate(results) if one and type(one) is not Found]
         if unsure and query.rounds and self._fetch(query, results, unsure, now):
             return None

@@ -108,8 +108,7 @@ class PackedEntries:
 
     def mark(self, address: int) -> bool:
         """Note a read of the entry; True if it was read before, or may have been."""
-        if address < 0:
-            self.ledger.note_read(address)
+        if address < 0:  # rows count their own reads: `LedgerTable.note_hits`
             return True
         number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number) or self.leaving.by_number.get(number):

@@ -21,6 +21,9 @@ DENSE_READS = 2048  # in a window; after each so many, the mean gap between two 
 MAX_GAP = 64  # reads, on average
 MAX_SAMPLED = 512  # keys in a window; then the less read half is forgotten
 
+SAMPLED_READS, MAX_SLOW_READS = 512, 8192  # see `RecentReads`
+SHARE_EACH_S, SHARED_KEYS_A_S = 0.1, 1000  # how often they are passed on, and how many at most
+
 _Counts = list[int]  # hits, misses
 
 
@@ -36,6 +39,7 @@ class ReadCounts:
         self._look_at = 0.0
         self._is_crowded = False
         self._hot = HotKeys()
+        self.recent = RecentReads()
 
     def note(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
         """Count the answer to a GET; ``sizes`` are those of `Values`."""
@@ -46,6 +50,8 @@ class ReadCounts:
                 (self._counts.get(prefix) or self._admit(prefix))[size == MISS] += 1
         elif keys:
             self._note_many(keys, sizes)
+        if self.recent.room > 0:
+            self.recent.sample(keys)
         hot = self._hot
         hot.skip -= len(keys)
         if hot.skip < 0:
@@ -138,3 +144,36 @@ class HotKeys:
         """Keys with their reads a second, the most read first."""
         seconds = max(now - min(self._began, default=now), 1.0)
         return [(key, n / seconds) for key, n in (self._before + self._window).most_common()]
+
+
+class RecentReads:
+    """The keys that were read since the last `pop`, for the ranking of a full disk. Reads from
+    memory are too quick to be counted all, so they are sampled. ``room``: in that sample."""
+
+    def __init__(self) -> None:
+        self.room = SAMPLED_READS
+        self._sampled: list[bytes] = []
+        self._slow: list[bytes] = []
+        self._due = 0.0
+
+    def sample(self, keys: Sequence[bytes]) -> None:
+        self._sampled += keys[: self.room]
+        self.room -= len(keys)
+
+    def note_slow(self, key: bytes) -> None:
+        """The key was read from a disk or a replica."""
+        if len(self._slow) < MAX_SLOW_READS:
+            self._slow.append(key)
+
+    def is_due(self, now: float) -> bool:
+        has_any = bool(self._sampled or self._slow)
+        return (has_any and now >= self._due) or len(self._slow) >= SAMPLED_READS
+
+    def pop(self, now: float, is_wanted: bool) -> Counter[bytes]:
+        """How often each key was read. Unless the counts are wanted, they are just forgotten."""
+        sampled, slow = self._sampled, self._slow[:SAMPLED_READS]
+        del self._slow[:SAMPLED_READS]
+        self._sampled, self.room = [], SAMPLED_READS
+        counts = Counter(sampled) | Counter(slow) if is_wanted else Counter[bytes]()
+        self._due = now + max(SHARE_EACH_S, len(counts) / SHARED_KEYS_A_S)
+        return counts

@@ -25,7 +25,7 @@ from tiercluster.node.store.parts.table import PartTable
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
 from tiercluster.node.store.tiers.eviction import MAX_FREQ
 from tiercluster.node.store.tiers.hot import HotTier
-from tiercluster.values.serialization import PERSISTENT
+from tiercluster.values.serialization import COST, PERSISTENT
 
 from .accounts import Accounts
 from .clears import Clears
@@ -201,7 +201,7 @@ class EntryStore:
     def is_all_in_hot(self) -> bool:
         """Whether a key that `read_hot` misses is absent."""
         is_hot_well = self.tier_health.live[HOT] != NOT_LIVE and not self.hot.faults.is_on
-        may_lack = self.completeness.incomplete or self.completeness.oversized
+        may_lack = self.completeness.incomplete or self.completeness.thinned
         in_ledger = self.ledger.is_used and (self.ledger.unloaded or self.ledger.count)
         return is_hot_well and not (self.packed.index.count or may_lack or in_ledger)
 
@@ -330,6 +330,14 @@ class EntryStore:
         row = self.packed.index.find(key, slot) or self.ledger.find(key, slot)
         return row is not None and UNCHECKED < row[1] <= now
 
+    def note_read_elsewhere(self, key: bytes, slot: int, hits: int) -> None:
+        """The key was read at its owner, which has seen so many hits. A full disk is to keep it
+        here, too; hot is for the entries that clients read at this node."""
+        if self.ledger.is_used and self.ledger.find(key, slot):
+            self.ledger.note_hits(key, slot, hits, is_read=True)
+        elif found := self.packed.index.find(key, slot):
+            self.packed.mark(found[0])
+
     def count(self, place: int) -> int:
         """How many entries a tier has."""
         return self.directory.count if place == HOT else self.packed.count(place)
@@ -407,6 +415,8 @@ class EntryStore:
             if flags[at] >= PERSISTENT:
                 record = Record(key, versions[at], flags[at], values[at])
                 ledger.keep(record, slot, expiries[at], is_in_hot=True)
+            elif flags[at] & COST and not is_promotion:
+                hot.policy.hit(row)  # so a full disk admits it
         if self.accounts:
             self._charge_hot(batch, is_promotion)
         return None
@@ -454,14 +464,34 @@ class EntryStore:
             self.left[reason] += count
             self.completeness.lose(self.directory.kept if slots is None else slots)
 
-    def note_evicted(self, count: int, now: float) -> None:
-        """The disk has evicted live entries. If it has shrunk or is out, that is a loss: the other
-        holders still have them, so a miss must ask those. A backfill now would only evict more."""
-        if self.tier_health.tiers[COLD].is_readable and not self.packed.disk.is_shrunk:
-            self.left["evicted"] += count
-        elif count:
+    def note_evicted(self, count: int, now: float, slots: Iterable[int] | None = None) -> None:
+        """The disk has evicted live entries of these slots, or of any (None). If it is short of
+        space, the other holders still have them, so a miss must ask those. If it has shrunk or is
+        out, that is a loss, too. A backfill now would only evict more."""
+        if not count:
+            return
+        slots = self.directory.kept if slots is None else slots
+        if self.packed.disk.is_shrunk or not self.tier_health.tiers[COLD].is_readable:
             self.left["tier_lost"] += count
-            self.completeness.postpone(self.directory.kept, now + SHRUNK_S)
+            self.completeness.postpone(slots, now + SHRUNK_S)
+            return
+        self.left["evicted"] += count
+        if self.packed.disk.is_short:
+            self.completeness.thin(slots)
+
+    def note_space(self, size_bytes: int) -> None:
+        """See `ColdTier.note_space`. A disk that has room again gets back what it has evicted."""
+        disk = self.packed.disk
+        was_short = disk.is_short
+        disk.note_space(size_bytes)
+        if was_short and not disk.is_short and self.completeness.thinned:
+            self.completeness.lose(self.completeness.thinned.keys() & self.directory.kept)
+
+    @property
+    def gives_way(self) -> bool:
+        """Whether the disk evicts as soon as others fill its file system. A local node has the only
+        copies, and the space may come back, so it waits until it has something to write."""
+        return not self.waits_for_ledger or COLD not in self.tier_health.writable
 
     def drop(self, slot: int, now: float) -> None:
         """No tier took an entry of this slot. A backfill would only bring it here to be dropped."""
@@ -471,7 +501,7 @@ class EntryStore:
     def drop_oversized(self, slot: int) -> None:
         """An entry of this slot is too large for this node, so waiting for it would never end."""
         self.left["dropped_too_large"] += 1
-        self.completeness.note_oversized(slot)
+        self.completeness.thin((slot,))
 
     def discard(self, slot: int, address: int) -> None:
         """Give up a packed entry that cannot be read."""
@@ -569,6 +599,11 @@ class Directory:
         if row := self.rows[slot].get(key):
             self._hot.policy.hit(row)
 
+    def was_read(self, key: bytes, slot: int) -> bool:
+        """Whether the key's entry is here, and has been read."""
+        row, policy = self.rows[slot].get(key, 0), self._hot.policy
+        return row > 0 and (policy.freq[row] > 0 or not policy.is_new(row))
+
     def remove(self, key: bytes, slot: int) -> None:
         if row := self.rows[slot].pop(key, 0):
             if self._hot.flags[row] >= PERSISTENT:
@@ -589,9 +624,9 @@ class Completeness:
     which a backfill would not make them complete. ``backfillable``: slots in which one is of use
     all the same, as they lack more than what no tier took; each with the number of that loss.
 
-    ``oversized``: slots that lack an entry too large for this node, with the number of that loss.
-    They count as complete, so that no backfill or handover waits for the entry. But another holder
-    may have it, so a miss there still asks the replicas."""
+    ``thinned``: slots that lack an entry for which the disk is too small, with the number of that
+    loss. They count as complete, so that no backfill or handover waits for the entry. But another
+    holder may have it, so a miss there still asks the replicas."""
 
     def __init__(self) -> None:
         self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
@@ -599,7 +634,7 @@ class Completeness:
         self.incomplete: set[int] = set()
         self.postponed: dict[int, float] = {}
         self.backfillable: dict[int, int] = {}
-        self.oversized: dict[int, int] = {}
+        self.thinned: dict[int, int] = {}
         self._written_off: set[int] = set()
         self.never_complete: set[int] = set()  # since this node began to keep them
         self.ticket = 0
@@ -613,13 +648,14 @@ class Completeness:
         """These slots lack entries for which no tier has room."""
         self.postponed |= dict.fromkeys(self._note(slots, GONE), until)
 
-    def note_oversized(self, slot: int) -> None:
+    def thin(self, slots: Iterable[int]) -> None:
+        """These slots lack entries that this node has no room for, and is not going to have."""
         self.ticket += 1
-        self.oversized[slot] = self.ticket
+        self.thinned |= dict.fromkeys(slots, self.ticket)
 
     def may_lack(self, slot: int) -> bool:
         """Whether another holder may have entries of the slot that this node has not."""
-        return slot in self.incomplete or slot in self.oversized
+        return slot in self.incomplete or slot in self.thinned
 
     def _note(self, slots: Iterable[int], place: int) -> dict[int, int]:
         self.ticket += 1
@@ -647,9 +683,9 @@ class Completeness:
     def complete(self, slots: Iterable[int], ticket: int | None = None) -> None:
         """Make up for the losses in these slots: all, or those up to ``ticket``."""
         slots = set(slots)
-        for slot in self.oversized.keys() & slots:
-            if ticket is None or self.oversized[slot] <= ticket:
-                del self.oversized[slot]
+        for slot in self.thinned.keys() & slots:
+            if ticket is None or self.thinned[slot] <= ticket:
+                del self.thinned[slot]
         for slot in self.incomplete & slots:
             newest = max(losses.get(slot, 0) for losses in self._losses.values())
             # 1. A backfill of this slot begins, and brings x.

@@ -263,8 +263,8 @@ class Tiering:
 
     def _leave_out(self, entry: Entry, slot: int, now: float) -> None:
         """Evict an entry that was not admitted. Only the owner sees reads, so only it decides,
-        unless its disk has shrunk: that is no reason to take the entry from healthy replicas."""
-        store, is_sick = self._store, self._replicas.is_on and self._packed.disk.is_shrunk
+        unless its disk is short of space: that is no reason to take it from healthy replicas."""
+        store, is_sick = self._store, self._replicas.is_on and self._packed.disk.is_short
         may_leave = store.directory.owned[slot] and not (is_sick or entry.flags & PERSISTENT)
         if not (may_leave and store.is_visible(entry.key, slot, now)):
             self.demote(entry, slot, now)
@@ -440,6 +440,8 @@ class SecondChance:
         disk = self._disk
         is_calm = self._writer.is_idle and not (self._is_reading or self._store.packed.unreleased)
         disk.fit(is_calm)
+        if disk.excess_bytes > 0 and self._store.gives_way and not self._store.is_sealed:
+            self._writer.give_way(now)
         if is_calm and disk.is_shared and not self._store.is_sealed:
             self._writer.make_way_for_files(now)
         if disk.due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:

@@ -241,6 +241,8 @@ class Verbs:
             self._store.parts.note_entry_read(key, one.flags, one.value, now)
         if one.place == COLD:
             self._cold_bytes += len(one.value)
+        if one.place >= COLD:
+            self.reads.recent.note_slow(key)
         if one.place == HOT:
             self._store.directory.hit(key, slot)
         elif retention.note_hit(key, one) and self._tiering.promoted < max_promoted:
@@ -327,7 +329,7 @@ class Verbs:
             return DISK_BEHIND
         if args.mode == _SET:
             batch = self._batch_of(args, slots, body, now)
-            return self._write(batch, _stored, origin, now, args.is_costly)
+            return self._write(batch, _stored, origin, now)
         claims = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
         moves_up = claims and len(slots) == 1  # the values of a whole batch might not fit in memory
 
@@ -379,25 +381,19 @@ class Verbs:
 
         if not allowed:
             return answer(())
-        return self._write(batch.select(allowed), answer, origin, now, args.is_costly)
+        return self._write(batch.select(allowed), answer, origin, now)
 
     # --- what all writes share --------------------------------------------------------------------
 
-    def _write(
-        self, batch: Batch, answer: Stores, origin: Origin, now: float, is_costly: bool = False
-    ) -> Answer | None:
+    def _write(self, batch: Batch, answer: Stores, origin: Origin, now: float) -> Answer | None:
         """Store and replicate the entries. ``answer`` gets their versions, NOT_STORED for those
-        that found no place. Costly entries count as read once, so a full disk admits them."""
+        that found no place."""
         replication, places, is_full = self._replication, [], False
         idempotency_key = idempotency_key_of(origin, now) if replication.is_on else None
         if len(batch.keys) > ROOM_EACH:
             self._tiering.spend(STORED_US * len(batch.keys))
         for subset in batch.split(ROOM_EACH) if batch.keys else ():
             places += self._put(subset, idempotency_key, now)
-            if is_costly:
-                for key, slot in zip(subset.keys, subset.slots, strict=True):
-                    self._store.directory.hit(key, slot)
-                    self._store.ledger.note_costly(key, slot)
             is_full = self._tiering.make_room(now)
         if is_full or replication.is_pressed or GONE in places or COLD in places:
             return self._answer_after_disks(batch, places, answer, origin, now)

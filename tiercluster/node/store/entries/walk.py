@@ -142,7 +142,7 @@ class Walk:
         def arrived(now: float) -> None:
             mine = self._own_keys(listing, everywhere or not listing.prefix, now)
             incomplete.update(completeness.lost_since(ticket))
-            lacking = incomplete | completeness.oversized.keys()
+            lacking = incomplete | completeness.thinned.keys()
             doubtful = [
                 slot
                 for slot in (listing.slots if everywhere or lacking else ())

@@ -12,22 +12,25 @@ from typing import NamedTuple
 
 ROW_BITS = 40
 ROW_MASK = (1 << ROW_BITS) - 1
+WORTH_BITS = 17  # below a row's number, in `worths.py`
 CHECKED_BYTES = 8192  # the version of a value this large is in memory, for `replication/check.py`
 
-Removed = Sequence[tuple[int, int]]  # the id and the word of each row
-PartRow = tuple[bytes, float, int, float]  # see `PartTable.row_of`
+Removed = Sequence[tuple[int, int, bytes]]  # the id, the word and the key of each row
+PartRow = tuple[bytes, float, int, float, int]  # see `PartTable.row_of`
 
 
 class Put(NamedTuple):
-    """A new row. ``word``, ``check`` and ``size`` are as in `packed_index`. ``lives``: for how many
-    turnovers of a full ledger the row stays without being read."""
+    """A new row. ``word``, ``check`` and ``size`` are as in `packed_index`. ``worth`` is as in
+    `worths`, and ``stamp`` and ``priority`` are as in `ranking`."""
 
     id: int
     word: int
     check: int
     size: int
     expires: float
-    lives: int
+    worth: int
+    stamp: int
+    priority: float
     key: bytes
     version: int
     flags: int
@@ -45,10 +48,13 @@ class Commit(NamedTuple):
         gaps: Slots whose rows from earlier commits become unchecked.
         expiries: By id, a new expiry, which also ends the unchecked state; None deletes the row.
         parts: By file name, the part and whether its file is synced; None if it has gone.
-        read: The ids of the rows that were read since the last commit.
+        read: By id, the worth and the priority of the rows that were read since the last commit.
         spared: Slots whose unchecked rows must stay.
         expired_before: Rows that expired by then may be removed.
         max_bytes: Rows are evicted to stay within this size.
+        evicts_below: But only those below this `Rank`: that of the next part to go.
+        oldest_newcomer: The rows with a lower stamp are newcomers no longer.
+        ranking: The ``clock``, ``written`` and ``newest`` of the `Ranking`.
         is_retry: The last commit was not answered, so the result must name its removals, too.
     """
 
@@ -60,10 +66,13 @@ class Commit(NamedTuple):
     puts: Sequence[Put]
     expiries: Mapping[int, float | None]
     parts: Mapping[str, tuple[PartRow, bool] | None]
-    read: Sequence[int]
+    read: Mapping[int, tuple[int, float]]
     spared: Sequence[int]
     expired_before: float
     max_bytes: int
+    evicts_below: Sequence[float]
+    oldest_newcomer: int
+    ranking: tuple[float, int, float]
     is_retry: bool = False
 
 
@@ -74,6 +83,8 @@ class Committed(NamedTuple):
         swept: The expired and unchecked rows that were removed.
         gaps: The slots that may still have unchecked rows.
         earliest: The first expiry of any row.
+        lowest: The `Rank` of the next row to evict.
+        clock: That of the `Ranking`, after the evictions.
     """
 
     evicted: Removed
@@ -81,17 +92,20 @@ class Committed(NamedTuple):
     gaps: Sequence[int]
     earliest: float
     size_bytes: int
+    lowest: Sequence[float]
+    clock: float
 
 
 class SlotRows(NamedTuple):
     """The index of one slot. ``columns``: the bytes of the arrays of a `packed_index.Leaf`.
     ``versions``: of the large rows, by id. ``replaced``: the ids of the rows that are left out,
-    because their keys have newer ones."""
+    because their keys have newer ones. ``worths``: the bytes of an array of `RowWorths`."""
 
     slot: int
     columns: Sequence[bytes]
     versions: Mapping[int, int]
     replaced: Sequence[int]
+    worths: bytes
 
 
 class FoundLedger(NamedTuple):
@@ -102,6 +116,8 @@ class FoundLedger(NamedTuple):
         last_row: The highest number that a row has had.
         processes: The one that wrote the header, and those that have opened the ledger since.
         parts: The recorded parts whose files are complete.
+        ranking: The ``clock`` and ``written`` of the `Ranking`.
+        lowest: As in the last `Committed`.
     """
 
     commit: int
@@ -110,3 +126,5 @@ class FoundLedger(NamedTuple):
     header: bytes
     processes: Sequence[str]
     parts: Sequence[PartRow]
+    ranking: tuple[float, int]
+    lowest: Sequence[float]

@@ -26,20 +26,21 @@ from tiercluster.node.store.entries.key_hashes import ALL_WORDS, KeyHashes
 from tiercluster.node.store.entries.packed_index import Leaf, PackedIndex, size_of
 from tiercluster.node.store.tiers.cold import ColdTier
 from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
+from tiercluster.node.store.tiers.ranking import LAST, Rank
 from tiercluster.node.store.tiers.warm import Numbers
-from tiercluster.values.keys import TAGS_MARK
 from tiercluster.values.serialization import is_manifest
 
 from .batches import CHECKED_BYTES, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
+from .worths import ROW_BYTES, RowWorths, gain_in, hits_in, with_hits, worth_of
 
 MAX_PENDING_BYTES = 16 * 2**20  # further entries are displaced
 MAX_LAG_BYTES = MAX_PENDING_BYTES // 4  # above this, writers of new keys and backfills wait
 MAX_DISPLACED = 2**20  # keys; further entries are not persistent until they leave hot
 MAX_DEFERRED = 2**18  # keys; then the slots that are not read back yet are given up
-MAX_READ = 8192  # rows whose reads wait for the next commit; further reads do not count
+MAX_READ = 8192  # rows whose reads wait for the next commit; further ones keep their priorities
 PUT_BYTES = 400  # of memory for a pending entry, beside its key and value
+STAMPED_BYTES = 120  # of the disk for a row, beside its key and value
 KEY_BYTES = 110  # of memory for a copy, a displaced key or a version
-PLAIN_LIVES, COSTLY_LIVES, POINTER_LIVES = 1, 8, 64  # pointers: manifests, and tokens of tags
 
 # The last bits of a row's number say how large it is at most: 512 B, 2 KiB, and so on to 8 MiB.
 _SIZE_BITS, _SMALLEST_BITS = 3, 9
@@ -97,6 +98,7 @@ class LedgerTable:
         gaps: The slots whose rows become unchecked.
         hidden_in: The last commit that ends rows which were given up with their keys unknown.
         pending: By id, the rows that the disk may lack.
+        read: By id, the worth and the priority that a read has given a row on the disk.
         deferred: By slot and key, a new expiry, or None for any other change.
         wanted: The unloaded slots for which requests wait.
         former: What a ledger may hold that was given up, until the map says that it is void.
@@ -123,11 +125,13 @@ class LedgerTable:
         self.gaps: dict[int, int] = {}
         self.deferred = defaultdict[int, dict[bytes, float | None]](dict)
         self.wanted: set[int] = set()
-        self.read: set[int] = set()
+        self.read: dict[int, tuple[int, float]] = {}
+        self.worths = RowWorths(self._disk.ranking)
         self.versions: dict[int, int] = {}  # of the large rows, by id
         self._copies = defaultdict[int, dict[int, bytes]](dict)  # by slot and id, the key
-        self.pending_bytes = self._copy_count = self._deferred_count = self._found_count = 0
-        self._disk.ledger_bytes = 0
+        self._copy_count = self._deferred_count = self._found_count = 0
+        self._disk.ledger_bytes = self._disk.pending_bytes = 0
+        self._disk.ranking.lowest_row = LAST
 
     def adopt(self, found: FoundLedger, count: int, shift_s: float) -> None:
         """Take over an earlier process's ledger of about so many rows."""
@@ -137,6 +141,10 @@ class LedgerTable:
         self.hidden_in = 0  # its commits have other numbers
         self.unloaded.update(range(SLOTS))
         self._disk.restored()
+        ranking, (clock, written) = self._disk.ranking, found.ranking
+        ranking.age(clock)
+        ranking.written = max(ranking.written, written)
+        ranking.lowest_row = Rank(*found.lowest)
 
     def abandon(self) -> None:
         """Give up the ledger, because its disk was emptied or is no longer trusted."""
@@ -147,6 +155,10 @@ class LedgerTable:
             self.former, self.is_open = self.former or self._rows, False
             self.lifetime, self.hidden_in = self.lifetime + 1, self.commit
             self._begin()
+
+    @property
+    def pending_bytes(self) -> int:
+        return self._disk.pending_bytes
 
     @property
     def row_count(self) -> int:
@@ -162,7 +174,7 @@ class LedgerTable:
     def size_bytes(self) -> int:
         """Of memory, without the pending entries."""
         keys = self._copy_count + len(self.displaced) + len(self.versions)
-        return self.index.size_bytes + keys * KEY_BYTES
+        return self.index.size_bytes + self.index.count * ROW_BYTES + keys * KEY_BYTES
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -189,9 +201,26 @@ class LedgerTable:
     def pending_record(self, address: int) -> Record:
         return Record(*self.pending[id_at(address)][-4:])
 
-    def note_read(self, address: int) -> None:
-        if len(self.read) < MAX_READ:
-            self.read.add(id_at(address))
+    def worth(self, key: bytes, slot: int) -> int:
+        """That of the key's row, be it visible or not; 0 if it has none."""
+        found = self.find(key, slot)
+        return self.worths.get(found[0]) if found else 0
+
+    def note_hits(self, key: bytes, slot: int, hits: int, is_read: bool = False) -> None:
+        """The key's entry was read so often, here or elsewhere. ``is_read``: one of those reads is
+        new to this node."""
+        id, _ = self.find(key, slot) or (0, 0.0)
+        before = self.worths.get(id)
+        least = hits_in(before) + 1 if is_read else hits_in(before)
+        worth = with_hits(before, max(hits, least))
+        if not before or (worth == before and not is_read):
+            return
+        self.worths.change(id, worth)
+        priority = self._disk.ranking.clock + gain_in(worth, self._hashes.word_of(key))
+        if put := self.pending.get(id):
+            self.pending[id] = put._replace(worth=worth, priority=priority)
+        if id & ROW_MASK <= self.last_sent and (id in self.read or len(self.read) < MAX_READ):
+            self.read[id] = worth, priority
 
     # --- new entries ------------------------------------------------------------------------------
 
@@ -223,21 +252,18 @@ class LedgerTable:
         size = min(max(size_bytes.bit_length() - _SMALLEST_BITS + 1, 0) // 2, _SIZE_MASK)
         kind = _MANIFEST_BIT if is_manifest(value, flags) else 0
         self.last_row = number = (self.last_row | _MANIFEST_BIT | _SIZE_MASK) + 1 | kind | size
-        id, is_pointer = slot << ROW_BITS | number, key.startswith(TAGS_MARK, 1)
-        lives = POINTER_LIVES if is_pointer or is_manifest(value, flags) else PLAIN_LIVES
+        id, worth, disk = slot << ROW_BITS | number, worth_of(record), self._disk
         self.index.put(key, slot, number, expires, size_bytes)
+        self.worths.add(id, worth)
         word, check = self._hashes.word_and_check(key)
         row = id, word, check, size_of(size_bytes), expires - self.index.shift_s
-        self.pending[id] = Put(*row, lives, *record)
-        self.pending_bytes += size_bytes + PUT_BYTES
+        stamp = disk.ranking.stamp(size_bytes + STAMPED_BYTES, size_bytes, disk.limit)
+        disk.ranking.newest = priority = disk.ranking.clock + gain_in(worth, word)
+        self.pending[id] = Put(*row, worth, stamp, priority, *record)
+        disk.pending_bytes += size_bytes + PUT_BYTES
         if len(value) >= CHECKED_BYTES:
             self.versions[id] = version
         return id
-
-    def note_costly(self, key: bytes, slot: int) -> None:
-        """The entry that was just stored took long to compute, so a full ledger keeps it longer."""
-        if (found := self.find(key, slot)) and (put := self.pending.get(found[0])):
-            self.pending[put.id] = put._replace(lives=max(put.lives, COSTLY_LIVES))
 
     def displace(self, key: bytes) -> None:
         if len(self.displaced) < MAX_DISPLACED:
@@ -273,13 +299,14 @@ class LedgerTable:
         self._drop_copy(id)
         self._drop_pending(id)
         self.versions.pop(id, None)
+        self.worths.remove(id)
         if is_sent := id & ROW_MASK <= self.last_sent:
             self.expiries[id] = self.commit, None
         return is_sent
 
     def _drop_pending(self, id: int) -> None:
         if put := self.pending.pop(id, None):
-            self.pending_bytes -= len(put.key) + len(put.value) + PUT_BYTES
+            self._disk.pending_bytes -= len(put.key) + len(put.value) + PUT_BYTES
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
         if self.unloaded or self.former:
@@ -387,6 +414,7 @@ class LedgerTable:
         self.wanted.discard(slot)
         self.index.load(slot, rows.columns)
         self.versions.update(rows.versions)
+        self.worths.load(slot, rows.worths)
         for id in rows.replaced:
             self._release(id)
         if slot in self.gaps:
@@ -397,6 +425,19 @@ class LedgerTable:
                 self.forget(key, slot)
             else:
                 self.retime(key, slot, expires)
+
+    def next_puts(self, max_bytes: int) -> list[Put]:
+        """The pending rows for the next commit: the oldest up to this size, at least one, and all
+        that an earlier commit may have written."""
+        puts = list[Put]()
+        for put in self.pending.values():
+            if max_bytes <= 0 and put.id & ROW_MASK > self.last_sent:
+                self.last_sent = max(self.last_sent, puts[-1].id & ROW_MASK if puts else 0)
+                return puts
+            puts.append(put)
+            max_bytes -= len(put.key) + len(put.value) + PUT_BYTES
+        self.last_sent = self.last_row
+        return puts
 
     def committed(self, number: int) -> None:
         """The commit that was sent last is durable."""
@@ -411,6 +452,7 @@ class LedgerTable:
         """The disk has removed this row. Return its expiry, which is UNCHECKED if the index had no
         such row, and the key of its copy in hot, if any."""
         self.versions.pop(id, None)
+        self.worths.remove(id)
         return self.index.pop(id >> ROW_BITS, word, id & ROW_MASK), self._drop_copy(id)
 
 

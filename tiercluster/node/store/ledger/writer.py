@@ -37,7 +37,6 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
-from tiercluster.node.failover.recovery_table import TRIM_AFTER_S, shrunk_capacity
 from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
 from tiercluster.node.store.entries.cold_queue import (
     SLOWEST_BYTES_PER_S,
@@ -49,11 +48,12 @@ from tiercluster.node.store.entries.cold_queue import (
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.store import GRACE_S, EntryStore, Found, Keys, Unknown
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT
+from tiercluster.node.store.tiers.ranking import LAST, Rank
 from tiercluster.tiermap import TierMap
 from tiercluster.values.serialization import PERSISTENT
 
 from .batches import ROW_BITS, ROW_MASK, Commit, Committed, FoundLedger, SlotRows
-from .table import MAX_LAG_BYTES
+from .table import MAX_LAG_BYTES, MAX_PENDING_BYTES
 
 BATCH_S = 0.2  # between two commits for which nobody waits
 MAX_LAG_S = 0.6  # writers of new keys wait while a commit has been under way for longer
@@ -61,7 +61,7 @@ ROW_S = 0.0005  # added to a commit's deadline for each row
 PAUSE_S = 0.1  # after a failure
 TRIP_FAILURES = 3  # in a row; reads and probes may succeed on a disk whose syncs do not
 SWEEP_S = 5.0  # for which rows that may be removed wait for others
-SHRUNK_S = 300.0  # for which a full file system lowers the ledger's limit
+COMMIT_SHARE = 32  # a commit adds 1 / COMMIT_SHARE of a disk that is short of space
 CLOCK_STEP_S = 0.5  # of the wall clock; a larger one is recorded at once
 MAX_HELD, MAX_HELD_BYTES = 2**14, 64 * 2**20  # answers
 HELD_S = 30.0  # for a request without a deadline
@@ -121,7 +121,8 @@ class _Held:
 
 class LedgerWriter:
     """``header`` makes a header from the time, and returns it after the map that it names; None
-    if this node has held no slots yet. ``is_starting``: whether the disk's fate is still open."""
+    if this node has held no slots yet. ``is_starting``: whether the disk's fate is still open.
+    ``on_evicted`` gets the keys of the live entries that a commit has evicted."""
 
     def __init__(
         self,
@@ -156,7 +157,7 @@ class LedgerWriter:
         self._found_commits = 0, 0
         self._lifetime = -1  # of the table, when the disk last took a commit
         self._claim: TierMap | None = None  # of the newest header that the disk may have
-        self._result = Committed((), (), (), inf, 0)
+        self._result = Committed((), (), (), inf, 0, LAST, 0.0)
         self._held: list[_Held] = []
         self._syncs: list[tuple[Origin, int, float]] = []  # with their commits, and since when
         self._held_bytes = 0
@@ -171,10 +172,7 @@ class LedgerWriter:
         self._sent_at = -inf
         self._pause_until = -inf
         self._fetch_at = -inf
-        self._is_trimming = False
-        self._shrunk_until = -inf
-        self._shrunk_bytes = 0
-        self._full_since = inf
+        self.on_evicted: Callable[[Keys], None] = lambda keys: None
 
     def note_found(self, found: FoundLedger) -> None:
         """Until `adopt`, a cold process that replaces a dead one must keep this ledger."""
@@ -378,7 +376,9 @@ class LedgerWriter:
         if self._is_busy or now < self._pause_until or not is_ours or table.former:
             return
         # No commit leaves while a change is deferred, as its header would vouch for the old row.
-        may_commit = (COLD in health.writable or self._is_trimming) and not table.deferred
+        # A disk that is out because it is full must evict in order to return.
+        must_evict = self._disk.excess_bytes > 0 and self._is_too_large(now)
+        may_commit = (COLD in health.writable or must_evict) and not table.deferred
         may_load = bool(table.unloaded) and health.tiers[COLD].is_readable
         if may_commit and not (may_load and table.wanted) and self._is_commit_due(now):
             self._commit(now)
@@ -401,10 +401,10 @@ class LedgerWriter:
     def _is_commit_due(self, now: float) -> bool:
         table, result = self._table, self._result
         is_awaited = self._held or any(commit > self._durable for _, commit, _ in self._syncs)
-        is_too_large = self._disk.ledger_bytes > self._max_bytes(now) and table.row_count > 0
-        is_behind = table.pending_bytes > MAX_LAG_BYTES or len(table.expiries) > PORTION
+        most_bytes = min(MAX_LAG_BYTES, self._max_put_bytes)
+        is_behind = table.pending_bytes > most_bytes or len(table.expiries) > PORTION
         is_new_map = self._map_version != self._view.version and self._holds_slots
-        if is_awaited or is_too_large or is_behind or is_new_map or self._failures:
+        if is_awaited or is_behind or is_new_map or self._failures or self._is_too_large(now):
             return True
         if now < self._sent_at + BATCH_S and not self._store.is_sealed:
             return False
@@ -428,42 +428,62 @@ class LedgerWriter:
     def _holds_slots(self) -> bool:
         return bool(self._store.directory.kept) and not self._store.is_sealed
 
-    def _max_bytes(self, now: float) -> int:
-        most = self._disk.max_ledger_bytes
-        return min(most, self._shrunk_bytes) if now < self._shrunk_until else most
+    def _max_bytes(self, is_growing: bool) -> int:
+        """What the parts leave of the room for rows and parts."""
+        disk = self._disk
+        if is_growing or disk.wanted_bytes:
+            room_bytes = disk.ranked_room() - disk.wanted_bytes
+        else:
+            room_bytes = disk.kept_room(self._store.gives_way)
+        return max(room_bytes - disk.file_bytes, disk.least_bytes)
 
-    def shrink(self, now: float) -> None:
-        """Evict a tenth, in service or not, because the file system has stayed full."""
-        self._shrunk_bytes = shrunk_capacity(self._disk.ledger_bytes)
-        self._shrunk_until, self._is_trimming = now + SHRUNK_S, self._exists
+    def _is_too_large(self, now: float) -> bool:
+        """Whether something has to go, and that is a row."""
+        lowest = self._disk.ranking.lowest_row
+        if not self._exists or lowest == LAST or self._disk.ledger_bytes <= self._max_bytes(False):
+            return False
+        return lowest <= self._store.parts.lowest(now)
+
+    @property
+    def _max_put_bytes(self) -> int:
+        """SQLite's log needs room for a whole commit, beside the database."""
+        disk = self._disk
+        return disk.limit // COMMIT_SHARE + 1 if disk.is_short else 2 * MAX_PENDING_BYTES
 
     def _commit(self, now: float) -> None:
         table, parts = self._table, self._store.parts
         if not self._exists:
             parts.begin_records(())
+        ranking, puts = self._disk.ranking, table.next_puts(self._max_put_bytes)
+        if len(puts) < len(table.pending):  # a SYNC must wait for a commit that has them all
+            self._syncs = [
+                (origin, 0 if commit == table.commit else commit, since)
+                for origin, commit, since in self._syncs
+            ]
         commit = Commit(
             number=table.commit,
             is_new=not self._exists,
             header=self._next_header(now),
             process=self._token,
             gaps=[*table.gaps],
-            puts=[*table.pending.values()],
+            puts=puts,
             expiries={id: expires for id, (_, expires) in table.expiries.items()},
             parts=parts.records(table.commit),
-            read=[*table.read],
+            read=table.read,
             spared=[*self._store.packed.unchecked],
             expired_before=now - GRACE_S - table.index.shift_s,
-            max_bytes=self._max_bytes(now),
+            max_bytes=self._max_bytes(is_growing=bool(puts)),
+            evicts_below=parts.lowest(now),
+            oldest_newcomer=ranking.oldest_newcomer(self._disk.limit, self._disk.wanted_bytes),
+            ranking=(ranking.clock, ranking.written, ranking.newest),
             is_retry=table.commit > self._durable + 1,
         )
         table.commit += 1
-        table.last_sent = table.last_row
-        table.read = set()
+        table.read = {}
         table.is_evicting = self._disk.ledger_bytes + table.pending_bytes > commit.max_bytes
         self._sent_at = now
         self._offset_s = self._wall.offset_s
-        self._is_trimming = False
-        rows, data = len(commit.puts) + len(commit.expiries), cbor2.dumps(commit)
+        rows, data = len(puts) + len(commit.expiries) + len(commit.read), cbor2.dumps(commit)
         more_s = rows * ROW_S + len(data) / SLOWEST_BYTES_PER_S
         self._send(partial(ColdCommit, data=data), commit.number, now, more_s)
 
@@ -519,10 +539,6 @@ class LedgerWriter:
             self._store.tier_health.trip(COLD, failure, now)
         else:
             self._recovery.failed(COLD, failure, now, operation)
-        if failure.kind is FailureKind.NO_SPACE:
-            self._full_since = min(self._full_since, now)
-            if now > self._full_since + TRIM_AFTER_S:
-                self.shrink(now)
 
     def _committed(self, number: int, result: Committed, now: float) -> None:
         store, table = self._store, self._table
@@ -530,33 +546,36 @@ class LedgerWriter:
         self._lifetime = table.lifetime
         self.commits += 1
         self._failures = 0
-        self._full_since = inf
         self._result = result._replace(evicted=(), swept=())
         self._disk.ledger_bytes = result.size_bytes
         self._recovery.succeeded(COLD, True, now)
         table.committed(number)
         store.parts.recorded(number)
-        for id, word in result.evicted:
-            self._evicted(id >> ROW_BITS, *table.removed(id, word), now)
-        for id, word in result.swept:
+        self._disk.ranking.age(result.clock)
+        self._disk.ranking.lowest_row = Rank(*result.lowest)
+        self.on_evicted([key for row in result.evicted for key in self._evicted(*row, now)])
+        for id, word, _ in result.swept:
             if table.removed(id, word)[0] > now:  # a check has confirmed it meanwhile
                 store.completeness.lose((id >> ROW_BITS,))
 
-    def _evicted(self, slot: int, expires: float, copied: bytes, now: float) -> None:
-        """The disk knows nothing of reads in hot, so an entry that had any gets a new row."""
-        store, policy = self._store, self._store.hot.policy
+    def _evicted(self, id: int, word: int, key: bytes, now: float) -> Keys:
+        """Take note of an evicted row. Return its key, if this node has lost a live entry with it.
+        A disk that is short of space takes nothing from hot, and an entry that is being read there
+        gets a new row."""
+        store, policy, slot = self._store, self._store.hot.policy, id >> ROW_BITS
+        expires, copied = self._table.removed(id, word)
         row = store.directory.rows[slot].get(copied, 0)
-        is_shrunk = now < self._shrunk_until  # a sick disk takes nothing from hot, or from replicas
-        if is_shrunk and row:
+        if row and self._disk.is_short:
             self._table.counts["not_persisted"] += 1
-        elif is_shrunk and expires > now:
-            store.drop(slot, now)
         elif row and policy.freq[row]:
             policy.freq[row] = 0
             self._table.displace(copied)
-        else:
+        elif expires > now or row:
             store.directory.remove(copied, slot)
-            store.left["evicted"] += expires > now
+            store.note_evicted(1, now, (slot,))
+            is_intact = bool(key) and store.hashes.word_of(key) == word and slot_of(key) == slot
+            return [(key, slot)] if is_intact and expires > now else []
+        return []
 
     # --- displaced entries ------------------------------------------------------------------------
 

@@ -9,8 +9,8 @@ one mechanism, and a node without parts sends nothing. A node or disk leaves onl
 parts is on a member that stays (`sole_parts`). A disk that is drained alone also waits for its
 stand-ins.
 
-A second copy takes only free room: evicting for it would turn the loss of a node into the loss of
-values. The last copy of a part is worth as much as a new write.
+The most valuable parts go first. `second_copies` says what they may evict; the last copy of a part
+is worth as much as a new write.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from tiercluster.node.common.cold_messages import ColdMovePart
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.stand_in_rate import STAND_IN_PART_BYTES_PER_S, StandInRate
+from tiercluster.node.store.second_copies import SecondCopies
 
 from .files import PartFiles
 from .table import HeldPart, LargeValue, PartTable
@@ -69,9 +70,11 @@ class Replicator:
         files: PartFiles,
         peers: PeerRequests,
         usual_holders: UsualHolders,
+        rule: SecondCopies,
     ) -> None:
         self._view, self._table, self._files, self._peers = view, table, files, peers
         self._usual_holders = usual_holders
+        self._rule = rule
         self._task, self._round_at = Task(), 0.0
         self._copiers = [Task() for _ in range(MAX_COPIES)]
         self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}
@@ -149,7 +152,7 @@ class Replicator:
     def _start_over(self) -> None:
         """Verify all parts again. Those that are still unverified stay ahead, or frequent changes
         would keep the last ones from their turn."""
-        self._awaited, self._unmarked = (), [*reversed(self._table.held.values())]
+        self._awaited, self._unmarked = (), self._table.held_by_worth()
         self._mark_some()
         self._to_copy, self._full, self._stranded, self._round_at = {}, {}, set(), 0.0
 
@@ -275,20 +278,22 @@ class Replicator:
         """Order the copies that the part lacks. True if nothing more is to be done for it here."""
         part, targets = held.part, self._targets(held, placement, states)
         lacking = [node for node in targets if states[node, part] != PartState.STORED]
-        if self._is_leaving and lacking == targets:
+        is_last = self._is_leaving and lacking == targets
+        if is_last:
             if not targets:
                 self._stranded.add(held)
-            lacking, evicts = lacking[:1], Evicts.ALWAYS
+            lacking = lacking[:1]
         elif self._is_leaving and not self._awaits_stand_ins:
             return True  # one copy that stays is enough: its node makes the others
         else:
             is_replaced = not lacking and len(targets) >= placement.map.copies
             if is_replaced and self._is_surplus(part, placement):
                 self._table.remove(held)
-            lacking, evicts = [n for n in lacking if not self._is_put_off(n, part)], Evicts.NEVER
+            lacking = [node for node in lacking if not self._is_put_off(node, part)]
         for node in lacking if self._files.is_readable else ():
             if states[node, part] in (PartState.ABSENT, PartState.ARRIVING):
-                self._to_copy[node, held] = evicts
+                second = self._rule.evicts(node, slot_of_part(part), self._task.now)
+                self._to_copy[node, held] = Evicts.ALWAYS if is_last else second
         return not lacking
 
     def _is_surplus(self, part: Part, placement: Placement) -> bool:
@@ -335,10 +340,11 @@ class Replicator:
         if held not in self._table:
             return PartState.ABSENT
         packed, size_bytes = held.part.pack(), held.part.size_bytes
-        cost = self._table.values[held.part.id].cost
+        value = self._table.values[held.part.id]
+        hits = min(value.hits, MAX_SENT_HITS)
 
         def write(start: int, end: int, via: Via, body: bytes = b"") -> Steps[PartMoved]:
-            fields = MovePart(packed, start, end, via, True, evicts, cost)
+            fields = MovePart(packed, start, end, via, True, evicts, value.cost, 0, hits)
             (reply,) = yield [ask(self._peers, node, Kind.MOVE_PART, fields, body)]
             answer = reply.fields if reply else None
             if not isinstance(answer, PartMoved):

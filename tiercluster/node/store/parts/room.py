@@ -2,7 +2,8 @@
 
 1. values that have ended: those known as such, then those that the collector finds at once
 2. the log's dead bytes, and what it has beyond its share (`ColdTier.log_share`)
-3. live values, by their priority (`table.py`); the other members are told, and drop them too
+3. live values and rows of the ledger, by their ranks. The other members are told of the values, and
+   drop them too, unless they have better to give up (`ColdTier.follows`).
 
 A value that is being written is spared, unless there is no other way and its writer has reserved
 more than the one that asks (`node/access/shares.py`).
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable
+from itertools import takewhile
 from math import inf
 from operator import attrgetter
 
@@ -31,6 +33,7 @@ from tiercluster.node.common.effects import Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
+from tiercluster.node.store.tiers.ranking import LAST, MUCH_LESS, Rank
 
 from .collector import Collector
 from .replicator import Replicator
@@ -69,26 +72,27 @@ class Room:
 
     @property
     def is_idle(self) -> bool:
-        """False while a part waits for the log to shrink, or the log for parts to go."""
+        """False while a part waits for the log or the ledger, or those for parts to go."""
         return not self._disk.wanted_bytes and None not in self._waiting
 
     def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
         """READY if the part fits now; otherwise why not."""
         disk, needed = self._disk, room_for(part)
         disk.fit(is_calm=False, more_bytes=needed)
-        max_bytes = disk.capacity - disk.log_share(value.size_bytes + needed) - needed
-        if value.size_bytes > max_bytes:
+        room_bytes = disk.ranked_room(value.size_bytes + needed) - needed
+        if value.size_bytes > room_bytes - min(disk.ledger_bytes, disk.least_bytes):
             return PartState.NO_ROOM
         account = self._store.accounts.get(value.namespace)
         if account and (refusal := self._make_in_share(account, value, part, evicts, now)):
             return refusal
+        max_bytes = room_bytes - disk.ledger_bytes
         if not self._remove_ended(max_bytes):
             if not self._has_waited(part, now):
                 return PartState.BUSY
             if refusal := self._evict_for(value, needed, max_bytes, evicts, now):
                 return refusal
-        if disk.used_bytes + needed > disk.capacity:  # the log has to shrink first
-            disk.want(needed, value.size_bytes + needed)
+        if disk.file_bytes > max_bytes or disk.used_bytes + needed > disk.limit:
+            disk.want(needed, value.size_bytes + needed)  # the ledger or the log must shrink first
             self._wanted_until = now + POLL_S
             return PartState.BUSY
         self._waiting.pop(part, None)
@@ -96,26 +100,34 @@ class Room:
         return PartState.READY
 
     def tick(self, now: float) -> None:
-        """Give way to a log that has grown within its share, or to a limit that has sunk."""
+        """Give way to a log that has grown within its share, to rows that rank higher, or to a
+        limit that has sunk."""
         disk = self._disk
         if now >= self._wanted_until:
             disk.want(0, 0)
-        # A local node has the only copies, and its file system may be full for just a moment.
-        capacity = max(disk.capacity, self._full_bytes * self._store.waits_for_ledger)
-        if disk.used_bytes <= capacity:
+        max_bytes = disk.kept_room(self._store.gives_way) - disk.ledger_bytes
+        is_urgent = disk.is_short or self._store.is_sealed
+        if self._remove_ended(max_bytes) or not self._table.values:
             self._waiting.pop(None, None)
-            return
-        max_bytes = capacity - min(disk.size_bytes + disk.ledger_bytes, disk.log_share())
-        is_urgent = disk.is_shrunk or self._store.is_sealed
-        if self._remove_ended(max_bytes) or is_urgent or self._has_waited(None, now):
-            self._waiting.pop(None, None)
-            self.shrink(max_bytes, now)
+        elif is_urgent or self._has_waited(None, now):
+            victims = self._table.victims(disk.file_bytes - max_bytes, now)
+            self._evict_ranked(self._below(self._lowest_row, victims))
+
+    @property
+    def _lowest_row(self) -> Rank:
+        """A disk that is out evicts rows only for lack of space."""
+        may_evict = self._store.ledger.is_open or self._disk.excess_bytes > 0
+        return self._disk.lowest_row if may_evict else LAST
+
+    @staticmethod
+    def _below(rank: Rank, values: list[LargeValue]) -> list[LargeValue]:
+        return [*takewhile(lambda value: value.rank < rank, values)]
 
     def lend(self, max_bytes: int) -> None:
         """`ColdTier.lend`, but a loan that parts still need ends only when they have moved. The
         supervisor goes by the map, which changes as soon as the entries have."""
         disk = self._disk
-        is_needed = disk.file_bytes + disk.log_share() > self._full_bytes
+        is_needed = disk.ranked_bytes + disk.log_share() > self._full_bytes
         self._is_loan_ending = not max_bytes and bool(self._table) and is_needed
         if not self._is_loan_ending:
             disk.lend(max_bytes)
@@ -124,12 +136,6 @@ class Room:
         if self._is_loan_ending and not (self._view.map.old_ring or replicator.missing):
             self._is_loan_ending = False
             self._disk.lend(0)
-
-    def shrink(self, max_bytes: int, now: float) -> None:
-        """Evict until the parts take no more than this. Other copies stay: their disks may not be
-        short of room."""
-        if not self._remove_ended(max_bytes):
-            self._evict(self._table.victims(self._disk.file_bytes - max_bytes, now))
 
     def _remove_ended(self, max_bytes: int) -> bool:
         """Remove ended values, even under their readers; True once the parts are within a size."""
@@ -155,30 +161,37 @@ class Room:
     def _evict_for(
         self, value: LargeValue, needed: int, max_bytes: int, evicts: int, now: float
     ) -> PartState | None:
-        """Evict live values for a part of this one, or say why not."""
-        table, excess = self._table, self._disk.file_bytes - max_bytes
-        victims = self._victims(value, needed, max_bytes, now) if evicts != Evicts.NEVER else []
-        if _size_of(victims) < excess:
+        """Evict live values for a part of this one, or say why not. If a row ranks lower than one
+        of them, the rest of the room is left to the ledger to make."""
+        disk, ranking = self._disk, self._disk.ranking
+        excess = disk.file_bytes - max_bytes
+        if not disk.admits(needed, value.band, evicts):
             return PartState.NO_ROOM
-        is_huge = HUGE_SHARE * (value.size_bytes + needed) > self._disk.capacity
-        worths = [table.worth(one) for one in victims if not one.is_being_written(now)]
-        is_cheap = max(worths, default=0.0) > WORTH_FACTOR * table.new_worth(value)
-        # The clock does not pass the newcomer, which by its priority should have gone instead:
-        # 1. A cheap value evicts one of many equally costly ones, and the clock rises to theirs.
-        # 2. The next cheap value ranks above all of them, and evicts another. And so on.
-        table.age(min(value.priority, max([one.priority for one in victims])))
+        victims, row = self._victims(value, needed, max_bytes, now)
+        if row == LAST and _size_of(victims) < excess:
+            return PartState.NO_ROOM
+        victims = self._below(row, victims)
+        if evicts == Evicts.LESSER and any(one.band > value.band - MUCH_LESS for one in victims):
+            return PartState.NO_ROOM
+        priorities = [one.priority for one in victims if not one.is_being_written(now)]
+        if _size_of(victims) < excess:
+            priorities.append(row.priority)
+        highest = max(priorities, default=ranking.clock)
+        is_huge = HUGE_SHARE * (value.size_bytes + needed) > disk.limit
+        is_cheap = highest - ranking.clock > WORTH_FACTOR * value.gain
         if evicts == Evicts.IF_WORTH_IT and is_huge and is_cheap:
-            table.counts["large_values_not_admitted"] += 1
+            ranking.age(value.priority)  # as if it had been stored, and evicted
+            self._table.counts["large_values_not_admitted"] += 1
             return PartState.NOT_WORTH_IT
-        self._evict(victims)
-        if not self._disk.is_shrunk:  # a sick disk must not empty the healthy ones
-            self._drop_everywhere([victim.id for victim in victims])
+        ranking.newest = value.priority
+        self._evict_ranked(victims)
         return None
 
     def _victims(
         self, value: LargeValue, needed: int, max_bytes: int, now: float
-    ) -> list[LargeValue]:
-        """The values that a part of this one may displace. They may not free enough."""
+    ) -> tuple[list[LargeValue], Rank]:
+        """The values that a part of this one may displace, which may not free enough; and the rank
+        of the first row that it may displace."""
         table, excess = self._table, self._disk.file_bytes - max_bytes
         uploads = [
             one for one in table.unfinished if one is not value and one.is_being_written(now)
@@ -187,14 +200,27 @@ class Room:
         for upload in uploads:
             reserved[upload.writer] += upload.size_bytes
         wanted = value.size_bytes + needed
-        victims = table.victims(excess, now, value)
-        if not may_take(reserved, value.writer, max_bytes + needed, wanted):
-            victims = [one for one in victims if one.writer == value.writer]
-        if _size_of(victims) >= excess:
-            return victims
+        victims, row = table.victims(excess, now, True, value, needed), self._lowest_row
+        if not may_take(
+            reserved, value.writer, max_bytes + needed + self._disk.ledger_bytes, wanted
+        ):
+            victims, row = [one for one in victims if one.writer == value.writer], LAST
+        if _size_of(victims) >= excess or row != LAST:
+            return victims, row
         larger = holding_more(reserved, value.writer, wanted)
         theirs = [one for writer in larger for one in reversed(uploads) if one.writer == writer]
-        return _first_of(theirs + victims, excess)
+        return _first_of(theirs + victims, excess), LAST
+
+    def _evict_ranked(self, victims: list[LargeValue]) -> None:
+        """Evict values for room on the disk. Without second copies, that ends them."""
+        highest = max([victim.priority for victim in victims], default=0.0)
+        self._disk.ranking.age(min(highest, self._disk.ranking.newest))
+        self._evict(victims)
+        ids = [victim.id for victim in victims]
+        if self._view.map.copies == 1:
+            self._drop_everywhere(ids)
+        else:
+            self._tell(ids, is_final=False)
 
     def _evict(self, victims: list[LargeValue]) -> None:
         self._table.counts["large_values_evicted"] += len(victims)
@@ -205,8 +231,11 @@ class Room:
         """A member that misses this learns it when it next looks for a part of the value."""
         for id in ids:
             self._table.end(id)
+        self._tell(ids, is_final=True)
+
+    def _tell(self, ids: list[bytes], is_final: bool) -> None:
         for at in range(0, len(ids), MAX_FOUND_PARTS):
-            drop = DropValues(tuple(ids[at : at + MAX_FOUND_PARTS]))
+            drop = DropValues(tuple(ids[at : at + MAX_FOUND_PARTS]), is_final, *self._disk.standing)
             for node in self._view.others_up:
                 self._outbox.append(ToPeer(node, Kind.DROP_VALUES, drop, b"", 0))
 
@@ -233,7 +262,7 @@ class Room:
             return None
         if not self._has_waited(part, now):
             return PartState.BUSY
-        if evicts == Evicts.NEVER:
+        if evicts <= Evicts.LESSER:
             return PartState.OVER_QUOTA
         sizes = {v: n for v, n in counted.items() if v is not value and not v.is_being_written(now)}
         if sum(sizes.values()) < excess:

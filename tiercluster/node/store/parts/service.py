@@ -45,6 +45,7 @@ from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.second_copies import SecondCopies
 
 from .collector import Collector
 from .files import PartFiles
@@ -82,8 +83,8 @@ class _Ticket(NamedTuple):
 
 
 class PartService:
-    """All that a shard does with parts. ``owner_of`` is for `Collector`, ``usual_holders`` for
-    `Replicator`."""
+    """All that a shard does with parts. ``owner_of`` is for `Collector`, ``usual_holders`` and
+    ``rule`` for `Replicator`."""
 
     def __init__(
         self,
@@ -95,10 +96,11 @@ class PartService:
         outbox: Outbox,
         owner_of: Callable[[int], str],
         usual_holders: UsualHolders,
+        rule: SecondCopies,
     ) -> None:
         self._settings, self._store, self._files, self._outbox = settings, store, files, outbox
         self._table = table = store.parts
-        self.replicator = Replicator(view, table, files, peers, usual_holders)
+        self.replicator = Replicator(view, table, files, peers, usual_holders, rule)
         table.on_removal = self.replicator.forget
         self.collector = Collector(table, files, self.replicator, peers, owner_of)
         self._room = Room(
@@ -173,11 +175,6 @@ class PartService:
     def lend(self, max_bytes: int) -> None:
         self._room.lend(max_bytes)
 
-    def shrink(self, max_bytes: int, now: float) -> None:
-        """Evict until the parts take no more than this, and free their space."""
-        self._room.shrink(max_bytes, now)
-        self._files.unlink(now)
-
     # --- requests ---------------------------------------------------------------------------------
 
     def handle(
@@ -198,8 +195,16 @@ class PartService:
         except SerializationError as error:
             return Status.BAD_REQUEST, Refusal(str(error)), b""
         for id in args.ids:
-            self._table.end(id)
+            self._note_evicted(id, args)
         return Status.OK, Ack(), b""
+
+    def _note_evicted(self, id: bytes, drop: DropValues) -> None:
+        """Follow another member's eviction, or else find out that the value lacks a copy."""
+        value, disk = self._table.values.get(id), self._store.packed.disk
+        if drop.is_final or (value and disk.follows(value.band, drop.limit_bytes, drop.is_short)):
+            self._table.end(id)
+        elif value:
+            self.replicator.recheck(value)
 
     def _find(self, args: FindParts, parts: list[Part], now: float) -> Answer:
         table = self._table
@@ -258,7 +263,7 @@ class PartService:
             return state
         # Writers of one part do no harm to each other, but a second copy need not race the first.
         is_beginning = args.via == Via.CHANNEL or not args.end
-        is_raced = args.evicts == Evicts.NEVER and is_beginning and held.is_active(now, WRITER_S)
+        is_raced = args.evicts <= Evicts.LESSER and is_beginning and held.is_active(now, WRITER_S)
         return PartState.BUSY if is_raced or not held.has_file else state
 
     def _reserve(
@@ -268,7 +273,7 @@ class PartService:
             return _moved(PartState.ABSENT)
         if self._files.is_behind(now):
             return _moved(PartState.BUSY)
-        value, counts = self._table.value_for(part, args.cost), self._table.counts
+        value, counts = self._table.value_for(part, args.cost, args.hits), self._table.counts
         _note_writer(value, sender)
         if self._room.exceeds_limit(value, args.value_bytes):
             return _moved(PartState.OVER_QUOTA)

@@ -5,12 +5,7 @@
 The table alone says which files count. Their space is accounted for from the reservation on, and is
 free at the removal; the cold process unlinks files before it creates later ones.
 
-Live values are ranked by GreedyDual-Size-Frequency (L. Cherkasova: Improving WWW Proxies
-Performance with Greedy-Dual-Size-Frequency Caching Policy. HP Labs, 1998):
-
-    priority = clock + (1 + hits) * seconds to compute / bytes
-
-The clock rises to the priority of each victim, so a value that is no longer read falls behind.
+Live values are ranked together with the rows of the ledger (`node/store/tiers/ranking.py`).
 """
 
 from __future__ import annotations
@@ -19,7 +14,9 @@ import heapq
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import chain, takewhile
 from math import inf
+from operator import attrgetter
 from typing import Any
 
 from xxhash import xxh32_intdigest
@@ -29,14 +26,13 @@ from tiercluster.large.part_files import file_bytes
 from tiercluster.large.parts import ID_BYTES, Part, bytes_of, read_part
 from tiercluster.node.store.ledger.batches import PartRow
 from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.node.store.tiers.ranking import LAST, Rank, band_of, gain_of
 from tiercluster.values.keys import scope_of
 from tiercluster.values.serialization import is_manifest
 
 ROW_BYTES = 1200  # of memory for a part and its value
 # A part counts as at least this share of a piece, so that the disk's size limits the table's.
 MIN_PIECE_SHARE = 8
-BASE_COST = 1e-8  # seconds per byte, added to each cost: any value must be made and sent again
-MAX_HITS = 255  # that count; a value that was read a million times must be able to age
 WRITER_S = 5.0  # for which an unfinished value is safe from eviction after a sign of its writer
 MAX_TOMBSTONES = 4096
 
@@ -50,6 +46,7 @@ class LargeValue:
         namespace: That of the user to which the key belongs.
         cost: The seconds that each of its bytes took to compute.
         size_bytes: The room that its parts take here.
+        stamp: With ``priority``, its `Rank`.
         is_finished: Its writer has no lease any more.
         previous: The id of the value that its key had before, which is about to end.
         sampled: How many of all its parts the collector has looked for.
@@ -63,12 +60,26 @@ class LargeValue:
     parts: dict[int, HeldPart] = field(default_factory=dict)
     size_bytes: int = 0
     hits: int = 0
+    stamp: int = 0
     priority: float = 0.0
     read_at: float = -inf
     is_finished: bool = False
     previous: bytes = b""
     sampled: int = 0
     writer: int = TRUSTED
+
+    @property
+    def rank(self) -> Rank:
+        return Rank(self.stamp, self.priority)
+
+    @property
+    def band(self) -> int:
+        return band_of(self.cost, self.hits)
+
+    @property
+    def gain(self) -> float:
+        """By how much its priority is above the clock right after a use."""
+        return gain_of(self.cost, self.hits, xxh32_intdigest(self.id) / 2**32)
 
     def is_being_written(self, now: float) -> bool:
         parts = self.parts.values()
@@ -118,6 +129,7 @@ class PartTable:
 
     def __init__(self, disk: ColdTier) -> None:
         self._disk = disk
+        self._ranking = disk.ranking
         self.changes = 0
         self.counts = Counter[str]()
         self._tombstones = OrderedDict[bytes, None]()
@@ -141,8 +153,9 @@ class PartTable:
         self._is_recorded = False
         self.needs_listing = self.changes > 0
         self._newest: dict[bytes, bytes] = {}  # the id of the last value that came, by key
-        self._heap: list[tuple[float, bytes]] = []  # priorities, perhaps outdated, and ids
-        self._clock = 0.0
+        self._newcomers: dict[LargeValue, None] = {}  # the oldest first
+        self._heap: list[tuple[float, bytes]] = []  # the others' priorities, perhaps outdated; ids
+        self._ranking.parts = Counter()
         self._largest: LargeValue | None = None
         self._disk.file_bytes = self._disk.largest_value_bytes = 0
 
@@ -158,10 +171,15 @@ class PartTable:
         """Of memory."""
         return len(self.held) * ROW_BYTES
 
+    def held_by_worth(self) -> list[HeldPart]:
+        """All parts; those of the values with the highest priorities come last."""
+        values = sorted(dict.values(self.values), key=attrgetter("priority"))
+        return [held for value in values for held in value.parts.values()]
+
     def has_ended(self, id: bytes) -> bool:
         return id in self._tombstones
 
-    def value_for(self, part: Part, cost: float) -> LargeValue:
+    def value_for(self, part: Part, cost: float, hits: int = 0) -> LargeValue:
         """The part's value; if it has no part here yet, a new one, which `reserve` enters."""
         if (value := self.values.get(part.id)) is None:
             value = LargeValue(
@@ -169,6 +187,7 @@ class PartTable:
                 part.key,
                 cost,
                 scope_of(part.key),
+                hits=hits,
                 previous=self._newest.get(part.key, b""),
             )
             self._rank(value)
@@ -177,10 +196,16 @@ class PartTable:
     # --- changes ----------------------------------------------------------------------------------
 
     def reserve(self, value: LargeValue, part: Part, now: float) -> HeldPart:
+        held = self._enter(value, part, now)
+        value.stamp = self._ranking.stamp(room_for(part), value.size_bytes, self._disk.limit)
+        self._newcomers.pop(value, None)
+        self._newcomers[value] = None
+        return held
+
+    def _enter(self, value: LargeValue, part: Part, now: float) -> HeldPart:
         if value.id not in self.values:
             self.values[value.id], self._newest[value.key] = value, value.id
             self.unfinished[value] = None
-            heapq.heappush(self._heap, (value.priority, value.id))
         value.parts[part.number] = self.held[part] = held = HeldPart(part, now)
         self.arriving[held] = None
         self._account(value, room_for(part))
@@ -219,7 +244,9 @@ class PartTable:
     def note_hits(self, value: LargeValue, hits: int) -> None:
         """The value has been read this often, here or elsewhere."""
         if hits > value.hits:
+            self._ranking.parts[value.band] -= value.size_bytes
             value.hits = hits
+            self._ranking.parts[value.band] += value.size_bytes
             self._rank(value)
 
     def end(self, id: bytes) -> None:
@@ -254,16 +281,18 @@ class PartTable:
         del self.values[value.id]
         self.unfinished.pop(value, None)
         self.ended.pop(value, None)
+        self._newcomers.pop(value, None)
         if self._newest.get(value.key) == value.id:
             del self._newest[value.key]
         if len(self._heap) > 2 * len(self.values):
-            self._heap = [(one.priority, one.id) for one in self.values.values()]
+            self._heap = [(one.priority, one.id) for one in self.values.values() if not one.stamp]
             heapq.heapify(self._heap)
 
     def _account(self, value: LargeValue, size_bytes: int) -> None:
         self.changes += 1
         value.size_bytes += size_bytes
         self._disk.file_bytes += size_bytes
+        self._ranking.parts[value.band] += size_bytes
         self.bytes_by_namespace[value.namespace] += size_bytes
         if not self.bytes_by_namespace[value.namespace]:
             del self.bytes_by_namespace[value.namespace]
@@ -274,38 +303,34 @@ class PartTable:
     # --- eviction ---------------------------------------------------------------------------------
 
     def _rank(self, value: LargeValue) -> None:
-        value.priority = self._clock + self.new_worth(value)
-
-    def new_worth(self, value: LargeValue) -> float:
-        """Its `worth` right after a use."""
-        # The write counts as 0.5 to 1.5 uses, the same on all nodes. With exactly one, values of
-        # equal cost would leave in the order in which they came, and a loop over slightly more
-        # than the disk holds would never hit.
-        uses = 0.5 + xxh32_intdigest(value.id) / 2**32 + min(value.hits, MAX_HITS)
-        return uses * (value.cost + BASE_COST)
-
-    def worth(self, value: LargeValue) -> float:
-        """What is left of its priority, in seconds per byte."""
-        return value.priority - self._clock
-
-    def age(self, priority: float) -> None:
-        """Raise the clock to the priority of a value that has lost its place."""
-        self._clock = max(self._clock, priority)
+        value.priority = self._ranking.clock + value.gain
 
     def age_only(self, values: Iterable[LargeValue], priority: float) -> None:
-        """Like `age`, for the values of one namespace: its quota must not devalue the others."""
-        lost = max(priority - self._clock, 0.0)
+        """Like `Ranking.age`, for the values of one namespace: its quota devalues no others."""
+        lost = max(priority - self._ranking.clock, 0.0)
         for value in values:
             value.priority -= lost
 
+    def lowest(self, now: float) -> Rank:
+        """The rank of the value that would make way for a row."""
+        victims = self.victims(1, now, spares_uploads=True) if self.values else ()
+        return victims[0].rank if victims else LAST
+
     def victims(
-        self, size_bytes: int, now: float, newcomer: LargeValue | None = None
+        self,
+        size_bytes: int,
+        now: float,
+        spares_uploads: bool = False,
+        newcomer: LargeValue | None = None,
+        more_bytes: int = 0,
     ) -> list[LargeValue]:
-        """The values to evict for so much room, or all that may be if they do not free as much."""
+        """The values to evict for so much room, by rank; all that may be if they do not free as
+        much. ``newcomer``: the value that needs the room, for ``more_bytes``."""
+        self._end_newcomers(max(more_bytes, self._disk.wanted_bytes))
         chosen: dict[LargeValue, None] = {}
         popped: dict[bytes, LargeValue] = {}
-        for value in self._candidates(popped):
-            is_spared = newcomer is not None and (value is newcomer or value.is_being_written(now))
+        for value in chain(self._candidates(popped), self._newcomers):
+            is_spared = value is newcomer or (spares_uploads and value.is_being_written(now))
             if not is_spared and value not in chosen:
                 chosen[value] = None
                 if (size_bytes := size_bytes - value.size_bytes) <= 0:
@@ -314,10 +339,17 @@ class PartTable:
             heapq.heappush(self._heap, (value.priority, value.id))
         return list(chosen)
 
+    def _end_newcomers(self, more_bytes: int) -> None:
+        oldest = max(self._ranking.oldest_newcomer(self._disk.limit, more_bytes), 1)
+        for value in [*takewhile(lambda value: value.stamp < oldest, self._newcomers)]:
+            del self._newcomers[value]
+            value.stamp = 0
+            heapq.heappush(self._heap, (value.priority, value.id))
+
     def _candidates(self, popped: dict[bytes, LargeValue]) -> Iterator[LargeValue]:
         while self._heap:
             priority, id = heapq.heappop(self._heap)
-            if (value := self.values.get(id)) is None:
+            if (value := self.values.get(id)) is None or value.stamp:
                 continue
             if priority < value.priority:  # it was read since
                 heapq.heappush(self._heap, (value.priority, id))
@@ -357,9 +389,9 @@ class PartTable:
         return next((held.written_at for held in self.unsynced), inf)
 
     def row_of(self, held: HeldPart) -> PartRow:
-        """What the next process needs to know of a part: `Part.pack`, cost, hits and worth."""
+        """What the next process needs to know of a part: `Part.pack`, and its value's figures."""
         value = self.values[held.part.id]
-        return held.part.pack(), value.cost, value.hits, self.worth(value)
+        return held.part.pack(), value.cost, value.hits, value.priority, value.stamp
 
     # --- a restart --------------------------------------------------------------------------------
 
@@ -376,19 +408,28 @@ class PartTable:
     def restore(self, rows: list[Any] | None) -> None:
         """Enter the parts of an earlier process. They never change, so it does not matter what this
         node has missed meanwhile: the collector removes those whose values have ended."""
-        for packed, cost, hits, worth in rows or ():
-            value = self.value_for(part := read_part(packed), cost)
-            value.hits, value.priority, value.previous = hits, worth, b""
-            held = self.reserve(value, part, -inf)
+        ranking = self._ranking
+        for packed, cost, hits, priority, stamp in rows or ():
+            value = self.value_for(part := read_part(packed), cost, hits)
+            value.previous = b""
+            value.priority = priority
+            value.stamp = max(value.stamp, stamp)
+            held = self._enter(value, part, -inf)
             held.has_file = True
             self.note_written(held, part.size_bytes)
+            ranking.age(priority - value.gain)
+            ranking.written = max(ranking.written, stamp + value.size_bytes)
+        self._newcomers = dict.fromkeys(sorted(self.values.values(), key=attrgetter("stamp")))
         self.needs_listing |= rows is not None
         self.changes += rows is not None
 
     def take_over(self, restored: PartTable) -> None:
         """Become this table, which was restored in advance because that takes long."""
-        disk, theirs = self._disk, restored._disk
-        vars(self).update(
-            vars(restored), _disk=disk, counts=self.counts, on_removal=self.on_removal
-        )
-        disk.file_bytes, disk.largest_value_bytes = theirs.file_bytes, theirs.largest_value_bytes
+        disk, ranking, theirs = self._disk, self._ranking, restored._disk
+        ours = {name: vars(self)[name] for name in ("_disk", "_ranking", "counts", "on_removal")}
+        vars(self).update(vars(restored) | ours)
+        disk.file_bytes = theirs.file_bytes
+        disk.largest_value_bytes = theirs.largest_value_bytes
+        ranking.parts = theirs.ranking.parts
+        ranking.written = max(ranking.written, theirs.ranking.written)
+        ranking.age(theirs.ranking.clock)

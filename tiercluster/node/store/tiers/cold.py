@@ -6,16 +6,21 @@
 The store knows a block by its *serial*, which counts blocks in the order in which they were
 written, and evicted. That is not the order of their numbers: large values overtake warm.
 
-This log shares the tier with the files of parts (`node/store/parts/`). Either may fill it,
-and each can claim half of it from the other.
+This log shares one `limit` with the ledger and the files of parts, which are ranked together
+(`ranking.py`). Either side may fill the tier. The log can claim half of the room that valuable rows
+and parts leave, and at least a fifth of the tier.
 """
 
 from __future__ import annotations
 
 import math
+import sys
 from array import array
 from bisect import bisect_right
 
+from tiercluster.cluster.protocol.messages import Evicts
+
+from .ranking import LAST, MUCH_LESS, NEWCOMERS_SHARE, Rank, Ranking
 from .warm import LARGEST_SHARE, Block
 
 DUE_SHARE = 32  # the oldest 1 / DUE_SHARE of a full disk is due for eviction
@@ -25,6 +30,9 @@ CROWDED_SHARE = 0.8
 LOG_FACTOR = 1.3  # the room in which a log is not crowded, as a multiple of its live bytes
 HEADER_BYTES = 24  # of a block in the store
 GROUP_BLOCKS = 1024  # whose versions are remembered in one array
+HEADROOM_SHARE, MAX_HEADROOM_BYTES = 16, 64 * 2**20  # of the file system is left free
+LEAST_SHARE = 16  # of the tier stays with the log, and with the ledger, however large a value is
+SPARE_SHARE = 4  # see `follows`
 
 
 class ColdTier:
@@ -35,15 +43,18 @@ class ColdTier:
     that serial has been evicted.
 
     ``capacity`` is that of the tier, ``size_bytes`` that of the log. ``file_bytes``: of all parts;
-    ``largest_value_bytes``: of those of one value; ``wanted_bytes``: of one that waits for room."""
+    ``largest_value_bytes``: of those of one value; ``wanted_bytes``: of one that waits for room.
+    ``pending_bytes``: of the rows that the ledger has yet to write."""
 
     def __init__(self, capacity_bytes: int) -> None:
         self.capacity = capacity_bytes  # in force now
         self._own = capacity_bytes
+        self._space_bytes = sys.maxsize  # that the file system leaves the tier
+        self.ranking = Ranking()
         self._lent = self._max_lent = self._fitted = 0
         self.largest = capacity_bytes // LARGEST_SHARE
         self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = self.longest = 0
-        self.next_bytes = self.ledger_bytes = 0
+        self.next_bytes = self.ledger_bytes = self.pending_bytes = 0
         self.has_leftovers = False  # the store may still have blocks from before `clear`
         self.file_bytes = self.largest_value_bytes = self.wanted_bytes = self._wanting_bytes = 0
         self.first = self.oldest = self.hand = 1
@@ -72,8 +83,23 @@ class ColdTier:
 
     @property
     def is_shrunk(self) -> bool:
-        """Whether the limit was lowered because the file system had no space."""
+        """Whether the capacity was lowered for a while, because a write found no space."""
         return self.capacity < self._own
+
+    @property
+    def is_short(self) -> bool:
+        """Whether the tier has less room than it should: it is shrunk, or its file system is."""
+        return self.limit < self._own
+
+    @property
+    def limit(self) -> int:
+        """What log, ledger and parts may take together."""
+        return min(self.capacity, self._space_bytes)
+
+    def note_space(self, size_bytes: int) -> None:
+        """The tier's files and the free space are so much together. The headroom is for SQLite's
+        log, for other programs, and for the Raft journal, which is often on the same disk."""
+        self._space_bytes = size_bytes - min(size_bytes // HEADROOM_SHARE, MAX_HEADROOM_BYTES)
 
     @property
     def table_bytes(self) -> int:
@@ -229,7 +255,11 @@ class ColdTier:
 
     @property
     def used_bytes(self) -> int:
-        return self.size_bytes + self.file_bytes + self.ledger_bytes
+        return self.size_bytes + self.ranked_bytes
+
+    @property
+    def ranked_bytes(self) -> int:
+        return self.file_bytes + self.ledger_bytes
 
     @property
     def is_shared(self) -> bool:
@@ -237,45 +267,104 @@ class ColdTier:
         return bool(self.file_bytes or self.wanted_bytes or self.ledger_bytes)
 
     def want(self, size_bytes: int, value_bytes: int) -> None:
-        """A part of this size waits for the log to shrink; with it, its value has that size."""
+        """A part of this size waits for the log or the ledger to shrink; with it, its value has
+        that size."""
         self.wanted_bytes, self._wanting_bytes = size_bytes, value_bytes
 
     def log_share(self, value_bytes: int = 0) -> int:
-        """The room that files must leave to the log and the ledger, for their live entries."""
-        return min(self._log_needs + self.ledger_bytes, self._half(self.capacity, value_bytes))
-
-    def _half(self, capacity: int, value_bytes: int = 0) -> int:
-        """What entries may claim against files: half of the tier, unless a single large value needs
-        more than the other half."""
+        """The room that rows and parts must leave to the log, for its live entries. A single large
+        value, as one of ``value_bytes``, may take most of that."""
+        limit, needed = self.limit, self._log_needs
+        share = limit // NEWCOMERS_SHARE
+        if needed > share:
+            share = max(share, (limit - self._valuable_bytes) // 2)
         largest = max(value_bytes, self.largest_value_bytes, self._wanting_bytes)
-        return max(min(capacity // 2, capacity - largest), capacity // 8)
+        beside = limit - largest - min(self.ledger_bytes, self.least_bytes)
+        return min(needed, share, max(beside, self.least_bytes))
+
+    @property
+    def least_bytes(self) -> int:
+        return self.limit // LEAST_SHARE
 
     @property
     def _log_needs(self) -> int:
         needed = LOG_FACTOR * (self.live_bytes + self.next_bytes) + 3 * self.longest
         # The hand keeps two segments ahead. With less room it would move the entries for ever.
-        return int(needed) + self._old_segment_bytes + self.capacity // DUE_SHARE // 2
-
-    @property
-    def max_ledger_bytes(self) -> int:
-        """The ledger and the log may each claim half of the room for entries. A file system that is
-        full for a moment lowers ``capacity``, but not this."""
-        capacity = max(self.capacity, self._own)
-        room = max(capacity - self.file_bytes - self.wanted_bytes, self._half(capacity))
-        return room - min(self._log_needs, room // 2)
+        return int(needed) + self._old_segment_bytes + self.limit // DUE_SHARE // 2
 
     @property
     def target_bytes(self) -> int:
         """The size to which the log may grow, or has to shrink."""
-        room = max(self.capacity - self.file_bytes - self.wanted_bytes, self.log_share())
-        return max(room - self.ledger_bytes, min(self._log_needs, room // 2))
+        return max(self.limit - self.ranked_bytes - self.wanted_bytes, self.log_share())
 
     @property
     def room(self) -> int:
         """The log's limit now. It sinks to its target only as the log shrinks, as in `fit`."""
         if not self.is_shared:
-            return self.capacity
-        return max(self.target_bytes, min(self.size_bytes, self.capacity))
+            return self.limit
+        return max(self.target_bytes, min(self.size_bytes, self.limit))
+
+    def ranked_room(self, value_bytes: int = 0) -> int:
+        """What rows and parts may take together after a write."""
+        return self.limit - self.log_share(value_bytes)
+
+    def kept_room(self, gives_way: bool) -> int:
+        """What they may keep while nothing is written. A failed write is no reason to evict by
+        itself. ``gives_way``: a file system that others have filled is one."""
+        limit = max(self.capacity, self._own)
+        if gives_way:
+            limit = min(limit, self._space_bytes)
+        return limit - min(self.size_bytes, self.log_share())
+
+    @property
+    def excess_bytes(self) -> int:
+        """By how much the tier is too large for its file system."""
+        return self.used_bytes - self._space_bytes
+
+    # --- what is worth its room -------------------------------------------------------------------
+
+    @property
+    def lowest_row(self) -> Rank:
+        """The rank of the row that would make way for a part. Parts leave the ledger its least
+        share, as their manifests are there."""
+        return self.ranking.lowest_row if self.ledger_bytes > self.least_bytes else LAST
+
+    @property
+    def _free_bytes(self) -> int:
+        return self.ranked_room() - self.ranked_bytes - self.pending_bytes
+
+    @property
+    def _valuable_bytes(self) -> int:
+        return self.ranked_bytes + self.pending_bytes - self._lesser_bytes(2 * MUCH_LESS - 1)
+
+    def _lesser_bytes(self, band: int) -> int:
+        """The room of the rows and parts that are worth much less than this band."""
+        return self.ranking.bytes_up_to(band - MUCH_LESS, self.ledger_bytes + self.pending_bytes)
+
+    def admits(self, size_bytes: int, band: int, evicts: int) -> bool:
+        """Whether to take a copy of a row or a part, given what it may evict (`Evicts`)."""
+        if evicts > Evicts.LESSER or size_bytes <= (free_bytes := self._free_bytes):
+            return True
+        # Newcomers are not evicted, and any of the lesser values may be one.
+        lesser_bytes = self._lesser_bytes(band) - self.limit // NEWCOMERS_SHARE
+        return evicts == Evicts.LESSER and size_bytes <= free_bytes + lesser_bytes
+
+    def follows(self, band: int, their_limit: int, is_short: bool) -> bool:
+        """Whether to evict a value because another disk has, which has that limit and `is_short`.
+
+        Disks that fill alike follow each other, so a value has all its copies or none. But this one
+        keeps the value if it has a fair share of much less valuable ones, or of room that the other
+        lacks. And a sick disk must not empty a healthy one."""
+        is_smaller = their_limit < self.limit - 2 * self.least_bytes
+        if is_smaller and is_short:
+            return False
+        spare_bytes = max(self._free_bytes, 0) if is_smaller else 0
+        return spare_bytes + self._lesser_bytes(band) < self.limit // SPARE_SHARE
+
+    @property
+    def standing(self) -> tuple[int, bool]:
+        """What another disk needs to know for `follows`."""
+        return 0 if self.is_shrunk else self.limit, self.is_short
 
     # --- a full log -------------------------------------------------------------------------------
 
@@ -341,7 +430,7 @@ class WholeDisk:
 
     @property
     def capacity(self) -> int:
-        return self._disk.capacity
+        return self._disk.limit
 
     @capacity.setter
     def capacity(self, capacity_bytes: int) -> None:

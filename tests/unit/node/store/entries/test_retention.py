@@ -15,7 +15,7 @@ from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.store import NO_ROOM_S
 from tiercluster.tiermap import Tier
-from tiercluster.values.serialization import ENVELOPE
+from tiercluster.values.serialization import COSTLY_S, ENVELOPE, cost_flags
 
 from .test_pins import A_MANIFEST, TOO_MANY
 
@@ -129,8 +129,9 @@ def test_a_costly_entry_is_admitted(mode: Mode) -> None:
     for name in ("costly", "cheap"):
         assert world.get(name) is None
         versions = (world.store(name, b""),) if mode is Mode.CAS else ()
-        fields = int(mode), (key(name),), (1,), b"\0", (None,), versions
-        world.ask(Store(*fields, is_costly=name == "costly"), b"1")
+        flags = bytes((cost_flags(COSTLY_S if name == "costly" else 0),))
+        fields = int(mode), (key(name),), (1,), flags, (None,), versions
+        world.ask(Store(*fields), b"1")
     numbers = iter(range(5000, 6000))
     while world.place("costly") == "hot":
         write(world, [number := next(numbers)])

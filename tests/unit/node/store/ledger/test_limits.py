@@ -7,15 +7,18 @@ import pytest
 from tests.unit.node.shard_world import key, noise
 from tiercluster.cluster.protocol.messages import Delete, DeletePrefix, Get, Status, Sync
 from tiercluster.node.cold import ledger
-from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad
+from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad, ColdSpace
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.common.messages import StopServing, StoreClosed, TierTripped
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import sweep
 from tiercluster.node.store.ledger import table, writer
 from tiercluster.tiermap import NodeStopping, Tier
+from tiercluster.values.serialization import PERSISTENT, cost_flags
 
 from .world import Node, store
+
+COSTLY = PERSISTENT | cost_flags(3600)
 
 
 def filled(count: int, **sizes: int) -> Node:
@@ -29,7 +32,7 @@ def filled(count: int, **sizes: int) -> Node:
 def test_a_full_ledger_keeps_what_is_read_and_what_was_costly() -> None:
     node = Node(cold=2 * MiB)
     node.set("read", b"1")
-    node.set("costly", b"2", is_costly=True)
+    node.set("costly", b"2", flags=COSTLY)
     for number in range(200):
         node.set(number, noise(number))
         assert node.get("read") == b"1"
@@ -38,7 +41,35 @@ def test_a_full_ledger_keeps_what_is_read_and_what_was_costly() -> None:
     node.wait(0.5)
     assert (node.count("entries") + node.count("evicted"), node.disk.size_bytes) == (202, 0)
     node.start()
-    assert [*map(node.get, ("read", "costly", 0, 145))] == [b"1", b"2", None, noise(145)]
+    assert [*map(node.get, ("read", "costly", 0, 199))] == [b"1", b"2", None, noise(199)]
+
+
+def write(node: Node, numbers: range, flags: int = PERSISTENT) -> None:
+    for number in numbers:
+        node.set(number, noise(number), flags=flags)
+        node.wait(0.1 * (number % 2))
+    node.wait(0.5)
+
+
+def kept(node: Node, numbers: range) -> int:
+    return sum(node.get(number) == noise(number) for number in numbers)
+
+
+def test_rows_are_ranked_by_their_costs_also_after_a_restart() -> None:
+    node = Node(cold=MiB)
+    write(node, range(10), COSTLY)
+    node.start()
+    write(node, range(10, 110), PERSISTENT | cost_flags(0.2))
+    assert kept(node, range(10)) == 10
+
+
+def test_newcomers_have_a_share_of_a_disk_that_is_full_of_costly_rows() -> None:
+    node = Node(cold=MiB)
+    write(node, range(40), COSTLY)
+    write(node, range(40, 100))
+    node.start()
+    assert (kept(node, range(96, 100)), kept(node, range(40, 90))) == (4, 0)
+    assert kept(node, range(40)) >= 22
 
 
 def lose_an_answer(node: Node) -> None:
@@ -62,7 +93,7 @@ def test_the_shard_learns_what_a_commit_without_an_answer_has_evicted() -> None:
 def test_a_row_that_a_repeated_commit_evicts_and_stores_again_can_be_deleted() -> None:
     node = Node(cold=2 * MiB)
     for number in range(100):
-        node.set(number, noise(number), is_costly=True)
+        node.set(number, noise(number), flags=COSTLY)
         node.wait(0.1 * (number % 2))
     node.wait(0.5)
     node.hangs = (ColdCommit,)
@@ -73,31 +104,56 @@ def test_a_row_that_a_repeated_commit_evicts_and_stores_again_can_be_deleted() -
     assert node.get("new") is None
 
 
-def test_the_ledger_and_the_log_share_the_disk() -> None:
-    node = filled(70, cold=2 * MiB)
-    for number in range(70, 250):
-        node.set(number, noise(number), flags=0)
-        node.wait(0.1 * (number % 2))
-    assert 0.8 * MiB < node.count("ledger_bytes") <= MiB
-    assert 0.8 * MiB < node.disk.size_bytes <= 2 * MiB - node.count("ledger_bytes")
+@pytest.mark.parametrize(("flags", "share"), [(PERSISTENT, 1 / 2), (COSTLY, 4 / 5)])
+def test_the_ledger_and_the_log_share_the_disk(flags: int, share: float) -> None:
+    node = Node(cold=2 * MiB)
+    write(node, range(70), flags)
+    write(node, range(70, 250), flags=0)
+    ledger_bytes = node.count("ledger_bytes")
+    assert ledger_bytes == pytest.approx(share * 2 * MiB, rel=0.05)
+    assert 0.8 < node.disk.size_bytes / (2 * MiB - ledger_bytes) <= 1
 
 
-@pytest.mark.parametrize(("full_s", "is_whole"), [(3, True), (31, False)])
-def test_only_a_file_system_that_stays_full_costs_entries(full_s: int, is_whole: bool) -> None:
+@pytest.mark.parametrize(("is_measured", "least", "most"), [(False, 31, 31), (True, 26, 29)])
+def test_a_disk_that_is_out_evicts_only_for_a_file_system_that_is_full(
+    is_measured: bool, least: int, most: int
+) -> None:
     node = filled(30)
     node.start()
-    assert node.get(0)
-    node.core.engine.store.ledger.read.clear()  # so it is in hot, but the first to be evicted
     node.disk.failing = FailureKind.NO_SPACE
     node.set("new", b"1")
-    for pause_s in (full_s, 0):
-        node.wait(0.5)
-        node.fail(Tier.COLD)
-        node.now, node.disk.failing = node.now + pause_s, node.disk.failing if pause_s else None
-        node.recover(Tier.COLD)
     node.wait(0.5)
-    assert node.count("entries") == 31 if is_whole else 24 < node.count("entries") < 30
-    assert (node.get(0), node.count("entries") + node.count("dropped")) == (noise(0), 31)
+    node.fail(Tier.COLD)
+    node.now += 60
+    node.disk.failing = None
+    if is_measured:
+        node.step(ColdSpace(node.count("ledger_bytes")))
+    node.wait(0.5)
+    node.recover(Tier.COLD)
+    node.wait(0.5)
+    assert least <= node.count("entries") <= most
+
+
+def test_the_ledger_follows_its_file_system_in_small_commits() -> None:
+    node = filled(20)
+    node.step(ColdSpace(MiB))
+    before = node.count("ledger_commits")
+    for number in range(20, 60):
+        node.set(number, noise(number))
+    rid = node.send(Sync())
+    node.wait(0.5)
+    assert (node.status(rid), node.count("persistent_entries_waiting")) == (Status.OK, 0)
+    assert node.count("ledger_commits") >= before + 20
+    assert 0.8 * MiB < node.count("ledger_bytes") < 15 / 16 * MiB
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+def test_a_local_node_gives_way_to_other_programs_only_when_it_writes(is_local: bool) -> None:
+    node = filled(30, waits_for_ledger=is_local)
+    node.start()
+    node.step(ColdSpace(node.count("ledger_bytes")))
+    node.wait(0.5)
+    assert (node.count("entries") == 30) == is_local
 
 
 def test_writers_of_new_keys_wait_for_a_ledger_that_is_behind() -> None:
@@ -205,6 +261,7 @@ def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
     node = filled(4)
     node.start()
     assert all(map(node.get, range(4)))
+    node.wait(0.2)
     assert len(node.core.engine.store.ledger.read) == 2
 
 
@@ -313,10 +370,8 @@ def test_damaged_entries_do_not_cost_a_local_node_its_disk() -> None:
 def test_the_reads_of_a_process_that_writes_nothing_count_against_eviction() -> None:
     node = filled(40, cold=2 * MiB)
     node.start()
-    assert node.get(0)
+    assert kept(node, range(5)) + kept(node, range(5)) == 10
     node.stop()
     node.start()
-    for number in range(40, 80):
-        node.set(number, noise(number))
-        node.wait(0.1 * (number % 2))
-    assert [*map(node.get, (0, 1))] == [noise(0), None]
+    write(node, range(40, 160))
+    assert (kept(node, range(5)), kept(node, range(5, 40)) < 10) == (5, True)

@@ -10,7 +10,8 @@ import pytest
 
 from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, value
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.common.cold_messages import UNASKED, ColdFailed, ColdSpace
+from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import RunProbe
 from tiercluster.node.failover.recovery import SHRINK_QUIET_S
 from tiercluster.node.failover.recovery_table import SHRINK_LIMIT
@@ -257,17 +258,39 @@ def test_a_disk_that_is_full_for_three_seconds_costs_few_values_and_none_with_re
         assert node.core.engine.tier_health.tiers[COLD].is_barred
 
 
-@pytest.mark.slow
-def test_a_local_node_gives_up_files_slowly_and_only_if_its_disk_stays_full(make: Make) -> None:
-    one = make(nodes=1, replicas=1, waits_for_ledger=True)
+@pytest.mark.parametrize("is_local", [False, True])
+def test_a_full_file_system_costs_files_but_a_local_node_only_once_its_disk_is_out(
+    make: Make, is_local: bool
+) -> None:
+    one = make(nodes=1, replicas=1, waits_for_ledger=is_local)
     fill(one, "k", 5)
     node = one.cluster["n1"]
-    node.cold.failing = FailureKind.NO_SPACE
-    for seconds, evicted in (25, 0), (25, 1):
-        for _ in range(seconds):
-            node.step(RunProbe(Tier.COLD))
-            one.wait(1)
-        assert one.count("large_values_evicted") == evicted
+    node.step(ColdSpace(used_bytes(one)))
+    one.wait(0.5)
+    assert one.count("large_values_evicted") == (0 if is_local else 1)
+    node.step(ColdFailed(UNASKED, Failure(FailureKind.NO_SPACE, "full"), 0.0))
+    one.wait(0.5)
+    assert one.count("large_values_evicted") == 1
+
+
+@pytest.mark.slow
+def test_large_values_and_rows_make_way_for_each_other_by_their_worth(make: Make) -> None:
+    def write(prefix: str, count: int, size: int, cost: float) -> dict[str, bytes]:
+        values = {f"{prefix}{number}": value(number, size) for number in range(count)}
+        for key, data in values.items():
+            assert one.run(one.api.set(key, data, None, (), cost, True))
+            one.wait(0.3)
+        return values
+
+    one = alone(make)
+    precious = write("file", 2, SIZE, 3600) | write("row", 12, PIECE // 2, 3600)
+    write("cheap row", 90, PIECE // 2, 0)
+    write("cheap file", 10, SIZE, 0)
+    assert one.count("evicted") > 60
+    write("later row", 100, PIECE // 2, 1)
+    assert one.count("large_values_evicted") >= 6
+    assert {key: one.get(key) for key in precious} == precious
+    assert used_bytes(one) <= MiB
 
 
 @pytest.mark.slow

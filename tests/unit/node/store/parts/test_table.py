@@ -13,13 +13,13 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.parts import room
 from tiercluster.node.store.parts.room import COLLECTOR_S, Room
 from tiercluster.node.store.parts.table import (
-    MAX_HITS,
     MAX_TOMBSTONES,
     WRITER_S,
     PartTable,
     room_for,
 )
 from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.node.store.tiers.ranking import MAX_HITS
 
 SIZE = 10 * MiB
 
@@ -34,7 +34,8 @@ class Disk:
         store = SimpleNamespace(
             is_loading=False, accounts={}, parts=self.table, packed=SimpleNamespace(disk=self.tier)
         )
-        view = SimpleNamespace(others_up=["n2"])
+        store.ledger = SimpleNamespace(is_open=True)
+        view = SimpleNamespace(others_up=["n2"], map=SimpleNamespace(copies=1))
         self.room = Room(view, store, self.collector, self.sent, self.tier.capacity, lambda: False)
         self._random, self._ids = Random(seed), dict[object, bytes]()
 
@@ -74,12 +75,12 @@ def part_of(value: int, number: int = 0, size: int = SIZE) -> Part:
 
 
 @pytest.mark.parametrize("costly", [10, 20])
-def test_a_flood_of_cheap_values_takes_the_place_of_one_costly_value_at_most(costly: int) -> None:
+def test_a_flood_of_cheap_values_takes_only_the_newcomers_share(costly: int) -> None:
     disk = Disk(20)
     for key in range(costly):
         disk.use(key, 600)
     disk.flood(200, 2)
-    assert sum(key in disk for key in range(costly)) == min(costly, 19)
+    assert sum(key in disk for key in range(costly)) == min(costly, 16)
 
 
 def test_of_equally_costly_values_the_largest_goes_first() -> None:
@@ -99,12 +100,12 @@ def test_values_that_were_read_outlast_newer_ones_that_were_not(cost_s: float) -
     assert all(key in disk for key in range(10))
 
 
-@pytest.mark.parametrize(("cost_s", "hits"), [(100, 0), (1, 10**6)])
+@pytest.mark.parametrize(("cost_s", "hits"), [(30, 0), (1, 10**6)])
 def test_a_value_that_is_no_longer_read_goes_in_the_end(cost_s: float, hits: int) -> None:
     disk = Disk(2)
     disk.use("old", cost_s)
     disk.use("old", times=hits)
-    disk.flood(20)
+    disk.flood(10)
     assert "old" in disk
     disk.flood(3 * MAX_HITS)
     assert "old" not in disk
@@ -143,6 +144,8 @@ def test_an_overwrite_leaves_a_costly_old_value_until_it_is_complete() -> None:
         (480, 8, Evicts.IF_WORTH_IT, PartState.READY),
         (1, 8, Evicts.ALWAYS, PartState.READY),
         (10**6, 1, Evicts.NEVER, PartState.NO_ROOM),
+        (10**6, 1, Evicts.LESSER, PartState.READY),
+        (100, 1, Evicts.LESSER, PartState.NO_ROOM),
         (10**6, 17, Evicts.ALWAYS, PartState.NO_ROOM),
     ],
 )
@@ -167,8 +170,9 @@ def test_a_value_is_safe_from_other_writers_only_while_its_own_is_at_work() -> N
     table = Disk(1).table
     first, second = (table.value_for(part_of(number), 0) for number in range(2))
     table.reserve(first, part_of(0), 0.0)
-    assert table.victims(1, WRITER_S - 0.1, second) == table.victims(1, WRITER_S, first) == []
-    assert table.victims(1, WRITER_S, second) == [first]
+    assert table.victims(1, WRITER_S - 0.1, True, second) == []
+    assert table.victims(1, WRITER_S, True, first) == []
+    assert table.victims(1, WRITER_S, True, second) == [first]
 
 
 def test_a_restart_keeps_the_order_of_eviction() -> None:
@@ -240,7 +244,6 @@ def change(table: PartTable, model: dict[Part, bool], verb: str, part: Part) -> 
             table.remove(held)
             gone = [part]
         case "evict":
-            table.age(value.priority)
             table.remove_value(value)
             gone = [one for one in model if one.id == part.id]
         case "restart":
@@ -272,13 +275,13 @@ def test_the_table_adds_up_after_any_changes(seed: int) -> None:
         assert {held.part for held in table.arriving} == {one for one in model if not model[one]}
         assert {held.part for held in table.unverified} == {one for one in model if model[one]}
         assert values >= {*table.ended, *table.unfinished}
-        ranks = [victim.priority for victim in table.victims(2**60, 0.0)]
-        assert ranks == sorted(value.priority for value in values)
+        ranks = [victim.rank for victim in table.victims(2**60, 0.0)]
+        assert ranks == sorted(value.rank for value in values)
 
 
 @pytest.mark.slow
 def test_a_loop_hits_on_an_old_disk_where_measured_costs_leave_no_ties() -> None:
-    table, drawn, ids = PartTable(ColdTier(0)), Random(1), dict[int, bytes]()
+    table, drawn, ids = PartTable(tier := ColdTier(0)), Random(1), dict[int, bytes]()
 
     def is_hit(key: int) -> bool:
         if found := table.values.get(ids.get(key, b"")):
@@ -288,7 +291,7 @@ def test_a_loop_hits_on_an_old_disk_where_measured_costs_leave_no_ties() -> None
         part = Part(ids[key], 0, 0, 1, b"\0%d" % key)
         new = table.value_for(part, drawn.uniform(0.98, 1.02))
         for victim in table.victims(1, 0.0) if len(table) == 40 else ():
-            table.age(min(new.priority, victim.priority))
+            tier.ranking.age(victim.priority)
             table.remove_value(victim)
         table.reserve(new, part, 0.0)
         return False

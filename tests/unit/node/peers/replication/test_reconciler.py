@@ -1,0 +1,197 @@
+"""Full disks: the holders of a slot agree on what is worth keeping."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+import pytest
+
+from tests.unit.node.engines_world import Cluster
+from tests.unit.node.shard_world import key, noise, put
+from tiercluster.cluster.protocol.messages import Kind, OpKind, Replicate, WantRows
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.common.effects import ToPeer
+from tiercluster.node.peers.replication import backfill, intake
+from tiercluster.node.settings import MiB
+from tiercluster.node.store.entries.reads import MAX_SLOW_READS, SAMPLED_READS, RecentReads
+from tiercluster.node.store.second_copies import SHORT_OUTAGE_S
+from tiercluster.node.store.tiers.entry import GONE
+from tiercluster.tiermap import NodeState
+from tiercluster.values.serialization import PERSISTENT, cost_flags
+
+SIZE = 60_000  # a disk of 1 MiB has room for 16
+HOUR, SECOND = PERSISTENT | cost_flags(3600), PERSISTENT | cost_flags(1)
+
+
+def write(cluster: Cluster, names: Iterable[bytes], flags: int = PERSISTENT) -> list[bytes]:
+    written = []
+    for number, name in enumerate(names):
+        value = noise(number, SIZE)
+        fields = replace(put(name, value), flags=bytes((flags,)))
+        cluster.send(cluster.holders(name)[0], fields, value)
+        cluster.tick(0.3)
+        written.append(name)
+    return written
+
+
+def named(prefix: str, count: int) -> list[bytes]:
+    return [key(f"{prefix}{number}") for number in range(count)]
+
+
+def copies(cluster: Cluster, name: bytes) -> int:
+    stores = (cluster[node].shard.store for node in cluster.holders(name))
+    return sum(store.place_of(name, slot_of(name), cluster.now) != GONE for store in stores)
+
+
+def total(cluster: Cluster, counter: str) -> int:
+    return sum(cluster[member.id].counter(counter) for member in cluster.map.up)
+
+
+def read(cluster: Cluster, names: list[bytes], times: int) -> None:
+    for name in names * times:
+        assert cluster.get(name)
+    cluster.tick(0.3)
+
+
+def full_cluster() -> tuple[Cluster, list[bytes]]:
+    """With its costly and its much-read keys."""
+    cluster = Cluster(cold=MiB)
+    costly = write(cluster, named("costly", 4), HOUR)
+    popular = write(cluster, named("popular", 4))
+    read(cluster, popular, times=10)
+    write(cluster, named("cheap", 45))
+    return cluster, costly + popular
+
+
+def test_replicas_keep_what_is_costly_or_read_and_follow_the_evictions_of_owners() -> None:
+    cluster, precious = full_cluster()
+    cluster.run_until_stable()
+    assert {copies(cluster, name) for name in precious} == {2}
+    assert {copies(cluster, name) for name in named("cheap", 45)} == {0, 2}
+    assert total(cluster, "rows_to_copy") == 0
+
+
+@pytest.mark.slow
+def test_precious_values_take_the_room_of_cheap_ones_only_once_an_outage_is_long() -> None:
+    cluster, precious = full_cluster()
+    cluster.change("n3", state=NodeState.DOWN)
+    evicted = total(cluster, "evicted")
+    cluster.tick(1.0, int(SHORT_OUTAGE_S) - 1)
+    assert total(cluster, "evicted") == evicted
+    cluster.tick(0.25, 40)
+    assert {copies(cluster, name) for name in precious} == {2}
+    assert (cluster.incomplete, total(cluster, "rows_to_copy")) == ({}, 0)
+
+
+@pytest.mark.slow
+def test_a_second_copy_never_evicts_its_equal_and_its_lack_is_counted() -> None:
+    cluster = Cluster(cold=MiB)
+    names = write(cluster, named("costly", 20), HOUR)
+    names = [name for name in names if copies(cluster, name)]
+    cluster.change("n3", state=NodeState.DOWN)
+    cluster.tick(1.0, 2 * int(SHORT_OUTAGE_S))
+    counts = [copies(cluster, name) for name in names]
+    assert (set(counts), cluster.incomplete) == ({1, 2}, {})
+    assert total(cluster, "rows_to_copy") == counts.count(1)
+
+
+@pytest.mark.slow
+def test_the_log_takes_second_copies_only_into_free_room() -> None:
+    cluster = Cluster(cold=MiB)
+    write(cluster, named("volatile", 90), flags=0)
+    evicted = total(cluster, "evicted") - cluster["n3"].counter("evicted")
+    cluster.change("n3", state=NodeState.DOWN)
+    cluster.tick(1.0, 2 * int(SHORT_OUTAGE_S))
+    assert total(cluster, "evicted") <= evicted + 4 < evicted + total(cluster, "copies_declined")
+    assert cluster.incomplete == {}
+
+
+def test_a_small_replica_evicts_alone_and_its_owner_keeps_the_value_and_counts_it() -> None:
+    cluster = Cluster(n2=MiB)
+    names = write(cluster, cluster.keys_of("n1", "n2", count=25), HOUR)
+    cluster.run_until_stable()
+    single = [name for name in names if copies(cluster, name) == 1]
+    assert all(map(cluster.get, names))
+    assert cluster["n1"].counter("rows_to_copy") == len(single) >= 8
+
+
+def test_an_owner_that_is_short_of_space_leaves_its_replicas_their_copies() -> None:
+    cluster = Cluster()
+    names = write(cluster, cluster.keys_of("n1", "n2", count=30), HOUR)
+    cluster["n1"].shard.store.note_space(MiB // 2)
+    cluster.run_until_stable()
+    assert cluster["n1"].counter("evicted") > 10
+    assert (cluster.incomplete, cluster["n2"].counter("evicted")) == ({}, 0)
+    assert all(map(cluster.get, names))
+    cluster["n1"].shard.store.note_space(2**40)
+    cluster.run_until_stable()
+    assert {copies(cluster, name) for name in names} == {2}
+
+
+def test_a_value_that_is_read_gets_back_the_copy_that_was_evicted() -> None:
+    cluster = Cluster(n2=MiB)
+    names = write(cluster, cluster.keys_of("n1", "n2", count=25))
+    name = next(name for name in names if copies(cluster, name) == 1)
+    read(cluster, [name], times=5)
+    cluster.run_until_stable()
+    assert copies(cluster, name) == 2
+
+
+def test_a_holder_that_leaves_hands_over_its_last_copies_whatever_they_evict() -> None:
+    cluster = Cluster(n2=MiB)
+    names = cluster.keys_of("n1", "n2", count=22)
+    (name,) = write(cluster, names[:1], SECOND)
+    write(cluster, names[1:], HOUR)
+    for other in names[1:]:
+        if copies(cluster, other) == 1:
+            cluster["n1"].shard.store.forget(other, slot_of(other))
+    cluster.run_until_stable()
+    assert (copies(cluster, name), cluster["n1"].counter("rows_to_copy")) == (1, 1)
+    cluster.change("n1", stopping=True)
+    cluster.run_until_stable()
+    assert (copies(cluster, name), cluster["n1"].counter("rows_to_copy")) == (2, 0)
+
+
+def test_a_new_holder_is_sent_the_most_valuable_rows_first_and_each_once() -> None:
+    def note(message: ToPeer) -> bool:
+        if isinstance(fields := message.fields, Replicate) and message.node == "n3":
+            ops = zip(fields.keys, fields.kinds, strict=True)
+            sent.extend(name for name, kind in ops if kind == OpKind.COPY)
+        return message.kind is Kind.REPLICA_VERSIONS  # the backfill is slow to begin
+
+    cluster, sent = Cluster(), list[bytes]()
+    names = cluster.keys_of("n1", "n2", count=9)
+    for at, flags in enumerate((PERSISTENT, SECOND, HOUR)):
+        write(cluster, names[at::3], flags)
+    cluster.holds = note
+    cluster.change("n2", state=NodeState.DOWN)
+    cluster.tick(0.05, 10)
+    assert [set(sent[:3]), set(sent[3:])] == [set(names[2::3]), set(names[1::3])]
+    cluster.release()
+    cluster.run_until_stable()
+    assert (cluster["n1"].counter("backfilled_entries"), cluster.incomplete) == (9, {})
+
+
+def test_wishes_and_repairs_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(intake, "MAX_WANTED", 2)
+    monkeypatch.setattr(backfill, "MAX_WANTED", 2)
+    cluster = Cluster()
+    names = write(cluster, cluster.keys_of("n1", "n2", count=5), HOUR)
+    cluster["n1"].shard.reconciler.handle(WantRows("n2", tuple(names)), cluster.now)
+    cluster.run()
+    assert cluster["n1"].counter("backfilled_entries") == 2
+    cluster.change("n2", state=NodeState.DOWN)
+    cluster.run_until_stable()
+    assert {copies(cluster, name) for name in names} == {2}
+
+
+def test_only_so_many_reads_are_counted() -> None:
+    recent = RecentReads()
+    recent.sample([b"hot"] * (SAMPLED_READS + 1))
+    for _ in range(MAX_SLOW_READS + 1):
+        recent.note_slow(b"cold")
+    counts = recent.pop(0.0, is_wanted=True)
+    while recent.is_due(1.0):
+        counts += recent.pop(0.0, is_wanted=True)
+    assert counts == {b"hot": SAMPLED_READS, b"cold": MAX_SLOW_READS}

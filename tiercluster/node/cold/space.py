@@ -1,0 +1,61 @@
+"""Measures how much room the file system leaves the store, so that it can evict in time."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+from .directory import NAME
+
+CHANGE_SHARE = 16  # a change of the free space by 1 / CHANGE_SHARE causes a new measurement
+
+_LOGS = "-wal", "-shm"  # SQLite's; the store does not count them, so they are no room for it
+
+
+class SpaceGauge:
+    """``report`` gets the bytes of the store's files plus those that are free, from a thread. The
+    store's own writes do not change that sum, so it is right for as long as others write nothing.
+    """
+
+    def __init__(self, directory: str, report: Callable[[int], None]) -> None:
+        self._directory = directory
+        self._report = report
+        self._thread: threading.Thread | None = None
+        self._free_bytes: int | None = None  # at the last measurement
+
+    def poll(self) -> None:
+        """Begin a measurement if the free space has changed. It reads the whole directory, so it is
+        made seldom while there is much space."""
+        if self._thread is not None and self._thread.is_alive():
+            return
+        with suppress(OSError, RuntimeError):  # the disk is sick, or the system has no more threads
+            free_bytes, before = self._free(), self._free_bytes
+            if before is None or abs(free_bytes - before) > before // CHANGE_SHARE:
+                self._thread = threading.Thread(target=self._measure, name="gauge", daemon=True)
+                self._thread.start()
+
+    def _measure(self) -> None:
+        with suppress(OSError):
+            before = self._free()
+            sizes = self._sizes()
+            after = self._free()
+            if NAME in sizes:  # else this may be the bare mount point, on another disk
+                self._free_bytes = after
+                # Files come and go meanwhile. Too low a figure would evict, and that is final.
+                self._report(sum(sizes.values()) + max(before, after))
+
+    def _free(self) -> int:
+        found = os.statvfs(self._directory)
+        if not found.f_blocks:
+            raise OSError("the file system does not tell its size")
+        return found.f_bavail * found.f_frsize
+
+    def _sizes(self) -> dict[str, int]:
+        sizes = {}
+        with os.scandir(self._directory) as files:
+            for file in files:
+                with suppress(FileNotFoundError):
+                    sizes[file.name] = 0 if file.name.endswith(_LOGS) else file.stat().st_size
+        return sizes

@@ -1,0 +1,132 @@
+"""Which copies of existing entries this node takes, when its disk is full (`second_copies`).
+
+a backfill brings an entry --the disk admits it--> stored
+                           '--it does not--> declined; the other holders still have it
+a holder offers a valuable row --it is here--> HELD
+                               |--the disk would admit it--> WANTED from the owner
+                               '--it would not, or a backfill is to bring it--> LACKING
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Container
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.messages import Evicts, RowState
+from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.tiering import Tiering
+from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, worth_of
+from tiercluster.node.store.second_copies import SHORT_OUTAGE_S, SecondCopies
+from tiercluster.node.store.tiers.entry import COLD, GONE
+from tiercluster.node.store.tiers.ranking import is_valuable
+from tiercluster.values.serialization import COST, PERSISTENT
+
+MAX_WANTED = 8192  # keys; the oldest wish is forgotten
+ASK_AGAIN_S = 2.0
+
+
+class _Wish(NamedTuple):
+    """A row that was asked for. The stream brings neither its ``hits`` nor what it may evict."""
+
+    hits: int
+    evicts: Evicts
+    asked_at: float
+
+
+class Intake:
+    """``declined`` counts the copies that were not taken for lack of room."""
+
+    def __init__(
+        self, view: MapView, store: EntryStore, tiering: Tiering, rule: SecondCopies
+    ) -> None:
+        self._view = view
+        self._store = store
+        self._tiering = tiering
+        self._rule = rule
+        self._disk = store.packed.disk
+        self._wishes = OrderedDict[bytes, _Wish]()
+        self._unasked: list[bytes] = []
+        self.declined = 0
+
+    # --- copies -----------------------------------------------------------------------------------
+
+    def takes_all(self, flags: bytes) -> bool:
+        """Whether copies with these flags need no `take`, and may be stored like writes."""
+        return max(flags) < PERSISTENT and not self._disk.is_crowded
+
+    def take(self, record: Record, slot: int, expires: float, now: float) -> None:
+        """Store a copy that a backfill has brought, or decline it."""
+        store, key = self._store, record.key
+        wish = self._wishes.pop(key, None)
+        evicts = wish.evicts if wish else self._rule.evicts(self._view.node, slot, now)
+        replaced = store.ledger.worth(key, slot)
+        hits = max(wish.hits if wish else 0, hits_in(replaced))
+        if replaced or self._admits(record, hits, evicts) or store.place_of(key, slot, now) != GONE:
+            self._tiering.place_copy(record, slot, expires, now)
+            if hits:
+                store.ledger.note_hits(key, slot, hits)
+            return
+        self.declined += 1
+        store.forget(key, slot)
+        if evicts == Evicts.NEVER:  # if the outage lasts, another backfill brings it
+            store.completeness.postpone((slot,), now + SHORT_OUTAGE_S)
+        elif record.flags & COST or store.directory.owned[slot] or self._view.map.old_ring:
+            store.completeness.thin((slot,))
+
+    def _admits(self, record: Record, hits: int, evicts: Evicts) -> bool:
+        if evicts > Evicts.LESSER or COLD not in self._store.tier_health.writable:
+            return True
+        if record.flags & PERSISTENT:
+            worth = worth_of(record, hits)
+            return self._disk.admits(bytes_in(worth), band_in(worth), evicts)
+        # The log evicts its oldest entries, which are worth much less only than a costly one.
+        return not self._disk.is_crowded or (evicts == Evicts.LESSER and record.flags & COST > 0)
+
+    # --- offers -----------------------------------------------------------------------------------
+
+    def has(self, key: bytes, slot: int, worth: int, now: float) -> bool:
+        """Whether there is nothing to fetch. Each holder keeps a namespace within its quota by
+        itself, so what that has evicted does not come back."""
+        store = self._store
+        is_limited = bool(store.accounts and store.accounts.of(key))
+        is_oversized = bytes_in(worth) > self._disk.largest
+        return is_limited or is_oversized or store.place_of(key, slot, now) != GONE
+
+    def consider(
+        self, key: bytes, slot: int, worth: int, is_last: bool, put_off: Container[int], now: float
+    ) -> RowState:
+        """Answer the offer of a row. ``is_last``: its sender is about to leave. ``put_off``: the
+        slots that this node holds only while another restarts."""
+        store, me = self._store, self._view.me
+        if self.has(key, slot, worth, now):
+            return RowState.HELD
+        is_coming = store.ledger.worth(key, slot) or (me is not None and me.is_backfilling)
+        if slot in store.completeness.incomplete and (is_coming or slot in put_off):
+            return RowState.LACKING
+        if not store.ledger.is_open or store.is_loading or not is_valuable(band_in(worth)):
+            return RowState.LACKING
+        evicts = Evicts.ALWAYS if is_last else self._rule.evicts(self._view.node, slot, now)
+        if not self._disk.admits(bytes_in(worth), band_in(worth), evicts):
+            if store.directory.owned[slot]:
+                store.completeness.thin((slot,))
+            return RowState.LACKING
+        self._wish(key, _Wish(hits_in(worth), evicts, now))
+        return RowState.WANTED
+
+    def _wish(self, key: bytes, wish: _Wish) -> None:
+        earlier = self._wishes.pop(key, None)
+        if earlier and wish.asked_at < earlier.asked_at + ASK_AGAIN_S:
+            wish = earlier._replace(evicts=max(wish.evicts, earlier.evicts))
+        else:
+            self._unasked.append(key)
+        self._wishes[key] = wish
+        if len(self._wishes) > MAX_WANTED:
+            self._wishes.popitem(last=False)
+
+    def pop_unasked(self) -> list[bytes]:
+        """The keys for which to ask their owners now."""
+        keys, self._unasked = self._unasked, []
+        return keys

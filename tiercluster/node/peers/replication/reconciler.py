@@ -1,0 +1,435 @@
+"""Keeps the holders of a slot agreed on what is worth keeping, so a fault takes nothing costly.
+
+- **Reads.** Only the owner sees them, so it tells the replicas.
+- **Evictions.** The replicas follow those of the owner, through the stream. A replica, or an owner
+  that is short of space, says that it has evicted alone, and each other holder follows or not.
+- **Copies.** A valuable row that another holder may lack is offered to it, the best rows first:
+
+      has its copies --a holder is new, or has evicted it alone--> lacking --all hold it--.
+         ^-------------------------------------------------------------------------------'
+
+Whoever has a row offers it, but its bytes always come from the owner (`backfill`). So none of these
+messages needs an order, and none can bring back an old value. A pure core. The parts of large
+values have their own reconciler, `store/parts/replicator.py`.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import defaultdict
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
+from functools import partial
+from math import inf
+from typing import TypeVar
+
+from tiercluster.cluster.protocol.messages import (
+    MAX_OFFERED_ROWS,
+    OK,
+    Ack,
+    Fields,
+    Kind,
+    NoteReads,
+    OfferRows,
+    Reply,
+    RowsEvicted,
+    RowState,
+    RowStates,
+    WantRows,
+)
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
+from tiercluster.large.placement import takes_parts
+from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.effects import Answer, Outbox, ToPeer
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.store.entries.block_reads import BlockReads, Reading
+from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.store.entries.reads import RecentReads
+from tiercluster.node.store.entries.store import EntryStore, Fetched, Keys, NeedsFetch
+from tiercluster.node.store.ledger.batches import ROW_BITS, ROW_MASK
+from tiercluster.node.store.ledger.table import address_of
+from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, with_hits
+from tiercluster.node.store.second_copies import SecondCopies
+from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.node.store.tiers.ranking import is_valuable
+from tiercluster.tiermap import Tier
+
+from .backfill import Backfill
+from .intake import Intake
+from .replica_state import ReplicaState
+from .sender import ReplicationSender
+
+T = TypeVar("T")
+
+TURN_ROWS = 8192  # looked at in one turn, and the rest of their slot
+OFFERED_BYTES = 16 * 2**20  # of the values in one offer
+MAX_ASKED = 8  # members at a time; the other requests to peers are for clients that wait
+POLL_S = 0.05  # between two offers of rows that are on their way
+PATIENCE_S = 2.0  # for the next of those to arrive
+MIN_PAUSE_S, MAX_PAUSE_S = 0.5, 300.0  # between two passes
+PAUSE_FACTOR = 10  # times the length of a pass that has achieved nothing
+YOUNG_S = 0.5  # for which a row may be newer than the one that another holder has evicted
+
+_LACKING = bytes((RowState.LACKING,))
+_ACK = OK, Ack(), b""
+_Steps = Generator[None, None, T]  # each `yield` waits for the next tick
+_Disk = tuple[str, str, int]  # a member, its incarnation, and the generation of its cold tier
+
+
+class Reconciler:
+    """``put_off``: given the time, the slots that this node holds only while another restarts."""
+
+    def __init__(
+        self,
+        view: MapView,
+        store: EntryStore,
+        recent: RecentReads,
+        reads: BlockReads,
+        replica_state: ReplicaState,
+        sender: ReplicationSender,
+        backfill: Backfill,
+        intake: Intake,
+        rule: SecondCopies,
+        peers: PeerRequests,
+        outbox: Outbox,
+        put_off: Callable[[float], Container[int]],
+    ) -> None:
+        self._view = view
+        self._store = store
+        self._ledger = store.ledger
+        self._recent = recent
+        self._replica_state = replica_state
+        self._sender = sender
+        self._backfill = backfill
+        self._intake = intake
+        self._outbox = outbox
+        self._put_off = put_off
+        self._offers = _Offers(view, store, reads, peers, rule)
+        self._young_after = self._last_row = 0  # numbers of rows
+        self._aged_at = -inf
+
+    @property
+    def lacking(self) -> int:
+        """The valuable rows that may lack a copy. If this node or its disk is leaving: those that
+        may be on no member that stays."""
+        return self._offers.lacking
+
+    @property
+    def is_idle(self) -> bool:
+        return self._offers.is_idle
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return ("rows_to_copy", self.lacking), ("copies_declined", self._intake.declined)
+
+    def use_map(self) -> None:
+        self._offers.use_holders(self._replica_state.table)
+
+    def tick(self, now: float) -> None:
+        if now >= self._aged_at + YOUNG_S:
+            self._young_after = self._last_row
+            self._last_row = self._ledger.last_row
+            self._aged_at = now
+        if self._recent.is_due(now):
+            self.share_reads(now)
+        self._offers.tick(now)
+
+    def handle(self, args: NoteReads | RowsEvicted | OfferRows | WantRows, now: float) -> Answer:
+        """Take another holder's message. Keys of slots that this node does not hold are ignored."""
+        if self._store.is_sealed:
+            return (OK, RowStates(b""), b"") if isinstance(args, OfferRows) else _ACK
+        match args:
+            case NoteReads():
+                self._note_reads(args, now)
+            case RowsEvicted():
+                self._follow(args, now)
+            case WantRows():
+                self._backfill.repair(args.node, args.keys)
+            case OfferRows():
+                return OK, RowStates(self._consider(args, now)), b""
+        return _ACK
+
+    def _tell(self, node: str, kind: Kind, make: Callable[[slice], Fields], count: int) -> None:
+        """Send so many keys in as many messages as it takes, without waiting for answers."""
+        for at in range(0, count, MAX_OFFERED_ROWS):
+            fields = make(slice(at, at + MAX_OFFERED_ROWS))
+            self._outbox.append(ToPeer(node, kind, fields, b"", 0))
+
+    def _by_other_holder(self, keys: Keys) -> dict[str, list[bytes]]:
+        by_node = defaultdict[str, list[bytes]](list)
+        for key, slot in keys:
+            for node in self._replica_state.table[slot]:
+                by_node[node].append(key)
+        by_node.pop(self._view.node, None)
+        return by_node
+
+    # --- reads ------------------------------------------------------------------------------------
+
+    def share_reads(self, now: float) -> None:
+        """Count the latest reads for their rows, here and on the replicas."""
+        ledger = self._ledger
+        counts = self._recent.pop(now, is_wanted=ledger.is_used or self._sender.is_on)
+        keys, worths = [*zip(counts, slots_of([*counts]), strict=True)], dict[bytes, int]()
+        for key, slot in keys:
+            worth = ledger.worth(key, slot) if ledger.is_used else 0
+            worths[key] = with_hits(worth, hits_in(worth) + counts[key])
+            if worth:
+                ledger.note_hits(key, slot, hits_in(worths[key]), is_read=True)
+        for node, its in self._by_other_holder(keys).items():
+            note = partial(self._reads_of, tuple(its), tuple(map(worths.__getitem__, its)))
+            self._tell(node, Kind.NOTE_READS, note, len(its))
+
+    def _reads_of(self, keys: tuple[bytes, ...], worths: tuple[int, ...], some: slice) -> Fields:
+        return NoteReads(self._view.node, keys[some], worths[some])
+
+    def _note_reads(self, note: NoteReads, now: float) -> None:
+        """A value may have become valuable only after this node had evicted or declined it."""
+        store, lacking = self._store, list[bytes]()
+        for key, slot, worth in zip(note.keys, slots_of(note.keys), note.worths, strict=True):
+            store.note_read_elsewhere(key, slot, hits_in(worth))
+            is_row = bytes_in(worth) > 1
+            is_missed = is_row and is_valuable(band_in(worth))
+            if is_missed and not self._intake.has(key, slot, worth, now):
+                lacking.append(key)
+        if note.node in self._view.others_up:
+            self._say_evicted(note.node, lacking, (0, True))
+
+    # --- evictions --------------------------------------------------------------------------------
+
+    def note_evicted(self, keys: Keys) -> None:
+        """This node's ledger has evicted these entries."""
+        disk, owned = self._store.packed.disk, self._store.directory.owned
+        if not self._view.map.is_replicating or self._store.is_sealed:
+            return
+        alone = Keys()
+        for key, slot in keys:
+            if owned[slot] and not disk.is_short:
+                self._sender.drop(slot, key)
+            else:
+                alone.append((key, slot))
+        for node, its in self._by_other_holder(alone).items():
+            self._say_evicted(node, its, disk.standing)
+
+    def _say_evicted(self, node: str, keys: list[bytes], standing: tuple[int, bool]) -> None:
+        def message(some: slice) -> Fields:
+            return RowsEvicted(tuple(keys[some]), *standing)
+
+        self._tell(node, Kind.ROWS_EVICTED, message, len(keys))
+
+    def _follow(self, evicted: RowsEvicted, now: float) -> None:
+        """Evict what another holder has, or else remember that it lacks a copy."""
+        ledger, disk = self._ledger, self._store.packed.disk
+        for key, slot in zip(evicted.keys, slots_of(evicted.keys), strict=True):
+            id, expires = ledger.find(key, slot) or (0, now)
+            if expires <= now:
+                continue
+            band = band_in(ledger.worths.get(id))
+            is_old = id & ROW_MASK <= self._young_after and ledger.is_open
+            if is_old and disk.follows(band, evicted.limit_bytes, evicted.is_short):
+                self._evict(key, slot)
+            elif not self._offers.is_leaving:
+                ledger.worths.note_copies(id, is_lacking=True)
+            elif is_valuable(band):  # handed over again, it would only displace the next one
+                ledger.counts["displaced"] += 1
+
+    def _evict(self, key: bytes, slot: int) -> None:
+        self._store.forget(key, slot)
+        self._store.left["evicted"] += 1
+        if self._store.directory.owned[slot]:
+            self._sender.drop(slot, key)
+
+    # --- copies -----------------------------------------------------------------------------------
+
+    def _consider(self, offer: OfferRows, now: float) -> bytes:
+        """A `RowState` for each key. Those that are wanted are asked for, at their owners."""
+        table, put_off, states = self._replica_state.table, self._put_off(now), bytearray()
+        for key, slot, worth in zip(offer.keys, slots_of(offer.keys), offer.worths, strict=True):
+            if self._view.node in table[slot]:
+                self._ledger.note_hits(key, slot, hits_in(worth))
+                states.append(self._intake.consider(key, slot, worth, offer.is_last, put_off, now))
+            else:
+                states.append(RowState.LACKING)
+        by_owner = defaultdict[str, list[bytes]](list)
+        for key in self._intake.pop_unasked():
+            by_owner[table[slot_of(key)][0]].append(key)
+        for owner, keys in by_owner.items():
+            if owner == self._view.node:
+                self._backfill.repair("", keys)
+            else:
+                want = WantRows(self._view.node, tuple(keys))
+                self._outbox.append(ToPeer(owner, Kind.WANT_ROWS, want, b"", 0))
+        return bytes(states)
+
+
+class _Offers:
+    """Offers the rows that may lack a copy to the other holders, in passes."""
+
+    def __init__(
+        self,
+        view: MapView,
+        store: EntryStore,
+        reads: BlockReads,
+        peers: PeerRequests,
+        rule: SecondCopies,
+    ) -> None:
+        self._view = view
+        self._store = store
+        self._ledger = store.ledger
+        self._reads = reads
+        self._peers = peers
+        self._rule = rule
+        self._expected: set[str] = set()  # by that rule, when the last pass began
+        self._disks: list[tuple[_Disk, ...]] = [()] * SLOTS  # that should have each slot's rows
+        self.is_leaving = False
+        self._doubted: set[int] = set()  # slots with a new holder, whose rows are not marked yet
+        self._pass: _Steps[None] | None = None
+        self._now = self._due = -inf
+        self._confirmed = 0
+
+    @property
+    def _can_offer(self) -> bool:
+        store = self._store
+        is_readable = store.tier_health.tiers[COLD].is_readable
+        return self._ledger.row_count > 0 and is_readable and not store.is_sealed
+
+    @property
+    def lacking(self) -> int:
+        """Until the rows of a slot are marked, it counts as one."""
+        return self._ledger.worths.lacking + len(self._doubted) if self._can_offer else 0
+
+    @property
+    def is_idle(self) -> bool:
+        return self._pass is None and not (self._doubted and self._can_offer)
+
+    def use_holders(self, table: Sequence[tuple[str, ...]]) -> None:
+        """A leaving node needs only one copy that stays: that member makes the others."""
+        view = self._view
+        disks = {
+            m.id: (m.id, m.incarnation, m.tier(Tier.COLD).generation)
+            for m in view.map.members
+            if takes_parts(m) and m is not view.me
+        }
+        is_leaving = view.me is None or not takes_parts(view.me)
+        most = 1 if is_leaving else len(disks)
+        same = {
+            nodes: tuple([disks[node] for node in nodes if node in disks][:most])
+            for nodes in set(table)
+        }
+        before, self._disks = self._disks, [same[nodes] for nodes in table]
+        if before == self._disks and is_leaving == self.is_leaving:
+            return
+        pairs = enumerate(zip(before, self._disks, strict=True))
+        self._doubted |= {slot for slot, (was, its) in pairs if not set(was).issuperset(its)}
+        self.is_leaving = is_leaving
+        self._pass = None
+        self._due = -inf
+
+    def tick(self, now: float) -> None:
+        self._now = now
+        if not self._ledger.row_count:
+            self._doubted.clear()
+        if not self._can_offer or self._ledger.unloaded:
+            self._pass = None
+        elif self._pass is None and self.lacking:
+            expected = self._rule.expected(now)  # when an outage gets long, more is admitted
+            if now >= self._due or expected != self._expected:
+                self._pass, self._expected = self._offer_all(), expected
+        if self._pass is not None and next(self._pass, True):
+            self._pass = None
+
+    def _offer_all(self) -> _Steps[None]:
+        began, confirmed, worths = self._now, self._confirmed, self._ledger.worths
+        by_band, seen = defaultdict[int, "array[int]"](partial(array, "Q")), 0
+        for slot in range(SLOTS):
+            if slot in self._doubted:
+                self._doubted.remove(slot)
+                worths.doubt_copies(slot)
+            lacking, count = worths.lacking_in(slot)
+            for id, band in lacking:
+                by_band[band].append(id)
+            if (seen := seen + count) >= TURN_ROWS:
+                seen = 0
+                yield
+        ids = (id for band in sorted(by_band, reverse=True) for id in by_band[band])
+        for batch in self._batches(ids):
+            yield from self._offer((yield from self._keys_of(batch)))
+        pause_s = PAUSE_FACTOR * (self._now - began) if confirmed == self._confirmed else 0.0
+        self._due = self._now + min(max(pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
+
+    def _batches(self, ids: Iterable[int]) -> Iterator[list[int]]:
+        batch, size_bytes = list[int](), 0
+        for id in ids:
+            batch.append(id)
+            size_bytes += bytes_in(self._ledger.worths.get(id))
+            if len(batch) >= MAX_OFFERED_ROWS or size_bytes >= OFFERED_BYTES:
+                yield batch
+                batch, size_bytes = [], 0
+        if batch:
+            yield batch
+
+    def _keys_of(self, ids: list[int]) -> _Steps[dict[bytes, int]]:
+        """The ids by key, of the rows that are to be offered and could be read."""
+        ledger, worths, wanted = self._ledger, self._ledger.worths, dict[int, NeedsFetch]()
+        for id in ids:
+            if not self._disks[id >> ROW_BITS]:
+                worths.note_copies(id, is_lacking=False)
+            elif worths.get(id):
+                wanted[id] = NeedsFetch(id >> ROW_BITS, address_of(id))
+        fetched, ended, now = Fetched(), list[float](), self._now
+        reading = Reading([*wanted.values()], fetched, ended.append, now + TIMEOUT_S, heads=True)
+        self._reads.start(reading, now)
+        yield
+        while not ended:
+            yield
+        rows = {}
+        for id, (slot, address) in wanted.items():
+            if isinstance(record := fetched[address], Record):
+                its_id, expires = ledger.find(record.key, slot) or (0, 0.0)
+                is_cleared = self._store.is_cleared(record.key, slot, record.version)
+                if its_id == id and expires > self._now and not is_cleared:
+                    rows[record.key] = id
+                else:
+                    worths.note_copies(id, is_lacking=False)
+        return rows
+
+    def _offer(self, rows: dict[bytes, int]) -> _Steps[None]:
+        """Offer these rows until none is wanted any more. So the next ones wait for them."""
+        until = self._now + PATIENCE_S
+        while rows and self._now < until:
+            states = yield from self._ask(rows)
+            for key, id in rows.items():
+                if states[key] == {RowState.HELD}:
+                    self._ledger.worths.note_copies(id, is_lacking=False)
+                    self._confirmed += 1
+            wanted = {key: id for key, id in rows.items() if RowState.WANTED in states[key]}
+            if len(wanted) < len(rows):
+                until = self._now + PATIENCE_S
+            rows, again_at = wanted, self._now + POLL_S
+            while rows and self._now < again_at:
+                yield
+
+    def _ask(self, rows: dict[bytes, int]) -> _Steps[dict[bytes, set[int]]]:
+        """What the other holders say of each row. One that does not answer may lack it."""
+        by_node, worths = defaultdict[str, list[bytes]](list), self._ledger.worths
+        for key, id in rows.items():
+            for node, _, _ in self._disks[id >> ROW_BITS] if worths.get(id) else ():
+                by_node[node].append(key)
+        states, awaited = defaultdict[bytes, set[int]](set), set[str]()
+
+        def finish(node: str, reply: Reply | None, now: float) -> None:
+            awaited.remove(node)
+            said = reply.fields.states if reply and isinstance(reply.fields, RowStates) else b""
+            keys = by_node[node]
+            for key, state in zip(keys, said.ljust(len(keys), _LACKING), strict=False):
+                states[key].add(state)
+
+        for node, keys in by_node.items():
+            while len(awaited) >= MAX_ASKED:
+                yield
+            its = tuple([worths.get(rows[key]) for key in keys])
+            offer, done = OfferRows(tuple(keys), its, self.is_leaving), partial(finish, node)
+            awaited.add(node)
+            if not self._peers.send(node, Kind.OFFER_ROWS, offer, b"", done, self._now, TIMEOUT_S):
+                done(None, self._now)
+        while awaited:
+            yield
+        return states

@@ -1,0 +1,151 @@
+"""What each row of the ledger is worth, in 8 bytes of memory. Its priority is only on the disk.
+
+    number of the row (40 bits) | lacks a copy (1) | size (8) | class of its cost (3) | hits (5)
+
+The last 16 bits are the row's *worth*. They mean the same on every node.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections import Counter
+from functools import cache
+
+from tiercluster.node.common.blocks import Record
+from tiercluster.node.store.entries.packed_index import SIZES, size_of
+from tiercluster.node.store.tiers.ranking import MAX_HITS, Ranking, band_of, gain_of, is_valuable
+from tiercluster.values.keys import TAGS_MARK
+from tiercluster.values.serialization import COST, COST_SHIFT, COSTS_S, is_manifest
+
+from .batches import ROW_BITS, ROW_MASK, WORTH_BITS
+
+ROW_BYTES = 9  # includes the arrays' spare capacity
+MAX_WORTH = 0xFFFF
+
+_LACKS_COPY = MAX_WORTH + 1
+_HITS_BITS, _SIZE_SHIFT = MAX_HITS.bit_length(), 8
+_DRAW_MASK = 0xFFFF
+
+
+def worth_of(record: Record, hits: int = 0) -> int:
+    """Other values depend on a manifest and on the token of a tag, so those have the top cost."""
+    key, _, flags, value = record
+    is_pointer = key.startswith(TAGS_MARK, 1) or is_manifest(value, flags)
+    cost = (COST if is_pointer else flags & COST) >> COST_SHIFT
+    return with_hits(size_of(len(key) + len(value)) << _SIZE_SHIFT | cost << _HITS_BITS, hits)
+
+
+def with_hits(worth: int, hits: int) -> int:
+    return worth & ~MAX_HITS | min(hits, MAX_HITS)
+
+
+def hits_in(worth: int) -> int:
+    return worth & MAX_HITS
+
+
+def bytes_in(worth: int) -> int:
+    return round(SIZES[worth >> _SIZE_SHIFT])
+
+
+@cache
+def band_in(worth: int) -> int:
+    return band_of(_cost_in(worth), hits_in(worth))
+
+
+def gain_in(worth: int, word: int) -> float:
+    """See `gain_of`. ``word``: that of the row's key in the index."""
+    return gain_of(_cost_in(worth), hits_in(worth), (word & _DRAW_MASK) / _DRAW_MASK)
+
+
+def _cost_in(worth: int) -> float:
+    """In seconds per byte."""
+    return COSTS_S[worth >> _HITS_BITS & COST >> COST_SHIFT] / bytes_in(worth)
+
+
+class RowWorths:
+    """The worths by id, which it also adds up in the `Ranking`. ``lacking``: how many valuable rows
+    another holder may lack (`peers/replication/reconciler.py`)."""
+
+    def __init__(self, ranking: Ranking) -> None:
+        self._by_band = ranking.rows = Counter()
+        self._slots: dict[int, array[int]] = {}  # each in the order of the numbers
+        self.lacking = 0
+
+    def get(self, id: int) -> int:
+        """0 if there is no such row."""
+        rows, at = self._search(id)
+        return rows[at] & MAX_WORTH if at >= 0 else 0
+
+    def _search(self, id: int) -> tuple[array[int], int]:
+        rows, number = self._slots.get(id >> ROW_BITS, _NO_ROWS), id & ROW_MASK
+        at = bisect_left(rows, number << WORTH_BITS)
+        return rows, at if at < len(rows) and rows[at] >> WORTH_BITS == number else -1
+
+    # --- changes ----------------------------------------------------------------------------------
+
+    def add(self, id: int, worth: int) -> None:
+        """A row with a higher number than any other."""
+        rows = self._slots.get(id >> ROW_BITS)
+        if rows is None:
+            rows = self._slots[id >> ROW_BITS] = array("Q")
+        rows.append((id & ROW_MASK) << WORTH_BITS | worth)
+        self._tally(worth, 1)
+
+    def load(self, slot: int, column: bytes) -> None:
+        """The rows of a slot that has none yet."""
+        if column:
+            self._slots[slot] = rows = array("Q", column)
+            for worth, count in Counter(map(MAX_WORTH.__and__, rows)).items():
+                self._tally(worth, count)
+
+    def change(self, id: int, worth: int) -> None:
+        rows, at = self._search(id)
+        self._tally(rows[at] & MAX_WORTH, -1)
+        self._tally(worth, 1)
+        rows[at] = rows[at] & ~MAX_WORTH | worth
+
+    def remove(self, id: int) -> None:
+        rows, at = self._search(id)
+        if at >= 0:
+            row = rows.pop(at)
+            self._tally(row & MAX_WORTH, -1)
+            if row & _LACKS_COPY:
+                self.lacking -= 1
+
+    def _tally(self, worth: int, count: int) -> None:
+        self._by_band[band_in(worth)] += count * bytes_in(worth)
+
+    # --- copies -----------------------------------------------------------------------------------
+
+    def note_copies(self, id: int, is_lacking: bool) -> None:
+        """Whether another holder may lack the row. That is remembered only for a valuable one."""
+        rows, at = self._search(id)
+        if at < 0:
+            return
+        if is_lacking:
+            self._mark(rows, at)
+        elif rows[at] & _LACKS_COPY:
+            rows[at] ^= _LACKS_COPY
+            self.lacking -= 1
+
+    def doubt_copies(self, slot: int) -> None:
+        """Another holder may lack any row of the slot."""
+        rows = self._slots.get(slot, _NO_ROWS)
+        for at in range(len(rows)):
+            self._mark(rows, at)
+
+    def _mark(self, rows: array[int], at: int) -> None:
+        if not rows[at] & _LACKS_COPY and is_valuable(band_in(rows[at] & MAX_WORTH)):
+            rows[at] |= _LACKS_COPY
+            self.lacking += 1
+
+    def lacking_in(self, slot: int) -> tuple[list[tuple[int, int]], int]:
+        """The id and the band of each row that may lack a copy; and how many rows the slot has."""
+        rows = self._slots.get(slot, _NO_ROWS)
+        marked = filter(_LACKS_COPY.__and__, rows)
+        first = slot << ROW_BITS
+        return [(first | row >> WORTH_BITS, band_in(row & MAX_WORTH)) for row in marked], len(rows)
+
+
+_NO_ROWS = array("Q")
