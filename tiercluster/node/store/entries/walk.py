@@ -94,6 +94,8 @@ class Walk:
         is_disk_out = store.tier_health.live[COLD] == NOT_LIVE
         skips_disk = not prefix and is_disk_out and store.tier_health.is_unplaced
         skipped = (GONE, COLD) if skips_disk else (GONE,)
+        # A backfill's page is limited by its values, which the owner is about to ask for.
+        counts_keys_only = listing.heads and bool(prefix)
         count = size_bytes = checked = 0
         for slot in listing.slots:
             base, rows = slot << WORD_BITS, store.directory.rows[slot]
@@ -128,7 +130,7 @@ class Walk:
                     size_bytes += 0 if listing.heads else len(entry.value)
                 elif expires > store.expired_before(slot, now):
                     place, _, block_bytes = store.packed.locate(which)
-                    size_bytes += read_bytes(block_bytes, listing.heads)
+                    size_bytes += read_bytes(block_bytes, counts_keys_only)
                     if place not in skipped:
                         listing.below.append(NeedsFetch(slot, which))
             if span.stop < words.stop:
