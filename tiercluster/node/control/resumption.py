@@ -7,18 +7,26 @@ The last members save their entries anyway, but the map still shows them as serv
 DOWN, or replacing their incarnations, would invalidate those disks. So a starting node that may
 have found such a map first listens for pings, before it reports any member or rejoins:
 
-    in doubt --a serving member pings--> the cluster is running
-             --none does--> AwaitDisks --> stopped
+    OPEN --the map may hide a stop--> DOUBTING --silence--> AwaitDisks
+     |  '--it may, but only grantors can tell--> DEFERRING
+     '--from any of these: a serving member pings, or the map is stopped--> SETTLED
 
 A crash of all leaves such a map, too. So once the members keep ledgers, a grantor that has crashed
 listens in the same way. Other members get no pings, and wait until the grantors have decided.
 
 A minority of the members may have kept running, and must not go on without the saved disks either.
-In that case any node that knows that a serving member has closed its disk proposes `AwaitDisks` at
-once: the member's next process, or a node that got the member's last ping without a quorum.
+In that case any node that knows that a serving member has closed its disk is CERTAIN, and proposes
+`AwaitDisks` at once: the member's next process, or a node that got its last ping without a quorum.
+
+`RULES` says what each `Belief` allows.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from math import inf
+from typing import NamedTuple
 
 from tiercluster.node.common.messages import PingReceived
 from tiercluster.node.common.proposals import Proposal
@@ -40,6 +48,39 @@ LOG_EACH_S = 10.0  # between two log lines about the wait
 SUBJECT = "start"  # of this module's proposals
 
 
+class Belief(Enum):
+    """What a process thinks of a map that shows the cluster as running."""
+
+    OPEN = auto()  # no reason to doubt it so far
+    DEFERRING = auto()  # this node may have a ledger, but gets too few pings to tell
+    DOUBTING = auto()  # the cluster may have stopped, so this node listens for pings
+    CERTAIN = auto()  # the cluster has stopped: a member has closed its disk, and few still run
+    SETTLED = auto()  # the map was found to be right; only CERTAIN can follow
+
+
+class Rules(NamedTuple):
+    """What a node does under one belief.
+
+    Attributes:
+        may_join: It may replace an incarnation that serves, although that invalidates its disk.
+        may_report: It may report members, whose disks become invalid when they go DOWN.
+        patience: After so many timeouts of the failure detector it proposes `AwaitDisks`.
+    """
+
+    may_join: bool
+    may_report: bool
+    patience: float
+
+
+RULES: Mapping[Belief, Rules] = {
+    Belief.OPEN: Rules(may_join=True, may_report=True, patience=inf),
+    Belief.DEFERRING: Rules(may_join=False, may_report=True, patience=inf),
+    Belief.DOUBTING: Rules(may_join=False, may_report=False, patience=LOST),
+    Belief.CERTAIN: Rules(may_join=False, may_report=False, patience=0.0),
+    Belief.SETTLED: Rules(may_join=True, may_report=True, patience=inf),
+}
+
+
 class Resumption:
     """Detects a cluster stop that was never committed, and decides when a stopped cluster resumes.
 
@@ -51,9 +92,13 @@ class Resumption:
         self._settings = settings
         self._heard: dict[str, PingReceived] = {}  # each member's last ping
         self._closed: dict[str, str] = {}  # incarnations that announced their exit without a quorum
-        self._knows_of_disks = False
-        self._doubts_since: float | None = None
-        self._is_sure = self.holds_join = self._follows_stop = self._suspects_stop = False
+        self.belief = Belief.OPEN
+        self._believed_since = 0.0
+        self.holds_join = False
+        # What any map has shown so far. A later one may not show it any more.
+        self._is_settled = False
+        self._follows_stop = False  # this node is a grantor, and a voter had stopped cleanly
+        self._suspects_stop = False  # the last members may have stopped without a quorum
         self._waits_since: float | None = None
         self._log_at = 0.0
 
@@ -61,12 +106,11 @@ class Resumption:
     def is_in_doubt(self) -> bool:
         """Whether the cluster may have stopped although the map does not say so. Meanwhile this
         node must report no member."""
-        return self._knows_of_disks or (self._doubts_since is not None and not self._is_sure)
+        return not RULES[self.belief].may_report
 
     def held_up(self, seconds: float) -> None:
         """Extend the waits for other members by a time in which the control worker did not run."""
-        if self._doubts_since is not None:
-            self._doubts_since += seconds
+        self._believed_since += seconds
         if self._waits_since is not None:
             self._waits_since += seconds
 
@@ -94,49 +138,70 @@ class Resumption:
         disk: empty if there is none, and None until the disk is open.
         """
         node = self._settings.id
-        self._knows_of_disks = _is_only_minority_running(
-            tier_map, self._closed | {node: disk_of or ""}
-        )
-        if self._is_sure and not self._knows_of_disks:
-            self.holds_join = False
+        belief = self._believe(tier_map, incarnation, disk_of)
+        if belief is not self.belief:
+            self.belief = belief
+            self._believed_since = now
+        rules = RULES[belief]
+        self.holds_join = not rules.may_join and _is_listed(tier_map.member(node), incarnation)
+        wait_s = rules.patience * self._settings.detector.down_after_s * timeout_multiplier
+        is_alone = belief is Belief.DOUBTING and not _others_serving(tier_map, node)
+        if now < self._believed_since + wait_s and not is_alone:
             return []
-        me, others = tier_map.member(node), [m for m in tier_map.serving if m.id != node]
-        has_joined = me is not None and me.process == process_of(incarnation)
+        command = AwaitDisks(id="", by=node, known=tier_map.version)
+        return [Proposal(SUBJECT, ("await", tier_map.ring_version), command)]
+
+    def _believe(self, tier_map: TierMap, incarnation: str, disk_of: str | None) -> Belief:
+        belief = Belief.SETTLED
+        if not self._is_settled:
+            belief = self._by_map(tier_map, incarnation, disk_of)
+            is_moot = self._is_moot(belief, tier_map, incarnation, disk_of)
+            self._is_settled = tier_map.is_stopped or is_moot or self._is_running(tier_map)
+        if _is_only_minority_running(tier_map, self._closed | {self._settings.id: disk_of or ""}):
+            return Belief.CERTAIN
+        return Belief.SETTLED if self._is_settled else belief
+
+    def _by_map(self, tier_map: TierMap, incarnation: str, disk_of: str | None) -> Belief:
+        """The belief that the maps and this node's disk give, before any ping is considered."""
+        node = self._settings.id
+        me, others = tier_map.member(node), _others_serving(tier_map, node)
+        is_grantor = node in tier_map.grantors
+        self._follows_stop |= is_grantor and any(map(_has_stopped, tier_map.voters))
         has_disk = me is not None and me.serves and me.incarnation == disk_of
-        self._follows_stop |= node in tier_map.grantors and any(map(_has_stopped, tier_map.voters))
         lacked_quorum = self._follows_stop and bool(others) and _lack_quorum(others, tier_map)
-        is_listed = me is not None and me.serves and not has_joined
-        may_have_ledger = tier_map.has_ledgers and is_listed and not tier_map.is_stopped
         # A grantor without slots must listen too, if those with slots cannot outvote it:
         # 1. A, the only voter, is backfilling when the power fails. B serves, and has a ledger.
         # 2. Both start. B gets no pings, and waits for A to decide. A joins, and votes B out.
+        has_joined = _has_joined(me, incarnation)
         may_void_ledgers = has_joined and tier_map.has_ledgers and _may_vote_out(node, tier_map)
         self._suspects_stop |= has_disk or lacked_quorum or may_void_ledgers
-        if not (self._suspects_stop or (may_have_ledger and node in tier_map.grantors)):
-            self._doubts_since = None
-        elif self._doubts_since is None:
-            self._doubts_since = now
-        is_running = any(map(self._last_ping, others))
+        if self._suspects_stop:
+            return Belief.DOUBTING
+        if tier_map.has_ledgers and _is_listed(me, incarnation):
+            return Belief.DOUBTING if is_grantor else Belief.DEFERRING
+        return Belief.OPEN
+
+    def _is_moot(
+        self, belief: Belief, tier_map: TierMap, incarnation: str, disk_of: str | None
+    ) -> bool:
+        """Whether no disk can be at stake any more."""
+        me = tier_map.member(self._settings.id)
         # A voter that has crashed still serves in the map, until its next process has joined.
-        may_doubt = self._follows_stop or self._doubts_since is not None
+        if belief is not Belief.DOUBTING and not self._follows_stop:
+            return _has_joined(me, incarnation)
+        if _others_serving(tier_map, self._settings.id):
+            return False
+        if me is None or not _is_listed(me, incarnation):
+            return True
         # The last member must not be sure before it knows its disk:
         # 1. It has the map first. Nobody else serves, so there seems to be nothing to wait for.
         # 2. Its disk opens, and it joins a running cluster, with no member left to backfill from.
         # 3. Those that are back serve at once, without the entries that are on that disk.
-        may_have_disk = (disk_of is None and is_listed) or may_have_ledger
-        is_moot = not (others or has_disk or may_have_disk) if may_doubt else has_joined
-        self._is_sure |= tier_map.is_stopped or is_running or is_moot
-        self.holds_join = is_listed and (
-            self.is_in_doubt or (may_have_ledger and not self._is_sure)
-        )
-        silence_s = (
-            LOST * self._settings.detector.down_after_s * timeout_multiplier if others else 0.0
-        )
-        is_silent = self._doubts_since is not None and now >= self._doubts_since + silence_s
-        if not (self._knows_of_disks or (is_silent and not self._is_sure)):
-            return []
-        command = AwaitDisks(id="", by=node, known=tier_map.version)
-        return [Proposal(SUBJECT, ("await", tier_map.ring_version), command)]
+        return not (tier_map.has_ledgers or disk_of in (None, me.incarnation))
+
+    def _is_running(self, tier_map: TierMap) -> bool:
+        """Whether the pings show that the cluster has gone on."""
+        return any(map(self._last_ping, _others_serving(tier_map, self._settings.id)))
 
     def resume(
         self, tier_map: TierMap, timeout_multiplier: float, now: float
@@ -188,6 +253,20 @@ class Resumption:
             return []
         self._log_at = now + LOG_EACH_S
         return [log("info", "waits_for_members", members=", ".join(late), left_s=round(left_s))]
+
+
+def _others_serving(tier_map: TierMap, node: str) -> list[Member]:
+    return [m for m in tier_map.serving if m.id != node]
+
+
+def _has_joined(me: Member | None, incarnation: str) -> bool:
+    """Whether the map shows the process of this incarnation."""
+    return me is not None and me.process == process_of(incarnation)
+
+
+def _is_listed(me: Member | None, incarnation: str) -> bool:
+    """Whether the map still shows an earlier process of this node as serving."""
+    return me is not None and me.serves and not _has_joined(me, incarnation)
 
 
 def _has_stopped(member: Member) -> bool:

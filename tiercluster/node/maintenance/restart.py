@@ -1,9 +1,9 @@
 """A restart: one process saves its entries and locks on disk, and the next one adopts them.
 
     Shutdown: sweeping --> moving --all moved, or the grace is over--> flushing --> closing --> over
-    Startup:  opening --> waiting to be in a running map --it names our disk--> adopted
-                                                         --another of this cluster--> unchecked
-                                                         --no marker, or a stranger's--> wiped
+    Startup:  OPENING --> SAVED, CRASHED or BARE --this process is in a running map--> DECIDED
+
+`FATES` says what then becomes of the disk: by what it has, and by its `Standing` in that map.
 
 The cold store is closed with a *marker*: an incarnation and a generation, which vouch for the
 *index* saved with them. The index locates the entries on disk. It covers the slots that the node
@@ -25,13 +25,13 @@ in the same way, from memory.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from io import BytesIO
 from itertools import compress
 from math import inf
-from typing import Any
+from typing import Any, assert_never
 
 import cbor2
 
@@ -377,13 +377,47 @@ class LedgerHeaders:
         return tier_map, cbor2.dumps(head)
 
 
+class DiskState(Enum):
+    """What a starting node knows of its disk."""
+
+    OPENING = auto()
+    SAVED = auto()  # it has the marker and the index of a clean stop
+    CRASHED = auto()  # it has a ledger, whose header takes the place of an index
+    BARE = auto()  # it has neither
+    DECIDED = auto()  # it has met its `Fate`, or did not open
+
+
+class Standing(Enum):
+    """What a running map says of the entries that were found on a disk."""
+
+    CURRENT = auto()  # no acknowledged write has passed them by
+    OUTDATED = auto()  # some may be stale, and a backfill is coming that can tell which
+    UNCHECKABLE = auto()  # some may be stale, and nobody can tell which
+
+
+class Fate(Enum):
+    ADOPT = auto()  # the entries of `_valid_slots` are served, and the others are unchecked
+    CHECK = auto()  # all entries are unchecked
+    WIPE = auto()
+
+
+FATES: Mapping[tuple[DiskState, Standing], Fate] = {
+    (DiskState.SAVED, Standing.CURRENT): Fate.ADOPT,
+    (DiskState.SAVED, Standing.OUTDATED): Fate.CHECK,
+    (DiskState.SAVED, Standing.UNCHECKABLE): Fate.WIPE,
+    (DiskState.CRASHED, Standing.CURRENT): Fate.ADOPT,
+    (DiskState.CRASHED, Standing.OUTDATED): Fate.CHECK,
+    (DiskState.CRASHED, Standing.UNCHECKABLE): Fate.WIPE,
+    (DiskState.BARE, Standing.UNCHECKABLE): Fate.WIPE,
+}
+
+
 class Startup:
     """Opens the cold store, and decides whether the entries saved there may be served.
 
     Attributes:
         undecided: What the store found on disk, until `adopt_or_wipe` has decided.
         entries: The number of entries in ``undecided``.
-        has_crashed: Whether ``undecided`` has the ledger's header in place of an index.
         in_memory: What an earlier incarnation of this process has kept through a cluster stop.
     """
 
@@ -399,7 +433,8 @@ class Startup:
         ledger: LedgerWriter,
         token: str,
     ) -> None:
-        self._ledger, self._token = ledger, token
+        self._ledger = ledger
+        self._token = token
         self._view = view
         self._store = store
         self._queue = queue
@@ -407,9 +442,10 @@ class Startup:
         self._wall = wall
         self._outbox = outbox
         self._replica_state, self._sender, self._receiver = replication
-        self.is_opening = self.has_crashed = False
+        self.state = DiskState.DECIDED  # until `begin`
         self._attempts_left = OPEN_ATTEMPTS
-        self._reads_until, self._reopen_at = 0.0, inf
+        self._reads_until = 0.0
+        self._reopen_at = inf
         self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
         self.entries = 0
@@ -419,11 +455,20 @@ class Startup:
     @property
     def is_undecided(self) -> bool:
         """Whether the disk's contents may still be adopted or wiped."""
-        return self.is_opening or self.undecided is not None
+        return self.state is not DiskState.DECIDED
+
+    @property
+    def is_opening(self) -> bool:
+        return self.state is DiskState.OPENING
+
+    @property
+    def has_crashed(self) -> bool:
+        return self.state is DiskState.CRASHED
 
     def begin(self) -> None:
         """Ask the cold process to open the store, keeping its contents."""
-        self.is_opening, self._reopen_at = True, inf
+        self.state = DiskState.OPENING
+        self._reopen_at = inf
         self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False, process=self._token))
 
     def tick(self, now: float) -> None:
@@ -479,7 +524,8 @@ class Startup:
             self._give_up(failure, now)
 
     def _give_up(self, failure: Failure, now: float) -> None:
-        self.is_opening, self._reopen_at = False, inf
+        self.state = DiskState.DECIDED
+        self._reopen_at = inf
         self._outbox.control(ColdReady(False, "", 0, failure))
         self._store.tier_health.trip(COLD, failure, now)
 
@@ -491,12 +537,15 @@ class Startup:
         if isinstance(answer, ColdFailed):
             self._open_failed(answer.failure, now)
             return
-        self.is_opening, self._reopen_at = False, inf
+        self.state = DiskState.BARE if answer.marker is None else DiskState.SAVED
+        self._reopen_at = inf
         self._found = ledger = FoundLedger(*cbor2.loads(answer.ledger)) if answer.ledger else None
         ready = ColdReady(answer.marker is not None, *answer.marker or ("", 0), None)
         if answer.marker is None and ledger and ledger.header:
-            answer, self.has_crashed = replace(answer, index=ledger.header), True
-            self.entries, then = _leading_item(ledger.header, "rows"), holding_in(ledger.header).map
+            self.state = DiskState.CRASHED
+            self.entries = _leading_item(ledger.header, "rows")
+            answer = replace(answer, index=ledger.header)
+            then = holding_in(ledger.header).map
             ready = replace(ready, ledger_map=then, processes=tuple(ledger.processes))
         if ledger and answer.index:
             self._ledger.note_found(ledger)
@@ -524,7 +573,9 @@ class Startup:
         if not (self.entries or self._found):
             return False
         self.undecided = ColdOpened(OPEN_TOKEN, None, b"", 0, 0)
-        self._unpacked, self.entries, self.has_crashed = None, 0, False
+        self.state = DiskState.BARE
+        self.entries = 0
+        self._unpacked = None
         self._reject_ledger()
         return True
 
@@ -544,12 +595,32 @@ class Startup:
             return
         if self._view.map.is_stopped or self._store.is_sealed:
             return
-        self.undecided, self.entries = None, 0
+        match FATES[self.state, self._standing(me, opened)]:
+            case Fate.ADOPT:
+                self._resume(opened, now)
+            case Fate.CHECK:
+                self._check(opened, now)
+            case Fate.WIPE:
+                self.wipe(now)
+            case fate:
+                assert_never(fate)
+        self.state = DiskState.DECIDED
+        self.undecided = None
+        self.entries = 0
+
+    def _standing(self, me: Member, opened: ColdOpened) -> Standing:
+        if self.state is DiskState.BARE:
+            return Standing.UNCHECKABLE
         if me.disk_of and self._is_disk_of(me, opened):
-            self._resume(opened, now)
-        else:
-            self._check_or_wipe(opened, now)
-        self.has_crashed = False
+            holding = holding_in(opened.index)
+            if self._valid_slots(holding) and self._is_seal_valid(holding):
+                return Standing.CURRENT
+        # A key in hot must not also be in the packed index. If the disk opened late, the store may
+        # hold keys already, so the index cannot be restored.
+        is_restorable = self._store.tier_health.tiers[COLD].is_usable and not self._store.held
+        if is_restorable and self._may_be_checked(opened):
+            return Standing.OUTDATED
+        return Standing.UNCHECKABLE
 
     def _is_disk_of(self, me: Member, opened: ColdOpened) -> bool:
         """Whether this is the disk that the map names as valid."""
@@ -558,15 +629,10 @@ class Startup:
         is_void = self._view.map.voids_ledger(me.id, holding_in(opened.index).map)
         return me.has_crashed and process_of(me.disk_of) in self._found.processes and not is_void
 
-    def _check_or_wipe(self, opened: ColdOpened, now: float) -> None:
-        """Handle a disk whose entries may be outdated. If the owners can check them, keep them as
-        unchecked, which shortens the backfill. Otherwise wipe the disk."""
-        store, every = self._store, range(SLOTS)
-        is_of_use = self._may_be_checked(opened) and store.tier_health.tiers[COLD].is_usable
-        # A key in hot must not also be in the packed index. If the disk opened late, the store may
-        # hold keys already, so the index cannot be restored.
-        if is_of_use and not store.held and self._restore(opened, every, now):
-            store.doubt(every)
+    def _check(self, opened: ColdOpened, now: float) -> None:
+        """Keep all entries as unchecked, which shortens the backfill."""
+        if self._restore(opened, range(SLOTS), now):
+            self._store.doubt(range(SLOTS))
         else:
             self.wipe(now)
 
@@ -587,9 +653,6 @@ class Startup:
         unchecked."""
         holding, store = holding_in(opened.index), self._store
         slots = self._valid_slots(holding)
-        if not slots or not self._is_seal_valid(holding):
-            self._check_or_wipe(opened, now)
-            return
         lacks_ledger = _commits_in(opened.index) and not self._is_ledger_current(opened)
         left_before = store.left.total()
         self.adopt(opened, range(SLOTS), now)
