@@ -245,6 +245,21 @@ class Crashes:
         yield from self._until(lambda: not other.is_stable_member, 1.5)
         yield from self._nothing(node, node.disk.heal)
 
+    def _majority(self, node: SimNode) -> Work:
+        """So many crash that the others have no lease. All may crash soon after the start."""
+        grantors, nodes = set(self._excuses.map.grantors), self._nodes
+        running = set(grantors)
+        while 2 * len(running) > len(grantors) and nodes:
+            self._crash(nodes[-1])
+            running.discard(nodes.pop().name)
+            yield self._random.uniform(0.0, self._random.choice(DYING_S) / 4)
+        yield self._a_while()
+        yield from self._start_all()
+        if self._random.random() < AGAIN:
+            yield from self._until(lambda: all(one.is_serving for one in self._all if one.boot))
+            yield self._a_while() * 0.2
+            yield from self._nothing(node)
+
     def _late(self, node: SimNode) -> Work:
         yield from self._crash_all()
         yield from self._start_all(but=node)

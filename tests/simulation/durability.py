@@ -7,6 +7,7 @@ complete and a disk that works. The value stops being durable there when
 - the disk is sick, drained or wiped. One that is only full, or whose process has died, keeps the
   values, except those that a write, a clear or a backfill needs meanwhile;
 - the cluster runs on without the node, or starts without it because it is late;
+- the node has crashed, and its ledger gives way to a replica that is whole;
 - the node crashes within COMMIT_S of a map that gave it the slot, or that voids its ledger;
 - the node reaches a limit of its ledger, and counts that.
 
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from .node_model import SimNode
 
 AWAITED = "a crash of all keeps the ledgers"
+STALLED = "a crash of a majority keeps the ledgers"
 PROMISED_S = 2.0
 DURABLE_S = 0.8  # in place of that, once the map has ledgers, so that worlds can be short
 COMMIT_S = 0.5
@@ -79,6 +81,7 @@ class Durability:
         self._crashed: set[str] = set()  # the nodes whose last process has left no marker
         self._last_processes: set[str] = set()  # from a crash of all until the cluster resumes
         self._ended: set[str] = set()
+        self._stalled: set[str] = set()  # all processes until the grantors lost their majority
 
     # --- questions ------------------------------------------------------------------------------
 
@@ -133,6 +136,13 @@ class Durability:
         (self._crashed.discard if node.disk.marker else self._crashed.add)(node.name)
         if not any(other.is_up for other in nodes):
             self._last_processes = set(self._ended)
+        if not self._has_majority(nodes):
+            self._stalled = self._ended | {other.token for other in nodes}
+
+    def _has_majority(self, nodes: list[SimNode]) -> bool:
+        """Whether the processes that the map names as grantors are enough to grant a lease."""
+        running = [n for n in nodes if n.is_stable_process and n.name in self._map.grantors]
+        return 2 * len(running) > len(self._map.grantors)
 
     def committed(self, command: Command, new: TierMap) -> None:
         old, self._map = self._map, new
@@ -140,6 +150,7 @@ class Durability:
             member = new.member(was.id)
             if member is None or not _keeps_disk(was, member, new):
                 self._judge_loss(command, was.id)
+                self._judge_join(command, old, was.id)
                 self.lose_disk(was.id)
         if old.is_stopped and not new.is_stopped:
             self._last_processes = set()
@@ -155,6 +166,20 @@ class Durability:
             is_inherited = not set(names[:1]).isdisjoint(before)
             slot.durable = {n: at for n, at in slot.durable.items() if n in names and is_inherited}
             slot.holders = names
+            if old.is_stopped and _gives_way(names, before, new):
+                slot.durable.pop(names[0], None)
+
+    def _judge_join(self, command: Command, old: TierMap, name: str) -> None:
+        """While nobody has a lease, a new process must not give up the last copies of a slot."""
+        if not (isinstance(command, NodeJoined) and command.node == name and self._stalled):
+            return
+        if process_of(command.incarnation) in self._stalled or not old.has_ledgers:
+            return
+        gone = {m.id for m in old.members if m.process in self._ended}
+        for number, slot in self._slots.items():
+            is_last = slot.holders[:1] == (name,) and gone.issuperset(slot.holders)
+            if is_last and self.durable_until(number) > -INF:
+                raise Violation(STALLED, f"map {self._map.version} gives up the disk of {name}")
 
     def _judge_loss(self, command: Command, name: str) -> None:
         """After a crash of all, the new processes must not go on without a valid ledger."""
@@ -173,6 +198,8 @@ class Durability:
 
     def look(self, nodes: list[SimNode], complete: set[str] | None) -> None:
         """``complete``: the nodes that are in service and have all their entries, if known."""
+        if self._stalled and self._has_majority(nodes):
+            self._stalled = set()
         for node in nodes:
             self._look_at(node, self._nodes[node.name])
             if complete is not None and node.name not in complete:
@@ -204,6 +231,13 @@ class Durability:
             for number, slot in self._slots.items():
                 if node.name in slot.holders:
                     self._losses[number][-INF] = now
+
+
+def _gives_way(names: tuple[str, ...], before: tuple[str, ...], new: TierMap) -> bool:
+    """Whether the owner among these holders has crashed, and one of the others is whole."""
+    crashed = {m.id for m in new.members if m.has_crashed}
+    whole = {m.id for m in new.members if m.whole_in}
+    return bool(crashed.intersection(names[:1]) and whole.intersection(names, before))
 
 
 def _keeps_disk(was: Member, member: Member, new: TierMap) -> bool:

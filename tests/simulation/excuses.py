@@ -12,7 +12,7 @@ holders have been out since all of them last said that they are complete.
 | a surge made a node drop entries | nothing yet: that node is out through a fault |
 | the holders of all its copies were out, at least one through a fault | any miss in the slot |
 | the only copy that the settings allow was out, or its slot moved | any miss in the slot |
-| several nodes resumed from their ledgers (decision 0061) | any miss in the slots that they own |
+| owners resumed from their ledgers (decision 0061) | any miss in slots without a whole replica |
 | one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
 
 Holders that share a zone, or a host, count as one if the copies could have been in another: on a
@@ -188,7 +188,7 @@ class Excuses:
             return
         self.holders = holders(new)
         if old.is_stopped:
-            self._note_resumption(new)
+            self._note_resumption(old, new)
         # These leave the holders in this map, before `look` can see their processes let go.
         gone = {m.id for m in new.members if m.handed_over}
         for number, slot in self._slots.items():
@@ -208,12 +208,16 @@ class Excuses:
             if member and not member.disk_of and (was.disk_of if old.is_stopped else was.has_tier):
                 self._faulty_until[was.id] = max(self._faulty_until[was.id], self._loop.now)
 
-    def _note_resumption(self, new: TierMap) -> None:
-        """If several members resume from ledgers, the others give up the replicas that they saved.
-        Members of one domain should have backfilled from those instead."""
+    def _note_resumption(self, old: TierMap, new: TierMap) -> None:
+        """Replicas give way to the ledger of their owner, unless they are whole. In a planned stop,
+        members of one domain should have backfilled from them instead."""
         crashed = {m.id for m in new.members if m.disk_of and m.has_crashed}
-        for number, slot in self._slots.items() if len(crashed) > 1 else ():
-            if crashed.intersection(self.holders[number][:1]) and not self._is_one(slot):
+        whole = {m.id for m in new.members if m.whole_in}
+        is_planned = bool(old.stop.saved)
+        for number, slot in self._slots.items() if len(crashed) > 1 or not is_planned else ():
+            names = self.holders[number]
+            has_given_way = crashed.intersection(names[:1]) and whole.isdisjoint(names)
+            if has_given_way and not (is_planned and self._is_one(slot)):
                 self._lose(slot)
 
     def _note_ousted(self, old: TierMap, new: TierMap) -> None:

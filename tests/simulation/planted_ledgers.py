@@ -6,6 +6,7 @@ from math import inf
 from typing import Any
 
 from tiercluster.node.control.lifecycle import Lifecycle
+from tiercluster.node.control.resumption import Resumption
 from tiercluster.node.maintenance.restart import Startup
 from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.store.ledger import writer
@@ -15,7 +16,7 @@ from tiercluster.node.store.parts.table import PartTable
 from tiercluster.tiermap import machine
 
 from .crashes import REPORTED, SPARED
-from .durability import AWAITED
+from .durability import AWAITED, STALLED
 from .large_users import KEPT
 from .ledger_checkers import CURRENT, SETTLED, UNDELAYED
 from .misses import COMPLETE, LOST
@@ -65,6 +66,10 @@ def _only_after_a_stop(original: Any) -> Any:
     return lambda self, opened: not self.has_crashed and original(self, opened)
 
 
+def _any_ping(self: Any, tier_map: Any, incarnation: str) -> bool:
+    return any(map(self._last_ping, tier_map.serving))
+
+
 def _bug(plant: Plant, seed: int, invariant: str, nodes: int, *crashes: str, **more: Any) -> Bug:
     changes = {**CALM, "nodes": nodes, "crashes": crashes or ("nothing",), **more}
     return Bug(plant, seed, only(invariant), has_crashes=True, changes=changes)
@@ -110,6 +115,9 @@ LEDGER_BUGS = {
     ),
     "a crashed node does not offer its ledger": _bug(
         set_to(Lifecycle, "_ledger_of", ""), 0, AWAITED, 3
+    ),
+    "one ping proves that the cluster went on": _bug(
+        set_to(Resumption, "_is_running", _any_ping), 0, STALLED, 3, "majority"
     ),
     "a node that crashed alone wipes its disk": _bug(
         wrapped(Startup, "_may_be_checked", _only_after_a_stop), 0, SPARED, 3, "alone"

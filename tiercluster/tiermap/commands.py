@@ -68,6 +68,7 @@ class NodeJoined(CommandHeader):
         expected: The node's incarnation in the map, or "" for none. The command is stale otherwise.
         disk_of: The incarnation that closed the node's disk cleanly, or whose ledger it has.
         has_crashed: The latter: the disk has only the persistent entries.
+        complete_in: As in `NodeSaved`, for a process that has run on through a cluster stop.
         voters: The configured voters, if this node is one. The map adopts the first such list. From
             then on the map decides who votes, and ``raft`` only gives a voter's address.
         hash_secret: Random bytes, which become the cluster's if this node is the first.
@@ -88,6 +89,7 @@ class NodeJoined(CommandHeader):
     zone: DomainName = ""
     redis_port: Port = 0
     has_crashed: bool = False
+    complete_in: Count = 0
     hash_secret: Secret = field(default=b"", repr=False)
 
 

@@ -530,7 +530,8 @@ def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
     #   3. The old join is committed. Unchecked, it would put the dead process in its place.
     if member.incarnation != command.expected:
         return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
-    return _join(tier_map, _rejoined(tier_map, member, command), command)
+    noted = _with_complete(tier_map, member.id, command.complete_in)
+    return _join(noted, _rejoined(tier_map, member, command), command)
 
 
 def _joined_already(member: Member) -> Verdict:
@@ -1531,11 +1532,19 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
     reports = {one.node: one for one in tier_map.stop.saved if one.node in known}
     reports[member.id] = Saved(member.id, member.incarnation, command.entries, command.lost)
     stop = replace(tier_map.stop, saved=tuple(reports[node] for node in sorted(reports)))
-    if member.id in stop.served and command.complete_in + 1 == stop.since:
-        stop = replace(stop, complete=tuple(sorted({*stop.complete, member.id})))
     if member.id in stop.served and command.is_replicated:
         stop = replace(stop, replicated=tuple(sorted({*stop.replicated, member.id})))
-    return done(replace(tier_map, stop=stop), f"{member.id} has closed its disk")
+    after = _with_complete(replace(tier_map, stop=stop), member.id, command.complete_in)
+    return done(after, f"{member.id} has closed its disk")
+
+
+def _with_complete(tier_map: TierMap, node: str, complete_in: int) -> TierMap:
+    """Record that a member had all its entries under that version, if it was the last before the
+    cluster stopped."""
+    stop = tier_map.stop
+    if node not in stop.served or complete_in + 1 != stop.since:
+        return tier_map
+    return replace(tier_map, stop=replace(stop, complete=tuple(sorted({*stop.complete, node}))))
 
 
 def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
@@ -1547,6 +1556,7 @@ def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
     if missing := missing | set(tier_map.awaited).difference(command.late):
         return stale(f"{min(missing)} is not back")
     members = _without_needless_ledgers(tier_map, tuple(map(_at_resumption, tier_map.members)))
+    members = _with_whole_members(tier_map, members)
     # Make `normalize_replicas` treat exactly the members without valid disks as newly joined.
     earlier = (
         m if m.disk_of or m.state is not NodeState.UP else _without_incarnation(m) for m in members
@@ -1574,6 +1584,16 @@ def _without_needless_ledgers(tier_map: TierMap, members: tuple[Member, ...]) ->
     if tier_map.copies == 1 or not (has_copies or _are_others_complete(tier_map, members)):
         return members
     return tuple(replace(m, disk_of="") if m.has_crashed else m for m in members)
+
+
+def _with_whole_members(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
+    """Mark the members whose replicas are better copies than the ledgers of owners that crashed:
+    they have the entries that are not persistent, too (`maintenance/restart.py`)."""
+    has_crashed = any(m.disk_of and m.has_crashed for m in members)
+    complete = tier_map.stop.complete if has_crashed else ()
+    whole = {m.id for m in members if m.id in complete and _has_its_replicas(m)}
+    version = tier_map.version + 1
+    return tuple(replace(m, whole_in=version if m.id in whole else 0) for m in members)
 
 
 def _have_others_saved(tier_map: TierMap, present: list[Member], lacking: list[Member]) -> bool:

@@ -348,6 +348,7 @@ class Member:
     has_crashed: bool = False  # the disk of ``disk_of`` has only its ledger
     ledger_void_until: Count = 0  # the last version under which its ledger may have missed changes
     unplaced_in: Count = 0  # the version in which its disk left the placement; 0: it is placed
+    whole_in: Count = 0  # the last resumption, if it had all its entries while others had crashed
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -540,7 +541,7 @@ class ClusterStop:
         ordered: The last version in which an operator asked for the stop.
         saved: Each member's last report of what it saved, sorted by node.
         served: The members that served until the stop, sorted.
-        complete: Those that have saved every entry of the slots that they held, sorted.
+        complete: Those that have kept every entry of the slots that they held, sorted.
         replicated: Those that have saved, with all their changes confirmed by replicas, sorted.
     """
 

@@ -130,6 +130,7 @@ class ShardTurn:
     ``has_ledger``: this node keeps persistent entries.
     ``ledger_to_void``: the version for a `VoidLedger` that the shard waits for; 0 for none.
     ``writes_to_disk``: the cold tier takes new entries.
+    ``complete_in``: the map under which the store was sealed with all its entries; 0 for none.
     """
 
     at: float
@@ -144,6 +145,7 @@ class ShardTurn:
     has_ledger: bool = False
     ledger_to_void: int = 0
     writes_to_disk: bool = True
+    complete_in: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -196,7 +196,7 @@ class Coordinator:
             self._stalled(self._detector.shard_turned(event), "shard")
             self._turn = event
             self._replicas.shard_turned(event)
-            self._lifecycle.shard_turned(now)
+            self._lifecycle.shard_turned(event, now)
             mine = self._lifecycle.incarnation
             self._rebalance.note(self._settings.id, mine, event.version, event.fully_synced)
             self._note_sole_parts(self._settings.id, event.sole_parts, now)

@@ -12,6 +12,9 @@ or in flight.
 
 Members that fall silent together, as those of one host do, are reported in one command.
 
+Once the members keep ledgers, a grantor that hears no majority of the grantors reports nobody. No
+member could get a lease afterwards, and the silent ones may return with disks that are current.
+
 A member whose map stays behind this node's cannot serve, because grants under a newer map do not
 count for it. After STUCK_S its pings are ignored, so it is reported like a silent member.
 
@@ -164,6 +167,8 @@ class FailureDetector:
         self.withheld = frozenset(m.id for m in withheld)
         found = (self._command(m, now) for m in withheld if m.id not in in_flight)
         commands = [command for command in found if command is not None]
+        if commands and self._awaits_disks(tier_map, now):
+            commands = [c for c in commands if not isinstance(c, ReportUnreachable)]
         if commands and self._awaits_more_reports(commands, now):
             commands = [c for c in commands if not isinstance(c, ReportUnreachable) or c.lost]
         self.proposals = [self._proposal(command) for command in _merged(commands)]
@@ -186,6 +191,14 @@ class FailureDetector:
         for node, peer in known.items():
             if node in self._peers and self._peers[node].incarnation == peer.incarnation:
                 self._peers[node] = peer
+
+    def _awaits_disks(self, tier_map: TierMap, now: float) -> bool:
+        """Whether reports would only void ledgers. Two of four grantors can vote the others out,
+        but cannot serve without them."""
+        grantors = tier_map.grantors
+        heard = [m for m in self._others if m.id in grantors and not self._is_overdue(m, now)]
+        is_majority = 2 * (len(heard) + 1) > len(grantors)
+        return tier_map.has_ledgers and not (is_majority or tier_map.is_stopped)
 
     def _awaits_more_reports(self, commands: list[_Command], now: float) -> bool:
         """Whether to delay new reports briefly, because another member is about to time out.

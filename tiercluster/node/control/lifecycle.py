@@ -28,6 +28,7 @@ from tiercluster.node.common.messages import (
     Dismiss,
     HandOver,
     PingReceived,
+    ShardTurn,
     StopServing,
     StoreClosed,
 )
@@ -127,6 +128,7 @@ class Lifecycle:
         self._has_given_up_cold = False
         self._started_at = self._behind_at = now
         self._turned_at: float | None = None  # the shard's last turn
+        self._turn = ShardTurn(now, frozenset())  # its report
         self._joined_at: float | None = None
         self.is_ready = False
         self._is_abandoned = False  # a forced reconfiguration left it out since its last join
@@ -334,7 +336,15 @@ class Lifecycle:
         # The timeout is measured by the shard's turns: a silent shard may be unpacking the index.
         until = max(self._behind_at + timeout_s, self.awaits_cold_until)
         knows_cold = self.cold is not None or (self._turned_at or now) > until
-        return is_outside and knows_cold
+        # The shard of a process that runs on must first say what it has sealed.
+        is_sealing = self._runs_through_stop and self._turn.version < self._map.stop.since
+        return is_outside and knows_cold and not is_sealing
+
+    @property
+    def _runs_through_stop(self) -> bool:
+        """Whether the stopped cluster awaits what this very process holds."""
+        me = self._map.member(self._settings.id)
+        return me is not None and self._map.is_stopped and process_of(me.disk_of) == self._token
 
     def _join_proposal(self, tier_map: TierMap) -> Proposal:
         """Build `NodeJoined`. It names the incarnation that it replaces, so that a delayed join
@@ -356,6 +366,7 @@ class Lifecycle:
             incarnation=self.incarnation,
             disk_of=self.disk_of or self._ledger_of,
             has_crashed=not self.disk_of and bool(self._ledger_of),
+            complete_in=self._turn.complete_in,
             max_unavailable=settings.max_unavailable,
             replicas=settings.replicas,
             voters=() if tier_map.raft_voters else settings.voters,
@@ -375,7 +386,7 @@ class Lifecycle:
         shard kept.
         """
         cold, me = self.cold, self._map.member(self._settings.id)
-        if me is not None and self._map.is_stopped and process_of(me.disk_of) == self._token:
+        if me is not None and self._runs_through_stop:
             return me.disk_of
         if me is None or cold is None or not cold.keepable:
             return ""
@@ -615,9 +626,10 @@ class Lifecycle:
             if member.id in lacking and member.tier(Tier.COLD).admin is AdminState.OUT
         ]
 
-    def shard_turned(self, now: float) -> None:
+    def shard_turned(self, turn: ShardTurn, now: float) -> None:
         """Record that the shard is alive, so that a long save is not mistaken for a hang."""
         self._turned_at = now
+        self._turn = turn
         if self._stop_by is not None:
             self._stop_by = now + SILENT_SHARD_S
 

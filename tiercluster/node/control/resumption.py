@@ -9,10 +9,12 @@ have found such a map first listens for pings, before it reports any member or r
 
     OPEN --the map may hide a stop--> DOUBTING --silence--> AwaitDisks
      |  '--it may, but only grantors can tell--> DEFERRING
-     '--from any of these: a serving member pings, or the map is stopped--> SETTLED
+     '--from any of these: pings show that it runs, or the map is stopped--> SETTLED
 
-A crash of all leaves such a map, too. So once the members keep ledgers, a grantor that has crashed
-listens in the same way. Other members get no pings, and wait until the grantors have decided.
+A crash of all leaves such a map, too, and so does a crash of half of the grantors or more: the
+others have no lease then, and nobody writes. So once the members keep ledgers, each grantor that
+starts listens in the same way, and one ping is no longer enough. Other members get few pings, and
+wait until the grantors have decided.
 
 A minority of the members may have kept running, and must not go on without the saved disks either.
 In that case any node that knows that a serving member has closed its disk is CERTAIN, and proposes
@@ -39,6 +41,7 @@ from tiercluster.tiermap import (
     ResumeCluster,
     TierMap,
     process_of,
+    relied_on,
 )
 
 from .actions import Action, log
@@ -131,8 +134,8 @@ class Resumption:
         """Propose `AwaitDisks` if the cluster has stopped without the map showing it.
 
         Doubt begins if the map shows the incarnation that closed this node's disk as serving, or if
-        a voter has stopped and the other serving members are no quorum. A ping from a serving
-        member ends the doubt, and a long silence confirms the stop.
+        a voter has stopped and the other serving members are no quorum, or if the members keep
+        ledgers. Pings end the doubt (`_is_running`), and a long silence confirms the stop.
 
         Call this only after catching up. ``disk_of`` is the incarnation that closed this node's
         disk: empty if there is none, and None until the disk is open.
@@ -156,7 +159,8 @@ class Resumption:
         if not self._is_settled:
             belief = self._by_map(tier_map, incarnation, disk_of)
             is_moot = self._is_moot(belief, tier_map, incarnation, disk_of)
-            self._is_settled = tier_map.is_stopped or is_moot or self._is_running(tier_map)
+            is_running = self._is_running(tier_map, incarnation)
+            self._is_settled = tier_map.is_stopped or is_moot or is_running
         if _is_only_minority_running(tier_map, self._closed | {self._settings.id: disk_of or ""}):
             return Belief.CERTAIN
         return Belief.SETTLED if self._is_settled else belief
@@ -169,17 +173,18 @@ class Resumption:
         self._follows_stop |= is_grantor and any(map(_has_stopped, tier_map.voters))
         has_disk = me is not None and me.serves and me.incarnation == disk_of
         lacked_quorum = self._follows_stop and bool(others) and _lack_quorum(others, tier_map)
-        # A grantor without slots must listen too, if those with slots cannot outvote it:
-        # 1. A, the only voter, is backfilling when the power fails. B serves, and has a ledger.
-        # 2. Both start. B gets no pings, and waits for A to decide. A joins, and votes B out.
-        has_joined = _has_joined(me, incarnation)
-        may_void_ledgers = has_joined and tier_map.has_ledgers and _may_vote_out(node, tier_map)
-        self._suspects_stop |= has_disk or lacked_quorum or may_void_ledgers
+        self._suspects_stop |= has_disk or lacked_quorum
         if self._suspects_stop:
             return Belief.DOUBTING
-        if tier_map.has_ledgers and _is_listed(me, incarnation):
+        if not tier_map.has_ledgers:
+            return Belief.OPEN
+        if _is_listed(me, incarnation):
             return Belief.DOUBTING if is_grantor else Belief.DEFERRING
-        return Belief.OPEN
+        # A grantor that had no slots joins at once, but must listen before it reports anybody:
+        # 1. A, the only voter, is backfilling when the power fails. B serves, and has a ledger.
+        # 2. Both start. B gets no pings, and waits for A to decide. A joins, and votes B out.
+        is_up = _has_joined(me, incarnation) and me in tier_map.up
+        return Belief.DOUBTING if is_grantor and is_up else Belief.OPEN
 
     def _is_moot(
         self, belief: Belief, tier_map: TierMap, incarnation: str, disk_of: str | None
@@ -199,9 +204,25 @@ class Resumption:
         # 3. Those that are back serve at once, without the entries that are on that disk.
         return not (tier_map.has_ledgers or disk_of in (None, me.incarnation))
 
-    def _is_running(self, tier_map: TierMap) -> bool:
-        """Whether the pings show that the cluster has gone on."""
-        return any(map(self._last_ping, _others_serving(tier_map, self._settings.id)))
+    def _is_running(self, tier_map: TierMap, incarnation: str) -> bool:
+        """Whether the pings show that the cluster has gone on, or can do so without a loss."""
+        node, grantors = self._settings.id, tier_map.grantors
+        others = _others_serving(tier_map, node)
+        heard = {m.id: ping for m in others if (ping := self._last_ping(m))}
+        # Any other node that suspects a stop would propose it, for lack of pings that it never gets.
+        counts_pings = tier_map.has_ledgers and (node in grantors or not self._suspects_stop)
+        if not (heard and counts_pings):
+            return bool(heard)
+        # One ping proves nothing:
+        # 1. A and B crash together. C runs on without a lease, so nobody writes.
+        # 2. A starts, and hears C. It joins without its ledger, and they vote B out.
+        # 3. The keys of A and B are lost, although both disks have their current values.
+        if 2 * len(heard.keys() & grantors) > len(grantors):
+            return True
+        silent = [m.id for m in others if m.id not in heard]
+        if _is_listed(tier_map.member(node), incarnation):
+            silent.append(node)
+        return not silent or (len(silent) == 1 and _have_copies(silent[0], heard, tier_map))
 
     def resume(
         self, tier_map: TierMap, timeout_multiplier: float, now: float
@@ -289,10 +310,14 @@ def _is_only_minority_running(tier_map: TierMap, closed: dict[str, str]) -> bool
     return is_any_closed and 2 * rest < len(tier_map.present) and not tier_map.is_stopped
 
 
-def _may_vote_out(node: str, tier_map: TierMap) -> bool:
-    """Whether ``node`` is among grantors that do not serve, and can vote out all that do."""
-    idle = set(tier_map.grantors).difference(m.id for m in tier_map.serving)
-    return node in idle and 2 * len(idle) >= len(tier_map.grantors)
+def _have_copies(node: str, pings: Mapping[str, PingReceived], tier_map: TierMap) -> bool:
+    """Whether the other serving members, whose pings these are, have all entries of ``node``."""
+    return tier_map.copies > 1 and all(
+        pings[m.id].fully_synced
+        and pings[m.id].map_version >= tier_map.ring_version
+        and node not in m.out_of_sync
+        for m in relied_on(_others_serving(tier_map, node))
+    )
 
 
 def _lack_quorum(members: list[Member], tier_map: TierMap) -> bool:

@@ -16,7 +16,9 @@ continues where it ended. Otherwise the disk is valid only for the slots that th
 
 After a crash there is no marker, but there may be a ledger. Its *header* is an index without any
 blocks, and is adopted in the same way. It is valid only for the slots that the node owned, because
-only an owner waits for its ledger.
+only an owner waits for its ledger. The last writes may have reached only that ledger, or only a
+replica, so one of them must give way: the ledger if a replica is *whole* (`Member.whole_in`), and
+otherwise the replicas.
 
 A running process that was declared stopped (`AwaitDisks`) also seals its store, and later resumes
 in the same way, from memory.
@@ -138,6 +140,7 @@ class Shutdown:
     """Saves a stopping node's entries: moves them from memory to cold, and closes the store.
 
     Attributes:
+        holding: What the node held at the last seal.
         closed: How many entries were saved and lost; None until the store is closed.
     """
 
@@ -169,7 +172,7 @@ class Shutdown:
         self._deadline = self._grace_s = 0.0
         self._swept = self._moved = self._written = self._left_before = 0
         self._work: list[Evacuation] = []
-        self._holding = Holding(TierMap(), "", frozenset(), frozenset(), frozenset())
+        self.holding = Holding(TierMap(), "", frozenset(), frozenset(), frozenset())
         self._unreplicated: Unreplicated = []
         self.closed: StoreClosed | None = None
 
@@ -195,7 +198,7 @@ class Shutdown:
         )
         owned = frozenset(slot for slot in slots if directory.owned[slot])
         lacking = frozenset(filter(store.completeness.may_lack, range(SLOTS)))
-        self._holding = Holding(tier_map, incarnation, slots, owned, lacking)
+        self.holding = Holding(tier_map, incarnation, slots, owned, lacking)
         self._unreplicated, self._left_before = unreplicated, store.left.total()
         store.seal()
 
@@ -203,7 +206,7 @@ class Shutdown:
         """Undo the seal, because the cluster resumes while this process is still running. `Startup`
         then resumes from the entries in memory."""
         self._store.is_sealed = False
-        self._startup.in_memory = self._holding, self._unreplicated
+        self._startup.in_memory = self.holding, self._unreplicated
 
     def begin(self, now: float, grace_s: float) -> None:
         """Start saving; call `seal` first. Saving ends after ``grace_s`` without progress."""
@@ -316,7 +319,7 @@ class Shutdown:
         """Whether the next process has nothing to resend to the replicas of its own slots."""
         slots = {op.slot for _, ops, _ in self._unreplicated for op in ops}
         slots.update(*[clear[1] for _, _, clear in self._unreplicated if clear])
-        return bool(self._holding.slots) and slots.isdisjoint(self._holding.owned)
+        return bool(self.holding.slots) and slots.isdisjoint(self.holding.owned)
 
     @property
     def _in_ledger(self) -> int:
@@ -329,7 +332,7 @@ class Shutdown:
         The index leaves out blocks that are still being written. If any entry has not reached the
         disk, all slots are saved as incomplete.
         """
-        store, holding = self._store, self._holding
+        store, holding = self._store, self.holding
         cold, locks = store.tier_health.tiers[COLD], self._locks.saved(now, self._wall)
         found = self._startup.undecided
         # A store that is still opening would get an empty index, which disowns its ledger.
@@ -613,7 +616,8 @@ class Startup:
             return Standing.UNCHECKABLE
         if me.disk_of and self._is_disk_of(me, opened):
             holding = holding_in(opened.index)
-            if self._valid_slots(holding) and self._is_seal_valid(holding):
+            has_slots = self._still_owned(holding) or self._valid_slots(holding)
+            if has_slots and self._is_seal_valid(holding):
                 return Standing.CURRENT
         # A key in hot must not also be in the packed index. If the disk opened late, the store may
         # hold keys already, so the index cannot be restored.
@@ -659,6 +663,12 @@ class Startup:
         if lacks_ledger or store.left.total() > left_before:
             holding = replace(holding, incomplete=holding.slots)
         store.doubt([slot for slot in range(SLOTS) if slot not in slots])
+        # The rows that give way to a replica must be hidden on the disk, too:
+        # 1. x = 2 reaches the replica but not our ledger, which has x = 1. We crash, and resume.
+        # 2. A client reads x = 2, which we fetch from the replica.
+        # 3. All crash before our next commit. The ledger is still valid, and has x = 1.
+        if self._still_owned(holding) - slots:
+            store.ledger.hold_all_keys()
         # Incomplete slots may have had unchecked entries at the seal.
         below = store.packed.index.leaves.keys() | store.ledger.unloaded
         store.packed.unchecked |= holding.incomplete & below
@@ -675,22 +685,43 @@ class Startup:
         """Whether this node held the sealed slots up to the cluster stop that has just ended. If
         so, it has missed no acknowledged write to them."""
         stopped, then = self._view.previous, holding.map
-        # An owner that has crashed does not know which of its writes its replicas lack. But if it
-        # had reported that they lack none, they keep their copies, and it backfills from those.
-        crashed = {m.id for m in self._view.map.members if m.disk_of and m.has_crashed}
-        if self._view.node in crashed or not crashed.issubset(stopped.stop.replicated):
-            return False
         is_last = stopped.stop.since == then.version + 1
         has_held = is_last or stopped.leaves_slots_with(self._view.node, then)
-        return has_held and stopped.is_stopped and self._view.map.follows(stopped)
+        is_next = stopped.is_stopped and self._view.map.follows(stopped)
+        return has_held and is_next and not self.has_crashed
 
-    def _valid_slots(self, holding: Holding) -> frozenset[int]:
-        """The slots whose saved entries may be served without a check: all of them if there was no
-        gap, else those that this node owned at the seal and still owns."""
-        if self._is_unbroken(holding):
-            return holding.slots
+    def _still_owned(self, holding: Holding) -> frozenset[int]:
+        """The slots that this node owned at the seal, and still owns."""
         table = holders(self._view.map)
         return frozenset(slot for slot in holding.owned if table[slot][:1] == (self._view.node,))
+
+    def _valid_slots(self, holding: Holding) -> frozenset[int]:
+        """The slots whose saved entries may be served without a check."""
+        tier_map, node = self._view.map, self._view.node
+        were, are = holders(holding.map), holders(tier_map)
+        whole = {m.id for m in tier_map.members if m.whole_in}
+        owned = self._still_owned(holding)
+        if self.has_crashed:
+            # A whole replica that the header does not name was backfilled after the last commit. It
+            # lacks nothing that the ledger has, so both may stay.
+            return frozenset(s for s in owned if not whole.intersection(were[s], are[s]))
+        # Two replicas may differ by their owner's last writes, so only the first stands in for it.
+        valid = owned.union(s for s in holding.slots if _first_in(were[s], whole) == node)
+        if not self._is_unbroken(holding):
+            return valid
+        # An owner that has crashed does not know which of its writes its replicas lack, unless it
+        # had reported that they lack none.
+        crashed = {m.id for m in tier_map.members if m.disk_of and m.has_crashed}
+        unsure = crashed.difference(self._view.previous.stop.replicated)
+        return valid.union(s for s in holding.slots if unsure.isdisjoint(were[s][:1]))
+
+    def _held_until(self, holding: Holding) -> int:
+        """The last version under which this node surely held the sealed slots. It tells
+        `ReplicaState` whether there was a gap before the present map."""
+        before = self._view.version - 1
+        if self._is_unbroken(holding):
+            return before
+        return min(before, self._view.me.whole_in if self._view.me else 0)
 
     def _resume_replication(
         self, holding: Holding, unreplicated: Unreplicated, min_epochs: Sequence[int]
@@ -708,8 +739,7 @@ class Startup:
             replace(m, incarnation=names.get(m.incarnation, m.incarnation))
             for m in holding.map.members
         )
-        # The version tells `ReplicaState` whether there was a gap before the new map.
-        version = new.version - 1 if self._is_unbroken(holding) else 0
+        version = self._held_until(holding)
         saved = {slot: min_epochs[slot] for slot in self._valid_slots(holding)}
         state.resume(
             replace(holding.map, members=members, version=version), saved, holding.incomplete
@@ -791,6 +821,10 @@ class Startup:
         if self._store.tier_health.is_drained(COLD):
             self._store.tier_health.close(COLD)
             self._queue.close_store(now)
+
+
+def _first_in(nodes: Sequence[str], among: Container[str]) -> str:
+    return next((node for node in nodes if node in among), "")
 
 
 # --- the saved index ------------------------------------------------------------------------------

@@ -569,6 +569,8 @@ class ShardCore:
         is_news, self._reported_turn = gist != self._reported_turn, gist
         multiplier = self._lease.timeout_multiplier
         turn = ShardTurn(now, *facts, is_news, is_full, multiplier, sole_parts, *ledger, has_disk)
+        if self.engine.store.is_sealed:
+            turn = replace(turn, complete_in=self.engine.shutdown.holding.complete_in)
         self._outbox.append(ToControl(turn))
 
 

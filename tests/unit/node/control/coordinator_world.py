@@ -141,7 +141,11 @@ class World:
         for _ in range(round(seconds / 0.05)):
             self.now += 0.05
             if not self.is_shard_silent:
-                self.tell(ShardTurn(self.now, self.withheld, sole_parts=self.sole_parts))
+                turn = ShardTurn(self.now, self.withheld, sole_parts=self.sole_parts)
+                if self.state.map.is_stopped:
+                    sealed_in = self.state.map.stop.since - 1
+                    turn = replace(turn, version=self.state.map.version, complete_in=sealed_in)
+                self.tell(turn)
             for node in self.others:
                 member = self.state.map.member(node)
                 if node not in self.silent and member is not None:

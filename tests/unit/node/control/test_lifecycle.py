@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
+from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.control.actions import Finish, Log
 from tiercluster.node.control.lifecycle import Lifecycle
 from tiercluster.node.settings import NodeSettings
@@ -56,9 +57,9 @@ def test_on_etcd_the_last_node_stays_so_that_it_can_be_restored() -> None:
 
 def test_a_node_does_not_join_while_its_shard_is_busy_with_the_index_of_its_disk() -> None:
     lifecycle = Lifecycle(SETTINGS, "t", Counter(), 0.0)
-    lifecycle.shard_turned(1.0)
+    lifecycle.shard_turned(ShardTurn(1.0, frozenset()), 1.0)
     assert not lifecycle.proposals(MapState(), True, 9.0, 0)[0]
-    lifecycle.shard_turned(9.0)
+    lifecycle.shard_turned(ShardTurn(9.0, frozenset()), 9.0)
     assert lifecycle.proposals(MapState(), True, 9.0, 0)[0]
 
 

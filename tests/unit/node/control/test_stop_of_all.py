@@ -375,14 +375,50 @@ def restarted_with_ledger() -> World:
     return World(state=state, cold=cold)
 
 
-@pytest.mark.parametrize("others", [[], ["n2"]], ids=["all", "two-of-three"])
-def test_a_crashed_node_offers_its_ledger_only_if_nobody_serves(others: list[str]) -> None:
+@pytest.mark.parametrize("others", [[], ["n2"], ["n2", "n3"]], ids=["all", "two of three", "one"])
+def test_a_crashed_node_offers_its_ledger_unless_a_majority_ran_on(others: list[str]) -> None:
     world = restarted_with_ledger()
     world.others = others
+    world.fully_synced = set(others)
     world.run(3.0)
     me = member(world.state, "n1")
     assert me.incarnation == "t#1"
-    assert world.state.map.is_stopped == me.has_crashed == (not others)
+    assert world.state.map.is_stopped == me.has_crashed == (len(others) < 2)
+
+
+@pytest.mark.parametrize("has_copies", [False, True])
+def test_a_grantor_that_returns_awaits_a_silent_member_only_for_its_last_copies(
+    has_copies: bool,
+) -> None:
+    reports = [command(ReportUnreachable, "n1", by=by) for by in NODES[1:]]
+    world = World(state=after(running(), command(UseLedgers), *reports))
+    world.others = ["n3"]
+    world.fully_synced = {"n3"} if has_copies else set()
+    world.run(3.0)
+    assert ("n2" in world.state.map.awaited) is not has_copies
+
+
+@pytest.mark.parametrize(("silent", "is_reported"), [({"n2"}, True), ({"n2", "n3"}, False)])
+def test_half_of_the_grantors_do_not_void_the_ledgers_of_the_others(
+    silent: set[str], is_reported: bool
+) -> None:
+    world = World("n2", "n3", "n4")
+    world.commit(command(UseLedgers))
+    world.silent = silent
+    world.run(3.0)
+    assert bool(world.of(ReportUnreachable)) is is_reported
+
+
+def test_a_member_that_ran_on_is_the_better_copy_of_what_it_replicates() -> None:
+    world = World("n2", "n3")
+    world.commit(command(Rebalanced, known=world.state.map.version))
+    world.commit(command(UseLedgers))
+    world.commit(command(AwaitDisks, known=world.state.map.version))
+    for node in NODES[1:]:
+        world.commit(replace(back(node), has_crashed=True))
+    world.run(3.0)
+    assert not world.state.map.is_stopped
+    assert [m.id for m in world.state.map.members if m.whole_in] == ["n1"]
 
 
 def test_a_ledger_outlasts_a_failure_of_its_disk_before_the_crash() -> None:

@@ -8,12 +8,10 @@ each entry carries the epoch in which it was stored, and is invisible if that is
 
 This node's copy of each slot is in one `CopyState`. `TRANSITIONS` has every change; the main ones:
 
-    NEVER_KEPT --RESUMED_UNSAVED--> UNSAVED --RELEASED--> NEVER_KEPT
-        |                              |
-        '------GAINED, RESUMED---------'--> KEPT --RELEASED--> DROPPED
-                                             ^ ^--GAINED, RESUMED--'
-                                             | DIVERGED
-    any state --GAINED_UNREPLICATED--> KEPT_FROM_EMPTY --RELEASED--> DROPPED
+    NEVER_KEPT --GAINED, RESUMED--> KEPT --RELEASED--> DROPPED
+                                     ^ ^--GAINED, RESUMED--'
+                                     | DIVERGED
+    any --GAINED_UNREPLICATED--> KEPT_FROM_EMPTY --RELEASED--> DROPPED
 
 Gaining a slot, or missing writes of it, hides the entries that this process stored in it before.
 Every event but RELEASED also ends what the node can conclude from the writes that it has seen,
@@ -47,8 +45,6 @@ class CopyState(StrEnum):
     # Nothing that it has stored itself. Any entries come from the disk of an earlier process, and
     # `maintenance.restart` decides about those. So gaining the slot hides nothing.
     NEVER_KEPT = auto()
-    # Like NEVER_KEPT, but the map that was saved with the disk names this node as a holder.
-    UNSAVED = auto()
     # The node is the owner or a replica, and has missed no write since the minimum epoch.
     KEPT = auto()
     # Like KEPT, in a cluster without replicas. The slot began empty here, so it holds no write that
@@ -67,13 +63,11 @@ class CopyEvent(StrEnum):
     WRITES_MISSED = auto()  # the owner may have writes that no stream will bring here
     OWNER_REPLACED = auto()  # by another replica, whose last writes may differ from ours
     DIVERGED = auto()  # a divergent write was found here, or adopted from a replica
-    RESUMED = auto()  # an earlier incarnation kept the slot, and its entries are valid
-    RESUMED_UNSAVED = auto()  # an earlier incarnation kept the slot, but left no valid entries
+    RESUMED = auto()  # an earlier incarnation kept the slot
     RELEASED = auto()  # the map names other holders, or this node holds nothing any more
 
 
-_KEPT_STATES = CopyState.UNSAVED, CopyState.KEPT, CopyState.KEPT_FROM_EMPTY
-_WITHOUT_OWN_ENTRIES = CopyState.NEVER_KEPT, CopyState.UNSAVED
+_KEPT_STATES = CopyState.KEPT, CopyState.KEPT_FROM_EMPTY
 
 # A missing pair is a bug: those events are derived from the table of holders, for kept slots only.
 TRANSITIONS: Mapping[CopyEvent, Mapping[CopyState, CopyState]] = {
@@ -81,24 +75,16 @@ TRANSITIONS: Mapping[CopyEvent, Mapping[CopyState, CopyState]] = {
     CopyEvent.GAINED_EMPTY: dict.fromkeys(CopyState, CopyState.KEPT),
     CopyEvent.GAINED_UNREPLICATED: dict.fromkeys(CopyState, CopyState.KEPT_FROM_EMPTY),
     CopyEvent.WRITES_MISSED: dict.fromkeys(_KEPT_STATES, CopyState.KEPT),
-    CopyEvent.OWNER_REPLACED: {
-        CopyState.UNSAVED: CopyState.UNSAVED,
-        CopyState.KEPT: CopyState.KEPT,
-        CopyState.KEPT_FROM_EMPTY: CopyState.KEPT,
-    },
+    CopyEvent.OWNER_REPLACED: dict.fromkeys(_KEPT_STATES, CopyState.KEPT),
     # A peer's message can name any slot, so this event is legal in every state.
     CopyEvent.DIVERGED: {
         **{state: state for state in CopyState},
         CopyState.KEPT_FROM_EMPTY: CopyState.KEPT,
     },
     CopyEvent.RESUMED: dict.fromkeys(CopyState, CopyState.KEPT),
-    CopyEvent.RESUMED_UNSAVED: {
-        **dict.fromkeys(CopyState, CopyState.KEPT),
-        **dict.fromkeys(_WITHOUT_OWN_ENTRIES, CopyState.UNSAVED),
-    },
     CopyEvent.RELEASED: {
         **dict.fromkeys(CopyState, CopyState.DROPPED),
-        **dict.fromkeys(_WITHOUT_OWN_ENTRIES, CopyState.NEVER_KEPT),
+        CopyState.NEVER_KEPT: CopyState.NEVER_KEPT,
     },
 }
 
@@ -210,7 +196,8 @@ class ReplicaState:
         stay visible. Call `use_map` next.
 
         ``held_under`` is that incarnation's last map, changed to name this incarnation. ``saved``
-        has the slots whose entries are still valid, with their minimum epochs.
+        has the slots whose entries are still valid, with their minimum epochs. Those of the
+        other slots are hidden.
         """
         me = held_under.member(self._node)
         assert me is not None
@@ -218,9 +205,8 @@ class ReplicaState:
         self.table, self.epoch = holders(held_under), self.epoch + 1
         for slot, kept_by in enumerate(self.table):
             if self._node in kept_by:
-                self.min_epochs[slot] = saved.get(slot, 0)
-                event = CopyEvent.RESUMED if slot in saved else CopyEvent.RESUMED_UNSAVED
-                self._forget_writes(slot, event)
+                self.min_epochs[slot] = saved.get(slot, self.epoch)
+                self._forget_writes(slot, CopyEvent.RESUMED)
         held = {slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != NOBODYS}
         self._completeness.lose(held - (saved.keys() - incomplete))
 
@@ -355,7 +341,7 @@ class ReplicaState:
         # 1. We replicate a key, and then stop keeping its slot. The entry stays in a tier.
         # 2. The key is deleted, and nobody tells us.
         # 3. We keep the slot again. A backfill sends only what exists, so the old entry survives.
-        self.min_epochs[slot] = 0 if self.states[slot] in _WITHOUT_OWN_ENTRIES else self.epoch
+        self.min_epochs[slot] = 0 if self.states[slot] is CopyState.NEVER_KEPT else self.epoch
         self._forget_writes(slot, event)
         if event in (CopyEvent.GAINED_EMPTY, CopyEvent.GAINED_UNREPLICATED):
             self._completeness.complete((slot,))

@@ -399,6 +399,10 @@ class LedgerTable:
             self._deferred_count -= len(self.deferred.pop(slot, ()))
         return doubted
 
+    def hold_all_keys(self) -> None:
+        """Make every answer wait for the next commit, as after a delete of the empty prefix."""
+        self.cleared[b""] = self.commit
+
     def confirm(self, slot: int, words: range, expiries: dict[int, float]) -> None:
         """The owner says that the rows at these addresses are current, and expire then."""
         by_id = {id_at(address): expires for address, expires in expiries.items()}

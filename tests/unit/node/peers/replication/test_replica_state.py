@@ -295,17 +295,16 @@ def test_a_new_owner_without_entries_relies_on_a_replica_outside_the_lost_host()
 
 # --- the table of transitions ---------------------------------------------------------------------
 
-NEW, UNSAVED, KEPT, EMPTY, DROPPED = CopyState
+NEW, KEPT, EMPTY, DROPPED = CopyState
 AFTER = {  # the columns are the states, in the order above; None: illegal
-    CopyEvent.GAINED: (KEPT, KEPT, KEPT, KEPT, KEPT),
-    CopyEvent.GAINED_EMPTY: (KEPT, KEPT, KEPT, KEPT, KEPT),
-    CopyEvent.GAINED_UNREPLICATED: (EMPTY, EMPTY, EMPTY, EMPTY, EMPTY),
-    CopyEvent.WRITES_MISSED: (None, KEPT, KEPT, KEPT, None),
-    CopyEvent.OWNER_REPLACED: (None, UNSAVED, KEPT, KEPT, None),
-    CopyEvent.DIVERGED: (NEW, UNSAVED, KEPT, KEPT, DROPPED),
-    CopyEvent.RESUMED: (KEPT, KEPT, KEPT, KEPT, KEPT),
-    CopyEvent.RESUMED_UNSAVED: (UNSAVED, UNSAVED, KEPT, KEPT, KEPT),
-    CopyEvent.RELEASED: (NEW, NEW, DROPPED, DROPPED, DROPPED),
+    CopyEvent.GAINED: (KEPT, KEPT, KEPT, KEPT),
+    CopyEvent.GAINED_EMPTY: (KEPT, KEPT, KEPT, KEPT),
+    CopyEvent.GAINED_UNREPLICATED: (EMPTY, EMPTY, EMPTY, EMPTY),
+    CopyEvent.WRITES_MISSED: (None, KEPT, KEPT, None),
+    CopyEvent.OWNER_REPLACED: (None, KEPT, KEPT, None),
+    CopyEvent.DIVERGED: (NEW, KEPT, KEPT, DROPPED),
+    CopyEvent.RESUMED: (KEPT, KEPT, KEPT, KEPT),
+    CopyEvent.RELEASED: (NEW, DROPPED, DROPPED, DROPPED),
 }
 
 

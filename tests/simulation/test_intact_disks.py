@@ -1,0 +1,193 @@
+"""An intact disk is given up only for a better copy (decision 0077): staged in whole clusters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import pytest
+
+from tiercluster.calls.api import Api
+from tiercluster.cluster.options import make_options
+from tiercluster.cluster.protocol.routing import holders, slot_of
+from tiercluster.cluster.session.steps import Procedure
+from tiercluster.errors import TierclusterError
+from tiercluster.node.common.cold_messages import ColdKill
+from tiercluster.values.keys import Space
+
+from .node_model import SimNode
+from .plan import CHANNELS, crashes_plan, plan_of
+from .scripts import Scripts, Traced
+from .world import World, small_ring
+
+pytestmark = pytest.mark.slow
+
+SMALL, LARGE = 300, 10_000  # bytes; the latter has several parts
+WELL_S = 20.0
+
+
+class Cluster(World):
+    """A calm world in which only the test makes calls. ``values``: what each key must have."""
+
+    def __init__(self, stack: ExitStack, nodes: int, voters: int, **changes: Any) -> None:
+        calm = {"faults": (), "late": 0, "places": (), "replicas": 2, "is_on_etcd": False}
+        plan = replace(crashes_plan(plan_of(6)), nodes=nodes, voters=voters, **calm | changes)
+        super().__init__(6, plan=replace(plan, channels=CHANNELS[:1] * nodes))
+        stack.enter_context(small_ring(6))
+        stack.enter_context(self._caps())
+        self._join()
+        options = make_options("sim:1", "", None, "cbor", 1.0, "raise", 0)
+        self.api = Api(options, Space(b"mine"), Traced(self.loop))
+        self.values: dict[str, bytes | None] = {}
+        self._scripts, self._random = Scripts(self.network), Random(0)
+
+    def call(self, procedure: Procedure[Any]) -> Any:
+        """Its result, or its error."""
+        results = []
+
+        def script() -> Procedure[None]:
+            try:
+                results.append((yield from procedure))
+            except TierclusterError as error:
+                results.append(error)
+
+        self._scripts.start(self.clients[0], script())
+        while not results:
+            self.wait(0.005)
+        return results[0]
+
+    def store(self, prefix: str, count: int, size: int, persist: bool = True) -> list[str]:
+        keys = [f"{prefix}{number}" for number in range(count)]
+        for key in keys:
+            self.values[key] = self._random.randbytes(size)
+            assert self.call(self.api.set(key, self.values[key], None, persist=persist)) is True
+        return keys
+
+    def fill(self) -> None:
+        self.store("small", 60, SMALL)
+        self.store("large", 4, LARGE)
+        self.wait(2.0)
+
+    def wrong(self) -> list[str]:
+        return [k for k, value in self.values.items() if self.call(self.api.get(k, None)) != value]
+
+    def wait(self, seconds: float) -> None:
+        self.loop.run(self.loop.now + seconds)
+
+    def get_well(self) -> None:
+        self.wait(0.5)
+        self.wait_until_well(WELL_S)
+
+    def crash(self, numbers: str, for_s: float = 1.5) -> None:
+        for node in self.named(numbers):
+            node.crash()
+        self.wait(for_s)
+        for node in self.named(numbers):
+            node.start()
+
+    def holders_of(self, key: str) -> tuple[str, ...]:
+        return holders(self.consensus.state.map)[slot_of(self.api.space.encode_key(key))]
+
+    def begin_to_overwrite(self, *holding: str) -> str:
+        """Choose a key of these holders, and do not wait for the outcome."""
+
+        def script() -> Procedure[None]:
+            with suppress(TierclusterError):
+                yield from self.api.set(key, b"new", None, persist=True)
+
+        key = next(key for key in self.values if self.holders_of(key) == holding)
+        self._scripts.start(self.clients[0], script())
+        return key
+
+    def named(self, numbers: str) -> list[SimNode]:
+        return [self.nodes[int(number) - 1] for number in numbers]
+
+
+Make = Callable[..., Cluster]
+
+
+@pytest.fixture
+def make() -> Iterator[Make]:
+    with ExitStack() as stack:
+        yield lambda nodes=3, voters=0, **changes: Cluster(stack, nodes, voters, **changes)
+
+
+# --- a majority crashes -------------------------------------------------------------------------
+
+MAJORITIES = {
+    "2 of 3": ("12", {}),
+    "2 of 3 on etcd": ("23", {"is_on_etcd": True}),
+    "the only voter and another": ("21", {"voters": 1}),
+    "3 of 4": ("421", {"nodes": 4, "voters": 3}),
+    "2 of 4 voters": ("12", {"nodes": 4}),
+    "2 of 4 on etcd": ("12", {"nodes": 4, "is_on_etcd": True}),
+    "3 of 5": ("135", {"nodes": 5}),
+    "3 of 5, with three copies": ("135", {"nodes": 5, "replicas": 3}),
+    "3 of 5, of which 2 vote": ("512", {"nodes": 5, "voters": 3}),
+    "1 of 2": ("2", {"nodes": 2}),
+}
+
+
+@pytest.mark.parametrize("gap_s", [0.0, 2.2], ids=["together", "in turn"])
+@pytest.mark.parametrize("who", MAJORITIES)
+def test_a_majority_that_crashes_keeps_its_persistent_values(
+    make: Make, who: str, gap_s: float
+) -> None:
+    crashing, shape = MAJORITIES[who]
+    cluster = make(**shape)
+    cluster.fill()
+    for node in cluster.named(crashing):
+        node.crash()
+    cluster.wait(3.0)
+    for node in cluster.named(crashing):
+        node.start()
+        cluster.wait(gap_s)
+    cluster.get_well()
+    assert cluster.wrong() == []
+
+
+def test_what_only_a_member_that_ran_on_has_in_memory_is_kept(make: Make) -> None:
+    cluster = make()
+    cluster.fill()
+    keys = cluster.store("plain", 30, SMALL, persist=False)
+    doomed = [key for key in keys if "n3" not in cluster.holders_of(key)]
+    cluster.crash("12")
+    cluster.get_well()
+    assert cluster.wrong() == doomed
+
+
+def test_a_write_that_only_the_ledger_has_does_not_come_and_go(make: Make) -> None:
+    cluster = make()
+    cluster.fill()
+    cluster.network.cut("n1", "n3")
+    key = cluster.begin_to_overwrite("n1", "n3")
+    cluster.wait(0.2)
+    cluster.crash("12")
+    cluster.network.heal_all()
+    cluster.get_well()
+    assert cluster.call(cluster.api.get(key, None)) == cluster.values[key]
+
+
+def test_a_write_that_only_the_replica_has_does_not_come_and_go(make: Make) -> None:
+    cluster = make()
+    cluster.fill()
+    owner = cluster.nodes[0]
+    owner.disk.commit_s = 1.5
+    key = cluster.begin_to_overwrite("n1", "n3")
+    cluster.wait(0.2)
+    cluster.crash("12")
+    while not owner.is_serving:
+        cluster.wait(0.01)
+    owner.disk.is_mounted = False
+    owner.cold.command(ColdKill(0))
+    while (first := cluster.call(cluster.api.get(key, None))) != b"new":
+        assert isinstance(first, TierclusterError)
+    owner.crash()
+    owner.disk.heal()
+    owner.disk.is_mounted = True
+    cluster.crash("123")
+    cluster.get_well()
+    assert cluster.call(cluster.api.get(key, None)) in (b"new", None)
