@@ -7,6 +7,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -16,8 +17,11 @@ from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import TierclusterError
 from tiercluster.node.common.cold_messages import ColdKill
+from tiercluster.node.peers.replication import backfill
+from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.values.keys import Space
 
+from . import internals
 from .node_model import SimNode
 from .plan import CHANNELS, crashes_plan, plan_of
 from .scripts import Scripts, Traced
@@ -27,6 +31,7 @@ pytestmark = pytest.mark.slow
 
 SMALL, LARGE = 300, 10_000  # bytes; the latter has several parts
 WELL_S = 20.0
+OUTAGE_S = 1.0  # for which a backfill waits for a tier
 
 
 class Cluster(World):
@@ -38,6 +43,7 @@ class Cluster(World):
         super().__init__(6, plan=replace(plan, channels=CHANNELS[:1] * nodes))
         stack.enter_context(small_ring(6))
         stack.enter_context(self._caps())
+        stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
         self._join()
         options = make_options("sim:1", "", None, "cbor", 1.0, "raise", 0)
         self.api = Api(options, Space(b"mine"), Traced(self.loop))
@@ -66,6 +72,10 @@ class Cluster(World):
             assert self.call(self.api.set(key, self.values[key], None, persist=persist)) is True
         return keys
 
+    def delete(self, key: str) -> None:
+        self.values[key] = None
+        assert not isinstance(self.call(self.api.delete(key, None)), TierclusterError)
+
     def fill(self) -> None:
         self.store("small", 60, SMALL)
         self.store("large", 4, LARGE)
@@ -87,6 +97,25 @@ class Cluster(World):
         self.wait(for_s)
         for node in self.named(numbers):
             node.start()
+
+    def fail_disks(self, numbers: str) -> None:
+        for node in self.named(numbers):
+            node.disk.plan = FaultPlan("eio")
+        self.wait(4 * OUTAGE_S)
+
+    def heal_disks(self, numbers: str) -> None:
+        for node in self.named(numbers):
+            node.disk.heal()
+
+    def lacking(self) -> list[tuple[str, str]]:
+        """The copies that their holders do not have."""
+        nodes, encoded = {node.name: node for node in self.nodes}, self.api.space.encode_key
+        return [
+            (name, key)
+            for key, value in self.values.items()
+            for name in self.holders_of(key)
+            if value is not None and internals.visible(nodes[name], encoded(key)) is None
+        ]
 
     def holders_of(self, key: str) -> tuple[str, ...]:
         return holders(self.consensus.state.map)[slot_of(self.api.space.encode_key(key))]
@@ -191,3 +220,43 @@ def test_a_write_that_only_the_replica_has_does_not_come_and_go(make: Make) -> N
     cluster.crash("123")
     cluster.get_well()
     assert cluster.call(cluster.api.get(key, None)) in (b"new", None)
+
+
+# --- disks are away -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_changes", [False, True], ids=["untouched", "with changes"])
+@pytest.mark.parametrize(("nodes", "away"), [(3, "123"), (3, "12"), (4, "234")])
+def test_disks_that_return_intact_have_lost_nothing(
+    make: Make, nodes: int, away: str, has_changes: bool
+) -> None:
+    cluster = make(nodes, memory_bytes=8000)
+    cluster.fill()
+    cluster.store("more", 150, SMALL)
+    cluster.wait(1.0)
+    cluster.fail_disks(away)
+    for key in [f"small{number}" for number in range(10, 20)] if has_changes else ():
+        cluster.delete(key)
+    cluster.store("small", 10 if has_changes else 0, 20)
+    cluster.wrong()
+    cluster.wait(OUTAGE_S)
+    cluster.heal_disks(away)
+    cluster.get_well()
+    assert (cluster.wrong(), cluster.lacking()) == ([], [])
+
+
+def test_what_backfills_have_passed_over_is_copied_when_its_disk_returns(make: Make) -> None:
+    """n1 has lost its disk and is backfilled, while that of n2 is out."""
+    cluster = make(memory_bytes=8000)
+    cluster.fill()
+    cluster.store("larger", 12, LARGE)
+    cluster.store("more", 150, SMALL)
+    cluster.wait(1.0)
+    cluster.nodes[1].disk.plan = FaultPlan("eio")
+    cluster.nodes[0].crash()
+    cluster.nodes[0].disk.wipe()
+    cluster.nodes[0].start()
+    cluster.wait(8 * OUTAGE_S)
+    cluster.heal_disks("2")
+    cluster.get_well()
+    assert (cluster.wrong(), cluster.lacking()) == ([], [])

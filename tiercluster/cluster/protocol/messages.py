@@ -375,12 +375,13 @@ class Page(Result):
 @message
 class ReplicaPage(Result):
     """A replica's keys, the slots asked for in which it is ``lacking`` entries, and where its
-    next page begins; ``slot`` -1: the end."""
+    next page begins; ``slot`` -1: the end. ``whole``: the slots asked for that are complete."""
 
     keys: ManyKeys
     lacking: Int32s
     slot: int
     word: Unsigned
+    whole: Int32s = ()
 
 
 @message
@@ -958,13 +959,15 @@ class Replicate(Fields):
 @message
 class StartBackfill(Fields):
     """Send all entries of these slots to ``node``, in the stream of your writes to it. ``ticket``
-    comes back with each slot that is complete."""
+    comes back with each slot that is complete. ``has_more`` asks the reverse: get backfilled
+    yourself, because ``node`` can read entries again that earlier backfills have passed over."""
 
     node: str
     incarnation: str
     to: str
     slots: Int32s
     ticket: Unsigned = 0
+    has_more: bool = False
 
 
 def _check_worths(keys: tuple[bytes, ...], worths: tuple[int, ...]) -> None:
@@ -1029,13 +1032,14 @@ class ReplicaGet(Fields):
 @message
 class ReplicaKeys(Fields):
     """A page of a replica's keys with this prefix and slots, from ``slot`` and ``word`` on.
-    ``most``: keys in the page; 0 for the usual number."""
+    ``most``: keys in the page; 0 for the usual number. ``to_delete``: as in `Scan`."""
 
     prefix: bytes
     slots: Int32s
     slot: Unsigned
     word: Unsigned
     most: Unsigned = 0
+    to_delete: bool = False
 
 
 @message

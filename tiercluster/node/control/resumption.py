@@ -209,7 +209,7 @@ class Resumption:
         node, grantors = self._settings.id, tier_map.grantors
         others = _others_serving(tier_map, node)
         heard = {m.id: ping for m in others if (ping := self._last_ping(m))}
-        # Any other node that suspects a stop would propose it, for lack of pings that it never gets.
+        # Only grantors hear all members. Another node must not declare a stop for lack of pings.
         counts_pings = tier_map.has_ledgers and (node in grantors or not self._suspects_stop)
         if not (heard and counts_pings):
             return bool(heard)

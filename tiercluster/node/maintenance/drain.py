@@ -278,7 +278,8 @@ class Drains:
         if is_handed_over and now < drain.began + AFTER_HAND_OVER_S:
             return
         moved, left = drain.work.moved if drain.work else 0, self._store.count(drain.place)
-        if is_handed_over or (drain.place == COLD and self._replicas.is_on and is_safe):
+        are_copied = is_safe and not self._store.completeness.passed_over
+        if is_handed_over or (drain.place == COLD and self._replicas.is_on and are_copied):
             moved, left = moved + left, 0
         if drain.place == COLD:
             sole = self._parts.sole_parts

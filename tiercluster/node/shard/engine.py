@@ -62,6 +62,7 @@ from tiercluster.node.peers.replication.receiver import ReplicationReceiver
 from tiercluster.node.peers.replication.reconciler import Reconciler
 from tiercluster.node.peers.replication.replica_reads import ReplicaAnswers, ReplicaReads
 from tiercluster.node.peers.replication.replica_state import ReplicaState
+from tiercluster.node.peers.replication.returns import Returns
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.redis.owner import Transactions
 from tiercluster.node.settings import NodeSettings
@@ -172,6 +173,7 @@ class ShardEngine:
             self.receiver.may_answer,
             self._backfill.gives_up,
         )
+        self._returns = Returns(view, store, self.replica_state, peers)
         self.auditor = Auditor(view, store, self.replica_state, peers)
         self.locks = LockRequests(settings.id, view, store.directory, peers)
         self.denials = Denials()
@@ -272,6 +274,7 @@ class ShardEngine:
             self.store.set_slots(
                 tier_map.ring_version, replica_state.min_epochs, replica_state.epoch, owned
             )
+            self._returns.use_map()
         self.sender.use_map(tier_map, incarnation, replica_state.table, now)
         # The uncommitted suffix: first drop what is hidden or torn, then send what is left in the
         # slots that are now ours. What remains of previous owners after that is divergent.
@@ -285,6 +288,7 @@ class ShardEngine:
         self.peers.give_up(lambda node: node not in self.view.others_up, now)
         self.quotas.use_map()
         self.reconciler.use_map()
+        self._returns.tick(now)
         self._headers.use_map(tier_map, replica_state.incarnation)
         self.ledger.tick(now)
 
@@ -314,6 +318,8 @@ class ShardEngine:
                 return self._as_replica.keys(request, origin, now)
             case ReplicaVersions():
                 return self._checks.offer(request, origin, self.receiver.may_answer, now)
+            case StartBackfill(has_more=True):
+                return self._returns.heard(args)
             case StartBackfill():
                 return self.receiver.start_backfill(request)
             case NoteReads() | RowsEvicted() | OfferRows() | WantRows():
@@ -415,6 +421,7 @@ class ShardEngine:
         self.receiver.tick(now)
         self.reconciler.tick(now)
         self._backfill.tick(now)
+        self._returns.tick(now)
         self._versions.tick(now)
         self.sender.tick(now)
         self.auditor.tick(now)

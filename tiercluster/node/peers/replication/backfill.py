@@ -9,6 +9,9 @@ its other replicas have. Writes made meanwhile reach a replica through the same 
 sets the pace: a page waits while too much is unconfirmed, or the receiver's disk is busy. Only
 the stand-ins of a disk get their copies at a fixed rate.
 
+A tier that is out is waited for, and then passed over. Its entries stay, and the other holders are
+backfilled again if it returns with them (`returns`).
+
 A *position* is a key's place in an order that all nodes share (`entries.walk`), and a *page* is the
 keys between two positions.
 """
@@ -153,9 +156,9 @@ class Backfill:
         )
 
     def gives_up(self, now: float) -> bool:
-        """Whether to go on without the entries in this node's failed tiers, because backfills have
-        waited long enough for those tiers."""
-        return now > self._no_outage_at + OUTAGE_S
+        """Whether to pass over the entries in this node's failed tiers, because backfills have
+        waited long enough for those tiers, or other members stand in for its disk."""
+        return self._store.tier_health.is_unplaced or now > self._no_outage_at + OUTAGE_S
 
     def _pressure(self, job: _BackfillJob) -> int:
         """The `Pressure` flags of the node that receives the copies: a replica, or this node."""
@@ -297,7 +300,7 @@ class Backfill:
         # 1. The page has x, which is on our disk. Then the disk fails, and no replica has x.
         # 2. If x counted as absent, as it does for a client, the slot would be complete without it.
         # 3. The disk returns, and we hand the slot over to a node that lacks x.
-        # So the backfill begins anew. Its listing waits for the tier, or gives x up.
+        # So the backfill begins anew. Its listing waits for the tier, or passes over x.
         if OUT in outcomes:
             del self._jobs[job.node]
             return

@@ -77,12 +77,17 @@ class ReplicaReads:
         self._hashes = hashes
         self._silent_s, self.timeout_multiplier = silent_s, 1.0
         self._state = state
+        self._whole: set[int] = set()  # see `have_all`
         self.forget = sender.unwatch
         self.is_new = state.is_new
 
     def exist(self, slot: int) -> bool:
         """Whether the slot has a replica that can be asked."""
         return bool(self._sender.replicas_of(slot))
+
+    def have_all(self, slot: int) -> bool:
+        """Whether a replica said that the slot was complete, when it last listed its keys."""
+        return slot in self._whole and self.exist(slot)
 
     def get(self, keys: Keys, query: Query, then: Callable[[float], None], now: float) -> bool:
         """Fetch entries that this owner may lack from all their replicas, so that a local loss does
@@ -159,6 +164,7 @@ class ReplicaReads:
         then: Listed,
         now: float,
         most: int = 0,
+        to_delete: bool = False,
     ) -> None:
         """List one page of the replicas' keys in these slots, from position ``first``, for a scan
         or a backfill. ``then`` gets the keys and the next position, or None if the page must be
@@ -185,12 +191,14 @@ class ReplicaReads:
             if not prefix and all(pages):
                 lacking = Counter(slot for page in pages if page for slot in page.lacking)
                 self._state.lacked_by_all(s for s in lacking if lacking[s] == asked_of[s])
+                self._whole.difference_update(slots)
+                self._whole.update(s for page in pages if page for s in page.whole if s in asked_of)
             page = _joined(pages, late, first, self._hashes)
             is_in_doubt = page and cleared and any(key.startswith(cleared) for key in page[0])
             then(None if is_in_doubt else page, now)
 
         for node, its in by_node.items():
-            asked = ReplicaKeys(prefix, tuple(its), *divmod(first, 1 << WORD_BITS), most=most)
+            asked = ReplicaKeys(prefix, tuple(its), *divmod(first, 1 << WORD_BITS), most, to_delete)
             if not self._peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, TIMEOUT_S):
                 finish(None, now)
         if not by_node:
@@ -307,12 +315,13 @@ class ReplicaAnswers:
             keys, end = page
             after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
             lacking = tuple(filter(self._completeness.lacks_for_good, slots))
-            self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), lacking, *after), b""))
+            whole = tuple(slot for slot in slots if slot not in self._completeness.incomplete)
+            self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), lacking, *after, whole), b""))
 
         if not self._may_answer(slots, request.map_version):
             return _NO_REPLICA
         listing = Listing(asked.prefix, slots, asked.slot << WORD_BITS | asked.word)
         listing.enough = listing.most = min(asked.most or PAGE, PAGE)
         listing.gives_up = bool(asked.prefix) or self._gives_up(now)  # a backfill has no prefix
-        self._walk.keys(listing, listed, now)
+        self._walk.keys(listing, listed, now, everywhere=asked.to_delete)
         return None

@@ -164,6 +164,9 @@ class Replicas(Protocol):
         """Put the replicas' entries into ``query.from_replicas``, then call ``then``; False if
         there is nobody to ask. Until `forget`, a key leaves there as soon as it changes."""
 
+    def have_all(self, slot: int) -> bool:
+        """Whether a replica said that the slot was complete, when it last listed its keys."""
+
     def is_new(self, slots: Sequence[int], now: float) -> bool:
         """Whether these slots may hold recent writes of which this node knows no names."""
 
@@ -177,6 +180,7 @@ class Replicas(Protocol):
         then: Listed,
         now: float,
         most: int = 0,
+        to_delete: bool = False,
     ) -> None:
         """``then`` gets the replicas' keys from the position ``first`` on (`walk`), and the
         position up to which that list is complete; None if one did not answer."""

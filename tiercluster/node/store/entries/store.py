@@ -626,7 +626,10 @@ class Completeness:
 
     ``thinned``: slots that lack an entry for which the disk is too small, with the number of that
     loss. They count as complete, so that no backfill or handover waits for the entry. But another
-    holder may have it, so a miss there still asks the replicas."""
+    holder may have it, so a miss there still asks the replicas.
+
+    ``passed_over``: slots in which *other* holders may lack entries without knowing it, because
+    they were backfilled while the tier that has those entries here was out."""
 
     def __init__(self) -> None:
         self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
@@ -635,6 +638,7 @@ class Completeness:
         self.postponed: dict[int, float] = {}
         self.backfillable: dict[int, int] = {}
         self.thinned: dict[int, int] = {}
+        self.passed_over: set[int] = set()
         self._written_off: set[int] = set()
         self.never_complete: set[int] = set()  # since this node began to keep them
         self.ticket = 0

@@ -42,7 +42,7 @@ class Listing:
     heads: bool = True
     enough: int = PAGE
     most: int = PAGE
-    gives_up: bool = True  # entries in a tier that is out; else the page is not known
+    gives_up: bool = True  # goes on without a tier that is out; else the page is not known
     until: int = END  # the latest end
     skips: Container[object] = ()  # addresses
     with_copied: bool = False  # also the ledger's rows of the entries in hot
@@ -52,6 +52,7 @@ class Listing:
     below: list[NeedsFetch] = field(default_factory=list)
     fetched: Fetched = field(default_factory=dict)
     unloaded: list[int] = field(default_factory=list)  # slots whose rows in the ledger are unknown
+    hidden: set[int] = field(default_factory=set)  # slots with entries that a backfill passes over
 
 
 class Walk:
@@ -89,17 +90,12 @@ class Walk:
         listing.hot, listing.below, listing.unloaded, listing.end = [], [], [], END
         ledger = store.ledger
         with_copied = listing.with_copied or store.tier_health.live[HOT] == NOT_LIVE
-        # A backfill passes over a disk that has stand-ins, and takes those entries from the
-        # replicas. They stay on the disk, so that they need not be sent again when it returns.
-        is_disk_out = store.tier_health.live[COLD] == NOT_LIVE
-        skips_disk = not prefix and is_disk_out and store.tier_health.is_unplaced
-        skipped = (GONE, COLD) if skips_disk else (GONE,)
         # A backfill's page is limited by its values, which the owner is about to ask for.
         counts_keys_only = listing.heads and bool(prefix)
         count = size_bytes = checked = 0
         for slot in listing.slots:
             base, rows = slot << WORD_BITS, store.directory.rows[slot]
-            is_unloaded = slot in ledger.unloaded and not skips_disk
+            is_unloaded = slot in ledger.unloaded
             is_below = (
                 slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
             )
@@ -131,7 +127,7 @@ class Walk:
                 elif expires > store.expired_before(slot, now):
                     place, _, block_bytes = store.packed.locate(which)
                     size_bytes += read_bytes(block_bytes, counts_keys_only)
-                    if place not in skipped:
+                    if place != GONE:
                         listing.below.append(NeedsFetch(slot, which))
             if span.stop < words.stop:
                 listing.end = base + span.stop
@@ -142,7 +138,7 @@ class Walk:
         add their keys in incomplete slots, or with ``everywhere`` in all."""
 
         def arrived(now: float) -> None:
-            mine = self._own_keys(listing, everywhere or not listing.prefix, now)
+            mine = self._own_keys(listing, everywhere, now)
             incomplete.update(completeness.lost_since(ticket))
             lacking = incomplete | completeness.thinned.keys()
             doubtful = [
@@ -162,10 +158,13 @@ class Walk:
                 finish(theirs, now)
 
             self._replicas.keys(
-                listing.prefix, doubtful, listing.first, joined, now, most=listing.most
+                listing.prefix, doubtful, listing.first, joined, now, listing.most, everywhere
             )
 
         def finish(page: tuple[list[bytes], int] | None, now: float) -> None:
+            if page is not None:
+                hidden = (slot for slot in listing.hidden if not self._replicas.have_all(slot))
+                completeness.passed_over.update(hidden)
             # 1. The page is chosen while its slot lacks x. Then a backfill brings x.
             # 2. This node says that it lacks nothing, so the replica's drain leaves x behind.
             # 3. The replica is asked. Unless the page is chosen again, x is on neither list.
@@ -185,9 +184,9 @@ class Walk:
         self.read(listing, arrived, now)
 
     def _own_keys(self, listing: Listing, is_final: bool, now: float) -> list[bytes] | None:
-        """Entries in a tier that is out are given up. Else they could return with it, after a scan
-        and a delete of all that it found, or beside a replica that was backfilled without them.
-        Persistent ones go only for those two purposes (``is_final``), not for any scan."""
+        """A scan gives up the entries in a tier that is out. Else they could return with it, after
+        a delete of all that the scan found. Persistent ones go only if that is its purpose
+        (``is_final``). A backfill, which has no prefix, only passes over them."""
         store, keys = self._store, []
         is_hot_out = listing.hot and store.tier_health.live[HOT] == NOT_LIVE
         if not listing.gives_up and (is_hot_out or OUT in listing.fetched.values()):
@@ -197,6 +196,8 @@ class Walk:
             return None
         if listing.unloaded and is_final:
             store.give_up_unloaded(listing.unloaded)
+        elif not listing.prefix:
+            listing.hidden.update(listing.unloaded)
         slots, hot_keys = [slot for slot, _ in listing.hot], [one.key for _, one in listing.hot]
         rows = store.visible_rows(hot_keys, slots, now)
         for (slot, entry), row in zip(listing.hot, rows, strict=True):
@@ -205,13 +206,17 @@ class Walk:
             place = HOT if row else store.place_of(entry.key, slot, now)
             if row or (place != HOT and self._exists(entry.record, slot, now)):
                 keys.append(entry.key)
+            elif place == HOT and is_hot_out and not listing.prefix:
+                listing.hidden.add(slot)
             elif place == HOT and is_hot_out:
                 store.directory.remove(entry.key, slot)
                 store.lose((slot,), "unreadable")
         for slot, address in listing.below:
             record = listing.fetched[address]
             if record is OUT:
-                if is_final or address > 0:
+                if not listing.prefix:
+                    listing.hidden.add(slot)
+                elif is_final or address > 0:
                     store.discard(slot, address)
             elif record is None or isinstance(record, Unknown):
                 return None

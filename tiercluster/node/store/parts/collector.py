@@ -9,7 +9,8 @@ parts, a few at a time and for ever, and removes its own parts if nobody can rea
                     '--> some of its other parts --no member has one--> lost
 
 Only sure answers end a value, and each of these is final. So a node may ask late, or be away for
-any time. The reasons are in docs/decisions/0035-large-values.md.
+any time. No answer is sure while a member or a disk is away that may have what is missing.
+The reasons are in docs/decisions/0035-large-values.md.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from tiercluster.cluster.protocol.messages import (
     PartState,
     Values,
 )
-from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.errors import SerializationError
 from tiercluster.large.parts import Manifest, Part, lease_key, read_manifest
 from tiercluster.node.common.peer_requests import PeerRequests
-from tiercluster.tiermap import NodeState
+from tiercluster.tiermap import AdminState, Member, NodeState, Tier, has_working_disk
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal
 
@@ -143,16 +144,18 @@ class Collector:
     def gone(self, parts: list[Part]) -> Steps[list[Part]]:
         """Those of the parts that can never be read again: a member knows that their values have
         ended, or nobody has them while no disk is away that might."""
-        members, has_ended = self._files.placement.map.members, self._table.has_ended
+        has_ended = self._table.has_ended
         asked = [part for part in parts if not has_ended(part.id)]
         nowhere = yield from self._nowhere(asked, (PartState.ABSENT,))
-        is_sure = self._files.takes_parts and all(m.state is not NodeState.DOWN for m in members)
+        is_sure = self._files.takes_parts
         return [part for part in parts if has_ended(part.id) or (is_sure and part in nowhere)]
 
     def _nowhere(self, parts: list[Part], lacks: Container[int]) -> Steps[list[Part]]:
-        """The parts for which all members that are UP have one of these states, under one map."""
+        """The parts for which all members have one of these states, under one map."""
         placement = self._files.placement
-        if placement.map.is_stopped or not placement.up:  # members come back with their disks
+        # Any member may have stood in for a holder, and comes back with its parts.
+        is_any_down = any(m.state is NodeState.DOWN for m in placement.map.members)
+        if placement.map.is_stopped or is_any_down or not placement.up:
             return []
         orders = {part: placement.search_order(part) for part in parts}
         while any(orders.values()):
@@ -185,9 +188,23 @@ class Collector:
                 datas = values_of(reply.body, [max(size, 0) for size in found.sizes])
                 rows = zip(fields.keys, found.sizes, found.flags, datas, strict=False)
                 for key, size, flags, data in rows:
-                    if size >= MISS:
-                        entries[key] = None if size == MISS else (flags, data)
+                    if size > MISS:
+                        entries[key] = flags, data
+                    elif size == MISS and not self._may_be_hidden(key):
+                        entries[key] = None
         return entries
+
+    def _may_be_hidden(self, key: bytes) -> bool:
+        """Whether a replica may have the key on a disk that is out. Its owner would not know."""
+        tier_map = self._files.placement.map
+        replicas = holders(tier_map)[slot_of(key)][1:]
+        return any(_is_disk_away(member) for member in tier_map.members if member.id in replicas)
+
+
+def _is_disk_away(member: Member) -> bool:
+    """Whether the member's disk has failed, and may return before other members stand in for it."""
+    is_drained = member.tier(Tier.COLD).admin is not AdminState.IN
+    return member.is_placed and not (has_working_disk(member) or is_drained)
 
 
 def _opened(value: LargeValue, entry: Entry) -> tuple[Manifest, dict[bytes, bytes]] | None:

@@ -8,14 +8,17 @@ import pytest
 
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, noise
-from tiercluster.cluster.protocol.messages import DeletePrefix, Kind, Status
+from tiercluster.cluster.protocol.messages import DeletePrefix, Kind, Scan, Status
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common import stand_in_rate
+from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.messages import DrainDone
 from tiercluster.node.peers.replication.backfill import MAX_AHEAD_BYTES, OUTAGE_S
 from tiercluster.node.peers.replication.receiver import BACKFILLED_S, RESTART_S
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import tiering
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
+from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import (
     FORCED,
     STOPPED,
@@ -25,6 +28,7 @@ from tiercluster.tiermap import (
     NodeState,
     Tier,
 )
+from tiercluster.values.serialization import PERSISTENT
 
 MAX_SENT_BYTES = MAX_AHEAD_BYTES + PORTION_BYTES + MiB
 
@@ -432,6 +436,50 @@ def test_an_owners_backfill_does_not_wait_for_ever() -> None:
     cluster.tick(OUTAGE_S)
     cluster.run_until_stable()
     assert "n1" not in cluster.incomplete
+
+
+def test_an_owner_gets_what_its_backfill_has_passed_over_when_the_disk_returns() -> None:
+    cluster, values = only_on_a_disk_that_is_out()
+    cluster.tick(OUTAGE_S)
+    cluster.run_until_stable()
+    cluster.recover("n2", Tier.COLD, keep=True)
+    cluster.run_until_stable()
+    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_lost", [False, True], ids=["whole", "lacking"])
+def test_replicas_are_backfilled_after_a_long_outage_only_if_none_was_whole(has_lost: bool) -> None:
+    cluster = Cluster(replicas=3)
+    values = cluster.fill(cluster.keys_of("n1", "n2", "n3", count=10), 500_000)
+    cluster.run_until_stable()
+    cluster.fail("n1", Tier.COLD)
+    for node in ("n3", "n2") if has_lost else ("n3",):
+        cluster.set_tier(node, Tier.COLD, generation=9, health=Health.DOWN)
+    for node in ("n3", "n2") if has_lost else ("n3",):
+        cluster.recover(node, Tier.COLD)
+    cluster.tick(OUTAGE_S / 2, 3)
+    cluster.run_until_stable()
+    before = cluster["n2"].shard.store.completeness.ticket
+    cluster.recover("n1", Tier.COLD, keep=True)
+    cluster.run_until_stable()
+    assert cluster.lacking(values) == []
+    assert (cluster["n2"].shard.store.completeness.ticket > before) is has_lost
+
+
+def test_a_scan_for_a_delete_gives_up_the_rows_on_the_disk_of_a_replica() -> None:
+    cluster = Cluster()
+    (name,) = cluster.keys_of("n1", "n2")
+    record = Record(name, 1, PERSISTENT, b"old")
+    replica = cluster["n2"].shard.store
+    replica.ledger.is_used = True
+    cluster.run_until_stable()
+    assert replica.ledger.keep(record, slot_of(name), NEVER, is_in_hot=False)
+    cluster.run_until_stable()
+    cluster.fail("n2", Tier.COLD)
+    page = cluster.ask("n1", Scan(name[:-1], 0, 100, to_delete=True))[1]
+    cluster.recover("n2", Tier.COLD, keep=True)
+    assert (page.keys, cluster.lacking({name: b"old"})) == ((), [("n1", name), ("n2", name)])
 
 
 def test_an_owner_gets_back_a_write_that_it_lost_before_its_replica_had_it() -> None:

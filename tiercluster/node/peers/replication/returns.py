@@ -1,0 +1,99 @@
+"""Tells the other holders when a tier has returned with entries that backfills have passed over.
+
+    1. A and B hold x, and both disks are out. B has lost x, or C takes its place.
+    2. The backfill waits for A's disk for a while, and then completes the slot without x.
+    3. A's disk returns. Unless the others are told, x has one copy, or the owner never finds it.
+
+Those entries are current, because a change removes its key from all tiers, in service or not. A
+replica tells the owner, and an owner tells all replicas. In that order, the owner knows that it
+lacks entries before any replica asks it for them.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import partial
+
+from tiercluster.cluster.protocol.messages import OK, Ack, Kind, Reply, StartBackfill
+from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.node.common.effects import Answer
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.failover.tier_health import NOT_LIVE
+from tiercluster.node.store.entries.lookup import NOT_NOW
+from tiercluster.node.store.entries.store import EntryStore
+
+from .replica_state import ReplicaState
+
+AGAIN_S = 0.5  # between two attempts
+
+
+class Returns:
+    """Works off `Completeness.passed_over`, once no tier with entries is out any more."""
+
+    def __init__(
+        self, view: MapView, store: EntryStore, state: ReplicaState, peers: PeerRequests
+    ) -> None:
+        self._view = view
+        self._store = store
+        self._completeness = store.completeness
+        self._state = state
+        self._peers = peers
+        self._due = 0.0
+
+    def use_map(self) -> None:
+        """Count the loss if such a slot has left this node: its entries here are given up now."""
+        store, slots = self._store, self._completeness.passed_over
+        if not slots or not self._is_tier_out:
+            return
+        gone = slots.difference(store.directory.kept)
+        slots -= gone
+        self._state.count_lost(gone)
+        for index in store.packed.index, store.ledger.index:
+            leaves = (leaf for slot in gone for leaf in index.leaves.get(slot, ()))
+            store.left["unreadable"] += sum(len(leaf.words) for leaf in leaves)
+
+    def tick(self, now: float) -> None:
+        slots = self._completeness.passed_over
+        if not slots or now < self._due or self._is_tier_out or not self._state.incarnation:
+            return
+        self._due = now + AGAIN_S
+        by_node = defaultdict[str, list[int]](list)
+        for slot in sorted(slots):
+            for node in self._to_tell(slot):
+                by_node[node].append(slot)
+        slots.clear()
+        for node, its in by_node.items():
+            self._tell(node, tuple(its), now)
+
+    @property
+    def _is_tier_out(self) -> bool:
+        live = self._store.tier_health.live
+        return any(self._store.count(place) for place, one in enumerate(live) if one == NOT_LIVE)
+
+    def _to_tell(self, slot: int) -> tuple[str, ...]:
+        holders, node = self._state.table[slot], self._view.node
+        if node not in holders:
+            return ()
+        return holders[1:] if holders[0] == node else holders[:1]
+
+    def _tell(self, node: str, slots: tuple[int, ...], now: float) -> None:
+        to = self._view.members[node].incarnation
+        fields = StartBackfill(self._view.node, self._state.incarnation, to, slots, has_more=True)
+        if not self._peers.send(node, Kind.BACKFILL, fields, b"", partial(self._told, slots), now):
+            self._told(slots, None, now)
+
+    def _told(self, slots: tuple[int, ...], reply: Reply | None, now: float) -> None:
+        if reply is None or not isinstance(reply.fields, Ack):
+            self._completeness.passed_over.update(slots)
+
+    def heard(self, told: StartBackfill) -> Answer:
+        """Another holder has more entries of these slots than this node has been sent. It must try
+        again unless both agree on who holds them."""
+        table, node = self._state.table, self._view.node
+        are_shared = all(0 <= s < SLOTS and {node, told.node} <= set(table[s]) for s in told.slots)
+        if not are_shared or told.to != self._state.incarnation:
+            return NOT_NOW
+        self._completeness.lose(told.slots)
+        self._completeness.passed_over.update(s for s in told.slots if table[s][0] == node)
+        return OK, Ack(), b""
