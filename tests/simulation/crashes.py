@@ -29,6 +29,7 @@ LOOK_S = 0.01
 WAIT_S = 4.0  # for anything that other faults may prevent
 MOMENTS = ("", "taken", "answered", "told", "told")  # of a write
 DYING_S = (0.0, 0.0, 0.0, 0.05, 0.4, 1.0, 2.0)  # between the first crash and the last
+OUTAGE_S = 0.7  # instead of 30, for which a backfill waits for a tier that is out
 AGAIN = 0.25  # of the starts are ended by another crash
 
 
@@ -260,6 +261,19 @@ class Crashes:
             yield self._a_while() * 0.2
             yield from self._nothing(node)
 
+    def _disks_away(self, node: SimNode) -> Work:
+        """Nothing crashes. Some disks fail for longer than a backfill waits, and return intact."""
+        away = [one for one in self._nodes if one is node or self._random.random() < 0.8]
+        for one in away:
+            one.disk.plan = FaultPlan("eio")
+            self._excuses.look()
+            yield self._a_while() * 0.3
+        yield 3 * OUTAGE_S
+        for one in away:
+            self._excuses.look()
+            one.disk.heal()
+            yield self._a_while() * 0.3
+
     def _late(self, node: SimNode) -> Work:
         yield from self._crash_all()
         yield from self._start_all(but=node)
@@ -286,11 +300,31 @@ class Crashes:
         return is_calm and self._excuses.map.copies > 1 and self._is_complete()
 
     def _alone(self, node: SimNode) -> Work:
-        """Only this node crashes. It must not be sent the large things that it has, again."""
+        """Only this node crashes."""
+
+        def absence() -> Work:
+            self._crash(node)
+            yield self._a_while()
+            yield from self._start_all()
+
+        return self._spared(node, absence())
+
+    def _left_behind(self, node: SimNode) -> Work:
+        """Nothing crashes. This node is frozen until the others have gone on without it."""
+
+        def absence() -> Work:
+            node.pause()
+            yield from self._until(lambda: not node.is_stable_member, 1.5)
+            yield self._a_while()
+            node.thaw()
+            yield LOOK_S
+
+        return self._spared(node, absence())
+
+    def _spared(self, node: SimNode, absence: Work) -> Work:
+        """After its absence, the node must not be sent the large things that it has, again."""
         before = _large_things(node) if self._is_judged and not self._excuses.faulty else {}
-        self._crash(node)
-        yield self._a_while()
-        yield from self._start_all()
+        yield from absence
         yield from self._until(self._is_complete)
         yield DURABLE_S
         for name, place in _large_things(node).items():

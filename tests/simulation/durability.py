@@ -4,8 +4,8 @@
 that is *durable* at the slot's owner: the node has held it for DURABLE_S, with all its slots
 complete and a disk that works. The value stops being durable there when
 
-- the disk is sick, drained or wiped. One that is only full, or whose process has died, keeps the
-  values, except those that a write, a clear or a backfill needs meanwhile;
+- the disk is corrupt, drained or wiped. One that is out for any other reason keeps the values,
+  however long, except those that a write or a clear needs meanwhile;
 - the cluster runs on without the node, or starts without it because it is late;
 - the node has crashed, and its ledger gives way to a replica that is whole;
 - the node crashes within COMMIT_S of a map that gave it the slot, or that voids its ledger;
@@ -214,8 +214,9 @@ class Durability:
         now, disk = self._loop.now, node.disk
         is_out = node.core is not None and not internals.uses_disk(node)
         has_slots = internals.has_slots(node)
-        is_needed = is_out and has_slots and self._map.copies > 1  # by a backfill
-        if disk.plan or not disk.is_mounted or is_needed:
+        is_starting = node.core is None or not has_slots  # such a disk may not open in time
+        is_sick = disk.plan is not None or not disk.is_mounted
+        if (is_sick and is_starting) or (disk.plan and disk.plan.kind == "corrupt"):
             self.lose_disk(node.name)
         if disk.is_sick or (is_out and has_slots):
             state.disk_out_at = now

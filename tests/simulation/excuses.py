@@ -254,15 +254,21 @@ class Excuses:
 
     def taken(self, node: SimNode, request: Request) -> None:
         """A node whose disk is out gives up the entries there that a change may concern."""
-        if not self._plan.has_persistence or internals.uses_disk(node):
+        is_well = internals.uses_disk(node) and node.disk.plan is None
+        if not self._plan.has_persistence or is_well:
             return
         is_final = isinstance(request.fields, Scan) and request.fields.to_delete
         if not internals.has_slots(node):
             return
         if is_final or request.kind is Kind.DELETE_PREFIX:
             self._durability.lose_disk(node.name)
-        elif request.kind in WRITES and self.map.copies == 1:
-            self._evicted_at.update(dict.fromkeys(keys_of(request), self._loop.now))
+        elif request.kind in WRITES:
+            hidden = filter(self._lacks_replica, keys_of(request))
+            self._evicted_at.update(dict.fromkeys(hidden, self._loop.now))
+
+    def _lacks_replica(self, key: bytes) -> bool:
+        slot = self._slots.get(slot_of(key))
+        return self.map.copies == 1 or (slot is not None and len(slot.out) >= slot.copies)
 
     def crashed(self, node: SimNode) -> None:
         self._stopped.discard(node.name)

@@ -96,7 +96,7 @@ BEFORE_A_CRASH = (
     *("nothing", "nothing", "stop", "start", "restart", "drain", "late", "wiped", "alone"),
     *("sick_memory", "sick_disk", "sick_disk", "full_disk", "cold_dies"),
     *("slow_commits", "doubtful_commits", "blind_scan", "slots_return"),
-    *("majority", "majority"),
+    *("majority", "majority", "disks_away", "left_behind"),
 )
 # Nodes and voters (0: all), with their weights.
 CRASHING = {

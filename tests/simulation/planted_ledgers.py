@@ -9,10 +9,13 @@ from tiercluster.node.control.lifecycle import Lifecycle
 from tiercluster.node.control.resumption import Resumption
 from tiercluster.node.maintenance.restart import Startup
 from tiercluster.node.peers.replication.replica_state import ReplicaState
+from tiercluster.node.store.entries.store import OUT, EntryStore
+from tiercluster.node.store.entries.walk import Walk
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.table import LedgerTable
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.parts.table import PartTable
+from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import machine
 
 from .crashes import REPORTED, SPARED
@@ -70,6 +73,16 @@ def _any_ping(self: Any, tier_map: Any, incarnation: str) -> bool:
     return any(map(self._last_ping, tier_map.serving))
 
 
+def _gives_up_hidden(original: Any) -> Any:
+    def own_keys(self: Any, listing: Any, *more: Any) -> Any:
+        for slot, address in listing.below if listing.gives_up and not listing.prefix else ():
+            if listing.fetched[address] is OUT:
+                self._store.discard(slot, address)
+        return original(self, listing, *more)
+
+    return own_keys
+
+
 def _bug(plant: Plant, seed: int, invariant: str, nodes: int, *crashes: str, **more: Any) -> Bug:
     changes = {**CALM, "nodes": nodes, "crashes": crashes or ("nothing",), **more}
     return Bug(plant, seed, only(invariant), has_crashes=True, changes=changes)
@@ -118,6 +131,16 @@ LEDGER_BUGS = {
     ),
     "one ping proves that the cluster went on": _bug(
         set_to(Resumption, "_is_running", _any_ping), 0, STALLED, 3, "majority"
+    ),
+    "a backfill gives up a disk that is away": _bug(
+        wrapped(Walk, "_own_keys", _gives_up_hidden), 0, LOST, 3, "disks_away", user_every_s=1.0
+    )._replace(mute=(COMPLETE,)),
+    "a node that was voted out wipes its disk": _bug(
+        set_to(EntryStore, "keep_disk", lambda self: self.abandon(COLD)),
+        0,
+        SPARED,
+        3,
+        "left_behind",
     ),
     "a node that crashed alone wipes its disk": _bug(
         wrapped(Startup, "_may_be_checked", _only_after_a_stop), 0, SPARED, 3, "alone"

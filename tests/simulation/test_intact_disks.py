@@ -16,9 +16,14 @@ from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import TierclusterError
+from tiercluster.node.cold import ledger
 from tiercluster.node.common.cold_messages import ColdKill
+from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.peers.replication import backfill
+from tiercluster.node.store.ledger import table
+from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
+from tiercluster.tiermap import Tier
 from tiercluster.values.keys import Space
 
 from . import internals
@@ -31,6 +36,7 @@ pytestmark = pytest.mark.slow
 
 SMALL, LARGE = 300, 10_000  # bytes; the latter has several parts
 WELL_S = 20.0
+CORRUPT = Failure(FailureKind.CORRUPT, "a bad sector")
 OUTAGE_S = 1.0  # for which a backfill waits for a tier
 
 
@@ -44,6 +50,8 @@ class Cluster(World):
         stack.enter_context(small_ring(6))
         stack.enter_context(self._caps())
         stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
+        for module in table, ledger:
+            stack.enter_context(patch.object(module, "CHECKED_BYTES", SMALL))
         self._join()
         options = make_options("sim:1", "", None, "cbor", 1.0, "raise", 0)
         self.api = Api(options, Space(b"mine"), Traced(self.loop))
@@ -116,6 +124,13 @@ class Cluster(World):
             for name in self.holders_of(key)
             if value is not None and internals.visible(nodes[name], encoded(key)) is None
         ]
+
+    def generation_of(self, name: str) -> int:
+        return self.consensus.state.map.member(name).tier(Tier.COLD).generation
+
+    def count(self, counter: str, numbers: str) -> int:
+        cores: list[Any] = [node.core for node in self.named(numbers)]
+        return sum(dict(core.engine.counters())[counter] for core in cores)
 
     def holders_of(self, key: str) -> tuple[str, ...]:
         return holders(self.consensus.state.map)[slot_of(self.api.space.encode_key(key))]
@@ -260,3 +275,83 @@ def test_what_backfills_have_passed_over_is_copied_when_its_disk_returns(make: M
     cluster.heal_disks("2")
     cluster.get_well()
     assert (cluster.wrong(), cluster.lacking()) == ([], [])
+
+
+# --- a node that runs on is left behind ---------------------------------------------------------
+
+
+@pytest.mark.parametrize("absence", ["paused", "cut off", "out of sync"])
+def test_a_running_node_keeps_its_disk_and_gets_only_what_it_lacks(
+    make: Make, absence: str
+) -> None:
+    cluster = make()
+    cluster.fill()
+    name, follower = cluster.consensus.may_be_partitioned()
+    (node,) = cluster.named(name[1:])
+    files, rows = dict(node.disk.files), {put.id for put in node.disk.ledger.rows()}
+    if absence == "paused":
+        node.pause()
+    for other in {"cut off": cluster.plan.names, "out of sync": [follower]}.get(absence, ()):
+        cluster.network.cut(name, other)
+        cluster.network.cut(other, name)
+    cluster.wait(3.0)
+    cluster.store("small", 3, SMALL)
+    cluster.delete("small3")
+    node.thaw()
+    cluster.network.heal_all()
+    cluster.get_well()
+    cluster.wait(1.0)
+    assert (cluster.wrong(), cluster.lacking()) == ([], [])
+    assert all(node.disk.files.get(part) is file for part, file in files.items())
+    assert cluster.count("kept_entries", name[1:]) >= 5
+    kept = {put.key for put in node.disk.ledger.rows() if put.id in rows}
+    unchanged = [f"small{n}" for n in range(4, 60) if name in cluster.holders_of(f"small{n}")]
+    assert kept >= set(map(cluster.api.space.encode_key, unchanged))
+
+
+# --- parts --------------------------------------------------------------------------------------
+
+
+def void_and_crash(cluster: Cluster) -> None:
+    cluster.fail_disks("1")
+    cluster.store("small", 60, SMALL)
+    cluster.nodes[0].crash()
+    cluster.heal_disks("1")
+    cluster.nodes[0].start()
+
+
+def corrupt_for_a_while(cluster: Cluster) -> None:
+    cluster.nodes[0].core.engine.tier_health.trip(COLD, CORRUPT, cluster.nodes[0].clock())
+    cluster.wait(1.0)
+
+
+@pytest.mark.parametrize("mishap", [void_and_crash, corrupt_for_a_while])
+def test_parts_outlast_a_new_generation_of_their_disk(
+    make: Make, mishap: Callable[[Cluster], None]
+) -> None:
+    cluster = make()
+    cluster.fill()
+    disk = cluster.nodes[0].disk
+    files, generation = dict(disk.files), cluster.generation_of("n1")
+    mishap(cluster)
+    cluster.get_well()
+    cluster.wait(1.0)
+    assert cluster.generation_of("n1") > generation
+    assert files
+    assert all(disk.files.get(name) is file for name, file in files.items())
+    assert (cluster.wrong(), internals.ledger_work(cluster.nodes[0])) == ([], [])
+
+
+def test_a_large_value_outlasts_the_absence_of_all_holders_of_a_part(make: Make) -> None:
+    cluster = make(5)
+    cluster.store("large", 12, LARGE)
+    cluster.wait(2.0)
+    keys = [key for key in cluster.values if set(cluster.holders_of(key)) != {"n1", "n2"}]
+    for node in cluster.named("12"):
+        node.crash()
+    cluster.wait(8.0)
+    assert set(cluster.wrong()) & set(keys)
+    for node in cluster.named("12"):
+        node.start()
+    cluster.get_well()
+    assert not set(cluster.wrong()) & set(keys)

@@ -22,6 +22,7 @@ from tiercluster.node.control import disk_placement
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.failover import recovery
 from tiercluster.node.peers.membership.timeout_multiplier import MANY
+from tiercluster.node.peers.replication import backfill
 from tiercluster.node.store.entries import accounts, store
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.writer import MAX_HELD
@@ -33,7 +34,7 @@ from .checkers import Call, Checkers, Violation
 from .client_model import SimClient
 from .clock_steps import ClockSteps
 from .consensus_model import USUAL_LAGS, Consensus, Etcd
-from .crashes import Crashes
+from .crashes import OUTAGE_S, Crashes
 from .directories import Directories
 from .idle import IdleCluster
 from .internals import ledger_work, replica_changes_s
@@ -245,6 +246,8 @@ class World:
             if self.plan.has_users or self.plan.has_transactions:
                 stack.enter_context(small_caps(self.checkers.reached))
             stack.enter_context(patch.object(accounts, "MIN_SLACK_BYTES", SLACK_BYTES))
+            if "disks_away" in self.plan.crashes:
+                stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
             if self.plan.has_locks:
                 stack.enter_context(short_leases(self.loop))
             if self.plan.has_large_values:

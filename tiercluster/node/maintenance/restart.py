@@ -30,6 +30,7 @@ from array import array
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from functools import partial
 from io import BytesIO
 from itertools import compress
 from math import inf
@@ -396,22 +397,27 @@ class Standing(Enum):
     CURRENT = auto()  # no acknowledged write has passed them by
     OUTDATED = auto()  # some may be stale, and a backfill is coming that can tell which
     UNCHECKABLE = auto()  # some may be stale, and nobody can tell which
+    UNWANTED = auto()  # the disk is drained, or that of another cluster
 
 
 class Fate(Enum):
     ADOPT = auto()  # the entries of `_valid_slots` are served, and the others are unchecked
     CHECK = auto()  # all entries are unchecked
+    KEEP_PARTS = auto()  # only the parts of large values stay, because they cannot be stale
     WIPE = auto()
 
 
 FATES: Mapping[tuple[DiskState, Standing], Fate] = {
     (DiskState.SAVED, Standing.CURRENT): Fate.ADOPT,
     (DiskState.SAVED, Standing.OUTDATED): Fate.CHECK,
-    (DiskState.SAVED, Standing.UNCHECKABLE): Fate.WIPE,
+    (DiskState.SAVED, Standing.UNCHECKABLE): Fate.KEEP_PARTS,
+    (DiskState.SAVED, Standing.UNWANTED): Fate.WIPE,
     (DiskState.CRASHED, Standing.CURRENT): Fate.ADOPT,
     (DiskState.CRASHED, Standing.OUTDATED): Fate.CHECK,
-    (DiskState.CRASHED, Standing.UNCHECKABLE): Fate.WIPE,
-    (DiskState.BARE, Standing.UNCHECKABLE): Fate.WIPE,
+    (DiskState.CRASHED, Standing.UNCHECKABLE): Fate.KEEP_PARTS,
+    (DiskState.CRASHED, Standing.UNWANTED): Fate.WIPE,
+    (DiskState.BARE, Standing.UNCHECKABLE): Fate.KEEP_PARTS,
+    (DiskState.BARE, Standing.UNWANTED): Fate.WIPE,
 }
 
 
@@ -603,6 +609,8 @@ class Startup:
                 self._resume(opened, now)
             case Fate.CHECK:
                 self._check(opened, now)
+            case Fate.KEEP_PARTS:
+                self._keep_parts(now)
             case Fate.WIPE:
                 self.wipe(now)
             case fate:
@@ -612,13 +620,14 @@ class Startup:
         self.entries = 0
 
     def _standing(self, me: Member, opened: ColdOpened) -> Standing:
-        if self.state is DiskState.BARE:
-            return Standing.UNCHECKABLE
-        if me.disk_of and self._is_disk_of(me, opened):
+        if me.disk_of and self.state is not DiskState.BARE and self._is_disk_of(me, opened):
             holding = holding_in(opened.index)
             has_slots = self._still_owned(holding) or self._valid_slots(holding)
             if has_slots and self._is_seal_valid(holding):
                 return Standing.CURRENT
+        is_foreign = opened.index and holding_in(opened.index).map.founded != self._view.map.founded
+        if is_foreign or self._store.tier_health.is_drained(COLD):
+            return Standing.UNWANTED
         # A key in hot must not also be in the packed index. If the disk opened late, the store may
         # hold keys already, so the index cannot be restored.
         is_restorable = self._store.tier_health.tiers[COLD].is_usable and not self._store.held
@@ -638,7 +647,7 @@ class Startup:
         if self._restore(opened, range(SLOTS), now):
             self._store.doubt(range(SLOTS))
         else:
-            self.wipe(now)
+            self._keep_parts(now)
 
     def _may_be_checked(self, opened: ColdOpened) -> bool:
         """Whether a backfill is coming whose check can rely on the versions on this disk.
@@ -758,12 +767,12 @@ class Startup:
         self._sender.uncommitted.pop(set(range(SLOTS)) - saved.keys())
 
     def adopt(self, opened: ColdOpened, slots: Container[int], now: float) -> None:
-        """Make the saved entries of these slots readable, or wipe the disk if none can be restored.
+        """Make the saved entries of these slots readable, or give them up if none can be restored.
         Call this before anything is stored."""
         if self._restore(opened, slots, now):
             self._close_if_drained(now)
         else:
-            self.wipe(now)
+            self._keep_parts(now)
 
     def _restore(self, opened: ColdOpened, slots: Container[int], now: float) -> bool:
         """Load the saved index for these slots into the store; False if nothing was restored."""
@@ -801,16 +810,34 @@ class Startup:
             self._take_ledger(0, 0.0)
             self._store.ledger.abandon()
 
+    def _keep_parts(self, now: float) -> None:
+        """Discard the entries, and take over the parts that the ledger lists."""
+        parts = PartTable(ColdTier(0))
+        parts.restore(list(self._found.parts) if self._found else None)
+        if not parts:
+            self.wipe(now)
+            return
+        self._forget_disk()
+        self._store.parts.take_over(parts)
+        self._store.packed.disk.restored()
+        # The marker is gone by now, so this empties the log. The ledger keeps the files, also
+        # through another crash, until a new ledger takes its place.
+        reopen = partial(ColdOpen, wipe=False, process=self._token)
+        self._queue.submit(reopen, self._wiped, now)
+
     def wipe(self, now: float) -> None:
         """Discard everything on the disk, and reopen the cold store empty."""
+        self._forget_disk()
+        self._queue.submit(partial(ColdOpen, wipe=True), self._wiped, now)
+
+    def _forget_disk(self) -> None:
         self._unpacked = None
         if self._store.count(COLD) or self._store.parts:
             self._store.abandon(COLD)
         self._reject_ledger()
-        self._queue.submit(lambda token: ColdOpen(token, wipe=True), self._wiped, now)
 
     def _wiped(self, outcome: ColdResult, now: float) -> None:
-        """Handle the result of `wipe`. An error counts as a failed write of the cold tier."""
+        """Handle the result of reopening. An error counts as a failed write of the cold tier."""
         if isinstance(outcome, Failure):
             self._store.tier_health.failed(COLD, outcome, now, is_write=True)
         self._close_if_drained(now)

@@ -101,6 +101,7 @@ class ShardEngine:
 
     def __init__(self, settings: NodeSettings, token: str, now: float = 0.0) -> None:
         self._settings = settings
+        self._joined_in: tuple[str, str] | None = None  # the map's history at the last join
         self.view = view = MapView(settings.id, token, now)
         self.outbox = outbox = Outbox()
         self.wall = WallClock()
@@ -255,10 +256,24 @@ class ShardEngine:
             self.store.hashes.use_secret(state.map.hash_secret)
         self.tier_health.update(now)
         self._recovery.restore_recovered()
+        self._keep_disk_if_rejoined()
         self.store.watch_tiers()
         self._second_copies.use_map(now)
         self.parts.replicator.use_map()
         self._drains.update(now)
+
+    def _keep_disk_if_rejoined(self) -> None:
+        """A process that was voted out keeps its disk, as one that has crashed does. Its new
+        incarnation begins each slot anew, which makes the entries unchecked (`ReplicaState`)."""
+        view = self.view
+        was = view.previous.member(view.node)
+        if not view.incarnation or (was and was.incarnation == view.incarnation):
+            return
+        # After a forced reconfiguration, a version may name another value than the one on the disk.
+        history = view.map.founded, view.map.recovery
+        if history == self._joined_in and not self.store.is_sealed:
+            self.store.keep_disk()
+        self._joined_in = history
 
     def use_ownership(self, incarnation: str, changed: bool, now: float) -> None:
         """Update the slots that this node keeps, and its replication streams. The arguments come

@@ -192,8 +192,7 @@ class ReplicationReceiver:
             return
         self._checks_due = min(self._checks_due, now + UNCHECKED_S)
         is_late = now > self._checks_due
-        # A backfilling member may get more slots, or get them back.
-        is_expected = me is not None and me.is_backfilling and not self._view.is_of_predecessor
+        is_expected = me is not None and _expects_slots(me) and not self._view.is_of_predecessor
         others = {slot for slot in packed.unchecked if min_epochs[slot] == NOBODYS}
         if is_late or not is_expected:
             packed.forget_slots(others)
@@ -499,6 +498,11 @@ class TemporaryReplicas:
         if is_awaited or self._node not in serving:
             return set()
         return {slot for slot in self._held if self._node not in usual[slot]}
+
+
+def _expects_slots(member: Member) -> bool:
+    """Whether the member is likely to get slots back that it has held."""
+    return member.is_backfilling or member.state is NodeState.DOWN or bool(member.out_of_sync)
 
 
 def _is_expected(member: Member, away_s: float) -> bool:

@@ -522,7 +522,7 @@ class EntryStore:
         for place, live in enumerate(self.tier_health.live):
             if self._generations[place] != self.tier_health.generation(place):
                 self._generations[place] = self.tier_health.generation(place)
-                self.abandon(place)
+                self._abandon_entries(place)
             was, self._live[place] = self._live[place], live
             if was == NOT_LIVE and live != NOT_LIVE:
                 self.completeness.end_outage(place, is_kept=True)
@@ -531,18 +531,29 @@ class EntryStore:
             elif was != NOT_LIVE and live == NOT_LIVE and self.count(place):
                 self.completeness.lose(self.directory.kept, place)
 
+    def keep_disk(self) -> None:
+        """Let the disk's entries outlast its new generation. The caller makes them unchecked."""
+        self._generations[COLD] = self.tier_health.generation(COLD)
+
     def abandon_log(self) -> None:
         """Give up the blocks on the disk, because the cold process that knew them has died."""
         self.lose(None, "tier_lost", self.packed.disk.count)
         self.packed.disk.clear()
 
     def abandon(self, place: int) -> None:
-        """Give up a tier's entries for good, because the tier has begun a new generation. Entries
-        in hot are invisible from now on, and the sweep removes them."""
+        """Give up all that a tier holds, because it is drained or was found empty."""
+        if place == COLD:
+            if self.parts:
+                self.completeness.lose(self.directory.kept)
+            self.parts.clear()
+        self._abandon_entries(place)
+
+    def _abandon_entries(self, place: int) -> None:
+        """Give up a tier's entries for good. Those in hot are invisible from now on, and the sweep
+        removes them. Parts stay: they never change, and each read verifies them."""
         count = self.count(place)
         self.left["tier_lost"] += count
-        has_parts = place == COLD and bool(self.parts)
-        if has_parts or (count and self._live[place] != NOT_LIVE):
+        if count and self._live[place] != NOT_LIVE:
             self.completeness.lose(self.directory.kept)
         self.completeness.end_outage(place, is_kept=False)
         if place == HOT:
@@ -552,7 +563,6 @@ class EntryStore:
             self.packed.drop(blocks, blocks.by_number)
         if place == COLD:
             self.packed.disk.clear()
-            self.parts.clear()
             self.ledger.abandon()
 
 

@@ -297,7 +297,10 @@ class Replicator:
         return not lacking
 
     def _is_surplus(self, part: Part, placement: Placement) -> bool:
-        return self._view.node not in placement.holders(part) and self._files.takes_parts
+        """Never while this node is out of sync with an owner: it will get those slots back."""
+        is_in_sync = self._view.me is not None and not self._view.me.out_of_sync
+        is_holder = self._view.node in placement.holders(part)
+        return is_in_sync and not is_holder and self._files.takes_parts
 
     def _is_put_off(self, node: str, part: Part) -> bool:
         """Whether the member holds the part's slot only until another is back from a restart."""

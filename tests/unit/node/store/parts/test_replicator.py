@@ -102,7 +102,12 @@ CHANGES = {
     "a restart": lambda three: three.cluster.restart("n2"),
     "a lost node": lambda three: kill(three, "n2"),
     "a join": lambda three: three.cluster.commit(replace(joined("n4"), replicas=2, raft="")),
-    "a new disk": lambda three: (fail(three, "n2"), recover(three, "n2")),
+    "a new disk": lambda three: (
+        fail(three, "n2"),
+        three.cluster["n2"].cold.files.clear(),
+        three.wait(0.3),
+        recover(three, "n2"),
+    ),
 }
 
 

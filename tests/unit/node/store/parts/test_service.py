@@ -132,8 +132,18 @@ DISKS: dict[str, tuple[Callable[[Shard], object], str, str, str]] = {
         READ,
         WRITTEN,
     ),
-    "replaced": (
+    "in a new generation": (
         lambda shard: (shard.fail(Tier.COLD), shard.recover(Tier.COLD)),
+        AS_IS,
+        READ,
+        WRITTEN,
+    ),
+    "replaced": (
+        lambda shard: (
+            shard.fail(Tier.COLD),
+            shard.shard.store.abandon(COLD),  # as the probe that finds it empty does
+            shard.recover(Tier.COLD),
+        ),
         EMPTY,
         EMPTY,
         "READY READY READY ENDED",
