@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Container
+from functools import partial
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import Evicts, RowState
@@ -49,6 +50,8 @@ class Intake:
         self._disk = store.packed.disk
         self._wishes = OrderedDict[bytes, _Wish]()
         self._unasked: list[bytes] = []
+        self._postponed: set[int] = set()  # slots that wait for the end of a short outage
+        self._judged: tuple[int, set[str]] = 0, set()  # under this map, and with these outages
         self.declined = 0
 
     # --- copies -----------------------------------------------------------------------------------
@@ -71,10 +74,23 @@ class Intake:
             return
         self.declined += 1
         store.forget(key, slot)
-        if evicts == Evicts.NEVER:  # if the outage lasts, another backfill brings it
+        if evicts == Evicts.NEVER:
+            self._postponed.add(slot)
             store.completeness.postpone((slot,), now + SHORT_OUTAGE_S)
         elif record.flags & COST or store.directory.owned[slot] or self._view.map.old_ring:
             store.completeness.thin((slot,))
+
+    def tick(self, now: float) -> None:
+        """Have slots backfilled again once the outage is over, or has become long."""
+        if not self._postponed:
+            return
+        view, completeness = self._view, self._store.completeness
+        before, self._judged = self._judged, (view.version, self._rule.expected(now))
+        if before != self._judged:
+            rule = partial(self._rule.evicts, view.node, now=now)
+            due = {slot for slot in self._postponed if rule(slot) != Evicts.NEVER}
+            self._postponed -= due
+            completeness.resume(due)
 
     def _admits(self, record: Record, hits: int, evicts: Evicts) -> bool:
         if evicts > Evicts.LESSER or COLD not in self._store.tier_health.writable:

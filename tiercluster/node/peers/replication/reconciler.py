@@ -131,6 +131,7 @@ class Reconciler:
             self._aged_at = now
         if self._recent.is_due(now):
             self.share_reads(now)
+        self._intake.tick(now)
         self._offers.tick(now)
 
     def handle(self, args: NoteReads | RowsEvicted | OfferRows | WantRows, now: float) -> Answer:

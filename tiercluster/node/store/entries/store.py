@@ -662,6 +662,12 @@ class Completeness:
         """These slots lack entries for which no tier has room."""
         self.postponed |= dict.fromkeys(self._note(slots, GONE), until)
 
+    def resume(self, slots: Iterable[int]) -> None:
+        """There may be room now for what these postponed slots lack."""
+        for slot in self.postponed.keys() & slots:
+            del self.postponed[slot]
+            self.backfillable[slot] = self.ticket
+
     def thin(self, slots: Iterable[int]) -> None:
         """These slots lack entries that this node has no room for, and is not going to have."""
         self.ticket += 1

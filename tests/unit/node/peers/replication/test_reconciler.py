@@ -85,6 +85,17 @@ def test_precious_values_take_the_room_of_cheap_ones_only_once_an_outage_is_long
 
 
 @pytest.mark.slow
+def test_slots_that_found_no_room_in_a_short_outage_are_backfilled_as_soon_as_it_ends() -> None:
+    cluster, _ = full_cluster()
+    cluster.change("n3", state=NodeState.DOWN)
+    cluster.run_until_stable()
+    assert cluster.incomplete
+    cluster.change("n3", state=NodeState.LEFT)
+    cluster.run_until_stable()
+    assert cluster.incomplete == {}
+
+
+@pytest.mark.slow
 def test_a_second_copy_never_evicts_its_equal_and_its_lack_is_counted() -> None:
     cluster = Cluster(cold=MiB)
     names = write(cluster, named("costly", 20), HOUR)
