@@ -46,6 +46,7 @@ def calm_plan(nodes: int, late: int, replicas: int) -> Plan:
         faults=(),
         spikes=0.0,
         lags=0.0,
+        snapshots=0.0,  # a replica that skips a map gives up its copies, which is another fault
         is_roomy=False,
         has_persistence=True,
         memory_bytes=12_000,
@@ -224,8 +225,13 @@ def diskless_node_is_drained(cluster: Cluster) -> None:
 def node_is_removed(cluster: Cluster) -> None:
     last = cluster.world.nodes[-1]
     cluster.stop(last)
-    cluster.operators.remove(last.name)
-    cluster.wait(lambda: cluster.member(last).state is NodeState.LEFT and not cluster.map.old_ring)
+
+    def is_removed() -> bool:
+        cluster.operators.remove(last.name)  # repeated, as it may be sent to the stopped node
+        return cluster.member(last).state is NodeState.LEFT
+
+    cluster.wait(is_removed)
+    cluster.wait(lambda: not cluster.map.old_ring)
 
 
 def dead_disk_is_replaced(cluster: Cluster) -> None:
