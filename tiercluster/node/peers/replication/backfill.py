@@ -196,7 +196,8 @@ class Backfill:
         if is_cut or not (job.wanted or job.is_busy):
             del self._repairs[job.node]
         elif self._is_due(job, now):
-            keys = [(key, slot_of(key)) for key in islice(job.wanted, PORTION)]
+            most = self._rate.portion(job.node, PORTION)
+            keys = [(key, slot_of(key)) for key in islice(job.wanted, most)]
             act, job.is_busy = partial(self._repaired, job, keys), True
             query = Query(keys, act, None, now + 2 * TIMEOUT_S, max_bytes=PORTION_BYTES)
             query.doubts_absence = True

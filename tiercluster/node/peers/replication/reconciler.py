@@ -131,6 +131,8 @@ class Reconciler:
             self._aged_at = now
         if self._recent.is_due(now):
             self.share_reads(now)
+        if not self._view.map.is_replicating:  # no other node has what this one lacks
+            self._store.completeness.thinned.clear()
         self._intake.tick(now)
         self._offers.tick(now)
 
@@ -188,7 +190,8 @@ class Reconciler:
         for key, slot, worth in zip(note.keys, slots_of(note.keys), note.worths, strict=True):
             store.note_read_elsewhere(key, slot, hits_in(worth))
             is_row = bytes_in(worth) > 1
-            is_missed = is_row and is_valuable(band_in(worth))
+            is_due = store.ledger.is_open and slot not in store.completeness.incomplete
+            is_missed = is_row and is_due and is_valuable(band_in(worth))
             if is_missed and not self._intake.has(key, slot, worth, now):
                 lacking.append(key)
         if note.node in self._view.others_up:

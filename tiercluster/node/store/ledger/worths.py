@@ -14,7 +14,14 @@ from functools import cache
 
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.store.entries.packed_index import SIZES, size_of
-from tiercluster.node.store.tiers.ranking import MAX_HITS, Ranking, band_of, gain_of, is_valuable
+from tiercluster.node.store.tiers.ranking import (
+    MAX_HITS,
+    Ranking,
+    Tally,
+    band_of,
+    gain_of,
+    is_valuable,
+)
 from tiercluster.values.keys import TAGS_MARK
 from tiercluster.values.serialization import COST, COST_SHIFT, COSTS_S, is_manifest
 
@@ -68,7 +75,7 @@ class RowWorths:
     another holder may lack (`peers/replication/reconciler.py`)."""
 
     def __init__(self, ranking: Ranking) -> None:
-        self._by_band = ranking.rows = Counter()
+        self._by_band = ranking.rows = Tally()
         self._slots: dict[int, array[int]] = {}  # each in the order of the numbers
         self.lacking = 0
 
@@ -114,7 +121,7 @@ class RowWorths:
                 self.lacking -= 1
 
     def _tally(self, worth: int, count: int) -> None:
-        self._by_band[band_in(worth)] += count * bytes_in(worth)
+        self._by_band.add(band_in(worth), count * bytes_in(worth))
 
     # --- copies -----------------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ from tiercluster.large.part_files import file_bytes
 from tiercluster.large.parts import ID_BYTES, Part, bytes_of, read_part
 from tiercluster.node.store.ledger.batches import PartRow
 from tiercluster.node.store.tiers.cold import ColdTier
-from tiercluster.node.store.tiers.ranking import LAST, Rank, band_of, gain_of
+from tiercluster.node.store.tiers.ranking import LAST, Rank, Tally, band_of, gain_of
 from tiercluster.values.keys import scope_of
 from tiercluster.values.serialization import is_manifest
 
@@ -155,7 +155,7 @@ class PartTable:
         self._newest: dict[bytes, bytes] = {}  # the id of the last value that came, by key
         self._newcomers: dict[LargeValue, None] = {}  # the oldest first
         self._heap: list[tuple[float, bytes]] = []  # the others' priorities, perhaps outdated; ids
-        self._ranking.parts = Counter()
+        self._ranking.parts = Tally()
         self._largest: LargeValue | None = None
         self._disk.file_bytes = self._disk.largest_value_bytes = 0
 
@@ -244,9 +244,9 @@ class PartTable:
     def note_hits(self, value: LargeValue, hits: int) -> None:
         """The value has been read this often, here or elsewhere."""
         if hits > value.hits:
-            self._ranking.parts[value.band] -= value.size_bytes
+            self._ranking.parts.add(value.band, -value.size_bytes)
             value.hits = hits
-            self._ranking.parts[value.band] += value.size_bytes
+            self._ranking.parts.add(value.band, value.size_bytes)
             self._rank(value)
 
     def end(self, id: bytes) -> None:
@@ -292,7 +292,7 @@ class PartTable:
         self.changes += 1
         value.size_bytes += size_bytes
         self._disk.file_bytes += size_bytes
-        self._ranking.parts[value.band] += size_bytes
+        self._ranking.parts.add(value.band, size_bytes)
         self.bytes_by_namespace[value.namespace] += size_bytes
         if not self.bytes_by_namespace[value.namespace]:
             del self.bytes_by_namespace[value.namespace]

@@ -335,11 +335,18 @@ class ColdTier:
 
     @property
     def _valuable_bytes(self) -> int:
-        return self.ranked_bytes + self.pending_bytes - self._lesser_bytes(2 * MUCH_LESS - 1)
+        return self.ranking.parts.valuable + self._on_disk(self.ranking.rows.valuable)
 
     def _lesser_bytes(self, band: int) -> int:
         """The room of the rows and parts that are worth much less than this band."""
-        return self.ranking.bytes_up_to(band - MUCH_LESS, self.ledger_bytes + self.pending_bytes)
+        ranking, highest = self.ranking, band - MUCH_LESS
+        return ranking.parts.up_to(highest) + self._on_disk(ranking.rows.up_to(highest))
+
+    def _on_disk(self, row_bytes: int) -> int:
+        """The room of rows with so many bytes, if they compress like the others."""
+        if not row_bytes:
+            return 0
+        return row_bytes * (self.ledger_bytes + self.pending_bytes) // self.ranking.rows.total
 
     def admits(self, size_bytes: int, band: int, evicts: int) -> bool:
         """Whether to take a copy of a row or a part, given what it may evict (`Evicts`)."""

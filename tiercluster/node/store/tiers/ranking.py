@@ -60,6 +60,23 @@ def gain_of(cost: float, hits: int, draw: float) -> float:
     return (0.5 + draw + min(hits, MAX_HITS)) * (cost + BASE_COST)
 
 
+class Tally:
+    """Bytes by band. ``total`` and ``valuable`` are kept up, for each write to the log."""
+
+    def __init__(self) -> None:
+        self._by_band = Counter[int]()
+        self.total = self.valuable = 0
+
+    def add(self, band: int, size_bytes: int) -> None:
+        self._by_band[band] += size_bytes
+        self.total += size_bytes
+        if is_valuable(band):
+            self.valuable += size_bytes
+
+    def up_to(self, band: int) -> int:
+        return sum([size for its, size in self._by_band.items() if its <= band])
+
+
 class Ranking:
     """What the ledger and the table of parts share.
 
@@ -67,8 +84,8 @@ class Ranking:
         clock: In seconds per byte.
         written: The bytes of all rows and parts that this disk was ever given.
         newest: The priority of the last row or part that has asked for room.
-        rows: The bytes of the ledger's rows before compression, by band.
-        parts: The bytes of the parts, by band.
+        rows: The bytes of the ledger's rows before compression.
+        parts: The bytes of the parts.
         lowest_row: The rank of the row that the ledger would evict next, as of its last commit.
     """
 
@@ -76,8 +93,8 @@ class Ranking:
         self.clock = 0.0
         self.written = 0
         self.newest = 0.0
-        self.rows = Counter[int]()
-        self.parts = Counter[int]()
+        self.rows = Tally()
+        self.parts = Tally()
         self.lowest_row = LAST
 
     def age(self, priority: float) -> None:
@@ -95,9 +112,3 @@ class Ranking:
     def oldest_newcomer(self, limit_bytes: int, more_bytes: int = 0) -> int:
         """The lowest stamp of a newcomer, once so many more bytes are written."""
         return self.written + more_bytes - limit_bytes // NEWCOMERS_SHARE
-
-    def bytes_up_to(self, band: float, ledger_bytes: int) -> int:
-        """The room that the values up to this band take, if all rows take ``ledger_bytes``."""
-        in_rows = sum([size for its, size in self.rows.items() if its <= band])
-        in_parts = sum([size for its, size in self.parts.items() if its <= band])
-        return in_parts + (in_rows and in_rows * ledger_bytes // self.rows.total())
