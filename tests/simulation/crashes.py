@@ -262,13 +262,19 @@ class Crashes:
             yield from self._nothing(node)
 
     def _disks_away(self, node: SimNode) -> Work:
-        """Nothing crashes. Some disks fail for longer than a backfill waits, and return intact."""
-        away = [one for one in self._nodes if one is node or self._random.random() < 0.8]
+        """Some disks fail for longer than a backfill waits, and return intact. Meanwhile another
+        node may restart without its disk, and need that backfill."""
+        away = self._nodes[: self._random.choice((2, 2, 3, 5))]
         for one in away:
             one.disk.plan = FaultPlan("eio")
             self._excuses.look()
             yield self._a_while() * 0.3
-        yield 3 * OUTAGE_S
+        if rest := [one for one in self._nodes if one not in away and one.is_up]:
+            rest[0].crash()
+            rest[0].disk.wipe()
+            self._excuses.wiped(rest[0])
+            rest[0].start()
+        yield 4 * OUTAGE_S
         for one in away:
             self._excuses.look()
             one.disk.heal()
