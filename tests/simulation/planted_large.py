@@ -57,9 +57,9 @@ def _without_leases(self: Any, values: Any) -> Any:
 
 
 def _silence_is_absence(original: Any) -> Any:
-    def inspect(self: Any, keys: Any) -> Any:
+    def inspect(self: Any, keys: Any, heads: bool = False) -> Any:
         absent = dict.fromkeys(keys)
-        return absent | (yield from original(self, absent))
+        return absent | (yield from original(self, absent, heads))
 
     return inspect
 
@@ -114,7 +114,7 @@ LARGE_BUGS = {
         set_to(Collector, "_without_lease", _without_leases), 1, KEPT
     ),
     "a collector takes silence for absence": _bug(
-        wrapped(Collector, "_inspect", _silence_is_absence), 3, KEPT
+        wrapped(Collector, "inspect", _silence_is_absence), 3, KEPT
     ),
     "a reader that is overtaken does not look again": _bug(
         set_to(Api, "_read_again", _never_again), 26, KEPT

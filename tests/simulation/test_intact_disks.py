@@ -277,6 +277,16 @@ def test_what_backfills_have_passed_over_is_copied_when_its_disk_returns(make: M
     assert (cluster.wrong(), cluster.lacking()) == ([], [])
 
 
+def test_a_dead_disk_does_not_keep_the_parts_of_deleted_values(make: Make) -> None:
+    cluster = make()
+    keys = cluster.store("large", 8, LARGE)
+    cluster.fail_disks("2")
+    for key in keys:
+        cluster.delete(key)
+    cluster.wait(3.0)
+    assert [len(node.disk.files) for node in cluster.named("13")] == [0, 0]
+
+
 # --- a node that runs on is left behind ---------------------------------------------------------
 
 

@@ -1022,11 +1022,13 @@ class WantRows(Fields):
 @message
 class ReplicaGet(Fields):
     """From an owner that lacks entries: the replica's entries of these keys, with all metadata.
-    ``heads``: without their values. ``is_backfill``: one in a tier that is out is not absent."""
+    ``heads``: without their values. ``is_backfill``: one in a tier that is out is not absent,
+    while backfills wait for that tier. ``must_be_sure``: nor at any later time."""
 
     keys: Keys
     heads: bool = False
     is_backfill: bool = False
+    must_be_sure: bool = False
 
 
 @message

@@ -19,6 +19,7 @@ from tiercluster.tiermap import (
     Health,
     Tier,
     TierRecord,
+    has_working_disk,
 )
 
 from .breaker import Breaker
@@ -139,6 +140,12 @@ class TierHealth:
     @property
     def _has_any(self) -> bool:
         return self._view.me is None or any(s.is_readable for s in self.tiers)
+
+    @property
+    def is_disk_out_elsewhere(self) -> bool:
+        """Whether the disk of another member that is UP has failed, or is drained."""
+        others = (member for member in self._view.map.up if member.id != self._node)
+        return not all(map(has_working_disk, others))
 
     def has_other(self, place: int) -> bool:
         """Whether another tier, here or elsewhere, can take over from this place."""

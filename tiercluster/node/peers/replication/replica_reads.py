@@ -136,7 +136,8 @@ class ReplicaReads:
         # 3. The value arrives. A backfill would store it, and the key would be back.
         self._sender.watch(entries, [key for _, asked in batches for key in asked])
         for node, asked in batches:
-            fields = ReplicaGet(tuple(asked), query.heads, query.shows_out)
+            must_be_sure = query.shows_out and query.doubts_absence
+            fields = ReplicaGet(tuple(asked), query.heads, query.shows_out, must_be_sure)
             done = partial(finish, node, asked)
             timeout_s = min((query.until - now) / 2, TIMEOUT_S)
             if not self._peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, timeout_s):
@@ -298,7 +299,7 @@ class ReplicaAnswers:
         keys, until = list(zip(asked.keys, slots, strict=True)), now + TIMEOUT_S / 2
         heads = asked.heads and not any(divergent_writes)
         query = Query(keys, answer, origin, until, heads, max_bytes=PORTION_BYTES)
-        query.shows_out = asked.is_backfill and not self._gives_up(now)
+        query.shows_out = asked.must_be_sure or (asked.is_backfill and not self._gives_up(now))
         return self._lookup.run(query, now)
 
     def keys(self, request: Request, origin: Origin, now: float) -> Answer | None:

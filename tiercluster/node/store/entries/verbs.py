@@ -308,9 +308,11 @@ class Verbs:
             return gathering.answer(now, MAX_READ_BYTES)
 
         until = (now + until_of(origin, now)) / 2
-        return self._lookup.run(
-            Query(keys, answer, origin, until, args.heads, max_bytes=PORTION_BYTES), now
-        )
+        query = Query(keys, answer, origin, until, args.heads, max_bytes=PORTION_BYTES)
+        # A slot may be complete here without the entries that a replica has on a disk that is out.
+        query.doubts_absence = store.tier_health.is_disk_out_elsewhere
+        query.shows_out = True
+        return self._lookup.run(query, now)
 
     def _keep_inspected(
         self, key: bytes, slot: int, found: Found, max_promoted: int, now: float

@@ -29,11 +29,11 @@ from tiercluster.cluster.protocol.messages import (
     PartState,
     Values,
 )
-from tiercluster.cluster.protocol.routing import holders, slot_of
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.errors import SerializationError
 from tiercluster.large.parts import Manifest, Part, lease_key, read_manifest
 from tiercluster.node.common.peer_requests import PeerRequests
-from tiercluster.tiermap import AdminState, Member, NodeState, Tier, has_working_disk
+from tiercluster.tiermap import NodeState
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal
 
@@ -188,23 +188,9 @@ class Collector:
                 datas = values_of(reply.body, [max(size, 0) for size in found.sizes])
                 rows = zip(fields.keys, found.sizes, found.flags, datas, strict=False)
                 for key, size, flags, data in rows:
-                    if size > MISS:
-                        entries[key] = flags, data
-                    elif size == MISS and not self._may_be_hidden(key):
-                        entries[key] = None
+                    if size >= MISS:
+                        entries[key] = None if size == MISS else (flags, data)
         return entries
-
-    def _may_be_hidden(self, key: bytes) -> bool:
-        """Whether a replica may have the key on a disk that is out. Its owner would not know."""
-        tier_map = self._files.placement.map
-        replicas = holders(tier_map)[slot_of(key)][1:]
-        return any(_is_disk_away(member) for member in tier_map.members if member.id in replicas)
-
-
-def _is_disk_away(member: Member) -> bool:
-    """Whether the member's disk has failed, and may return before other members stand in for it."""
-    is_drained = member.tier(Tier.COLD).admin is not AdminState.IN
-    return member.is_placed and not (has_working_disk(member) or is_drained)
 
 
 def _opened(value: LargeValue, entry: Entry) -> tuple[Manifest, dict[bytes, bytes]] | None:
