@@ -216,7 +216,7 @@ class ShardEngine:
             lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
             self._second_copies,
         )
-        self._orphans = Orphans(settings.id, store, self._reads, parts.collector, peers)
+        self._orphans = Orphans(settings.id, token, store, self._reads, parts.collector, peers)
         self.quotas = Quotas(view, store, walk, parts)
         self.probes = Probes(
             store,

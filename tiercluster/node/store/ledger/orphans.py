@@ -16,6 +16,8 @@ from collections.abc import Iterator
 from math import inf
 from typing import NamedTuple
 
+from xxhash import xxh32_intdigest
+
 from tiercluster.cluster.protocol.messages import Flags, Kind, Retire
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.large.parts import Part, manifest_in
@@ -48,11 +50,13 @@ class _Orphan(NamedTuple):
 
 
 class Orphans:
-    """Checks the manifests and records in the slots that ``node``, this one, owns."""
+    """Checks the manifests and records in the slots that ``node``, this one, owns. ``token``: that
+    of this process."""
 
     def __init__(
         self,
         node: str,
+        token: str,
         store: EntryStore,
         reads: BlockReads,
         collector: Collector,
@@ -62,7 +66,9 @@ class Orphans:
         self._collector, self._peers = collector, peers
         self._task = Task()
         self._is_reading = False
-        self._position = 0, 0  # slot and word at which the next page begins
+        # The slot and word at which the next page begins. A local node often runs only for seconds,
+        # so if each process began at the first slot, the later ones would never have their turn.
+        self._position = xxh32_intdigest(token.encode()) % SLOTS, 0
         self._commit, self._changed_at = 0, -inf
         self._retired = 0
         self._last_retired = 0  # by the last round
@@ -77,7 +83,8 @@ class Orphans:
         if self._commit != store.ledger.commit:
             self._commit, self._changed_at = store.ledger.commit, now
         is_readable = store.tier_health.tiers[COLD].is_readable and not store.is_sealed
-        if is_readable and now >= self._task.now + self._pause_s(now):
+        has_all_rows = bool(store.directory.kept) and not store.ledger.unloaded
+        if is_readable and has_all_rows and now >= self._task.now + self._pause_s(now):
             self._read(self._next_page(now), now)
 
     def _pause_s(self, now: float) -> float:

@@ -12,12 +12,23 @@ from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Retire
 from tiercluster.cluster.session.operations import PeekOp
 from tiercluster.cluster.session.steps import Compute, Procedure
+from tiercluster.large.parts import ID_BYTES, Manifest
 from tiercluster.memoize import catalog
 from tiercluster.memoize.cached_calls import CLAIM_S, ClaimedLoader
 from tiercluster.memoize.records import Record
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.ledger import orphans
-from tiercluster.values.serialization import PERSISTENT, RAW, Metadata, in_envelope
+from tiercluster.values.keys import CATALOG, Space
+from tiercluster.values.serialization import (
+    ENVELOPE,
+    MANIFEST,
+    PERSISTENT,
+    RAW,
+    Metadata,
+    in_envelope,
+)
+
+from .world import Node
 
 __all__ = ["make", "three"]
 
@@ -158,3 +169,19 @@ def test_pages_cover_the_whole_ledger(make: Make, monkeypatch: pytest.MonkeyPatc
             one.run(one.api.delete(f"k{number}", None))
     one.wait(3 * SOON_S)
     assert one.count("persistent_entries") == 2 * 7
+
+
+@pytest.mark.slow
+def test_short_processes_do_not_all_check_the_same_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(orphans, "PAGE_ROWS", 16)
+    node, manifest = Node(), Manifest(RAW, PIECE, PIECE, bytes(ID_BYTES)).pack()
+    for number in range(200):  # these stay
+        node.set(number, b"", keys=(Space(CATALOG).encode_key(str(number)),))
+    for number in range(40):
+        node.set(number, in_envelope(manifest, MANIFEST, Metadata()), flags=ENVELOPE | PERSISTENT)
+    node.wait(0.3)
+    before = node.count("persistent_entries")
+    for _ in range(10):
+        node.start()
+        node.wait(1.2)
+    assert before - node.count("persistent_entries") > 12
