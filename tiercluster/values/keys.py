@@ -80,6 +80,11 @@ def is_internal(encoded_key: bytes) -> bool:
     return encoded_key[0] > 0 and encoded_key[1] == 0
 
 
+def is_token(encoded_key: bytes) -> bool:
+    """Whether an encoded key is that of a tag."""
+    return encoded_key.startswith(TAGS_MARK, 1)
+
+
 def namespace_of(encoded_key: bytes) -> bytes:
     """The namespace of an encoded key; for a lock, a tag or a rate limit, the one that it is
     for."""

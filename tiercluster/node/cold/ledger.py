@@ -17,7 +17,7 @@ import sqlite3
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from itertools import chain
+from itertools import chain, count
 from math import inf
 from struct import Struct
 
@@ -38,7 +38,7 @@ from tiercluster.node.store.ledger.batches import (
     Removed,
     SlotRows,
 )
-from tiercluster.node.store.tiers.ranking import LAST, Rank
+from tiercluster.node.store.tiers.ranking import LAST, TOKEN_PRIORITY, Rank
 
 from .directory import LEDGER, NAME, remove_ledger
 from .disk import Damaged, drop_cached
@@ -125,6 +125,12 @@ class LedgerTables:
         query = "SELECT stamp, priority FROM entries ORDER BY stamp, priority LIMIT 1"
         return next(map(Rank._make, self._run(query).fetchall()), LAST)
 
+    @property
+    def _newest_token(self) -> float:
+        """The highest priority that a token has."""
+        query = "SELECT max(priority) FROM entries WHERE stamp = 0"
+        return max(self._number(query), TOKEN_PRIORITY)
+
     # --- reading ----------------------------------------------------------------------------------
 
     def block(self, id: int, heads: bool = False) -> bytes | None:
@@ -148,7 +154,7 @@ class LedgerTables:
         of_worths = f"""
             SELECT ((id & {ROW_MASK}) << {WORTH_BITS}) | (worth & 65535)
             FROM entries WHERE {_IN_SLOT} ORDER BY id"""
-        loaded, count = [], 0
+        loaded, total = [], 0
         for slot in slots:
             found = self._run(query, {"slot": slot}).fetchall()
             # A key may have two rows, of which a change would end only one:
@@ -161,7 +167,7 @@ class LedgerTables:
             versions = dict(self._run(large, {"slot": slot})) if rows else {}
             worths = array("q", chain(*self._run(of_worths, {"slot": slot})) if rows else ())
             loaded.append(SlotRows(slot, columns, versions, replaced, worths.tobytes()))
-            if (count := count + len(rows)) >= LOADED_ROWS:
+            if (total := total + len(rows)) >= LOADED_ROWS:
                 break
         return loaded
 
@@ -178,7 +184,10 @@ class LedgerTables:
             self._run("BEGIN")
             if not commit.is_retry:
                 self._run("DELETE FROM removed WHERE true")  # writes nothing if it is empty
+            newest_token = self._newest_token
+            puts = _with_numbered_tokens(puts, newest_token)
             self._change(commit)
+            self._rank(commit, newest_token)
             self._sweep(commit)
             clock = self._evict(commit, puts, commit.max_bytes - new_bytes)
             self._add(puts, blocks, commit)
@@ -214,10 +223,18 @@ class LedgerTables:
             "UPDATE entries SET expires = ?, checked_in = ? WHERE id = ?",
             [(expires, number, id) for id, expires in expiries.items() if expires is not None],
         )
+
+    def _rank(self, commit: Commit, newest_token: float) -> None:
+        """Raise the rows that were read, and lower old newcomers and unused tokens."""
         self._connection.executemany(
             "UPDATE entries SET worth = ?, priority = ? WHERE id = ?",
-            [(worth, priority, id) for id, (worth, priority) in commit.read.items()],
+            [
+                (worth, newest_token if priority == TOKEN_PRIORITY else priority, id)
+                for id, (worth, priority) in commit.read.items()
+            ],
         )
+        unused = "UPDATE entries SET priority = 0 WHERE stamp = 0 AND priority BETWEEN ? AND ?"
+        self._run(unused, (TOKEN_PRIORITY, newest_token - commit.kept_tokens - 1))
         newcomers = "UPDATE entries SET stamp = 0 WHERE stamp > 0 AND stamp < ?"
         self._run(newcomers, (commit.oldest_newcomer,))
 
@@ -261,7 +278,8 @@ class LedgerTables:
     def _evict(self, commit: Commit, puts: list[Put], max_bytes: int) -> float:
         """Evict down to this size, as far as no part ranks lower. Return the clock after that."""
         clock, _, newest = commit.ranking
-        newcomer = max([put.priority for put in puts], default=newest)
+        values = [put.priority for put in puts if put.priority < TOKEN_PRIORITY]
+        newcomer = max(values, default=newest)
         stamp, priority = commit.evicts_below
         lower = "WHERE (stamp, priority) <= (:stamp, :priority) ORDER BY stamp, priority"
         while (excess := self.size_bytes - max(0, max_bytes)) > 0:
@@ -447,6 +465,15 @@ _ERRNOS = {
     sqlite3.SQLITE_BUSY: errno.EBUSY,
     sqlite3.SQLITE_PROTOCOL: errno.EBUSY,
 }
+
+
+def _with_numbered_tokens(puts: list[Put], newest_token: float) -> list[Put]:
+    """Give each new token the next priority. It is no newcomer, so the index has all in order."""
+    priorities = count(newest_token + 1)
+    return [
+        put._replace(stamp=0, priority=next(priorities)) if put.priority == TOKEN_PRIORITY else put
+        for put in puts
+    ]
 
 
 def _bytes_of(block: _Columns) -> int:

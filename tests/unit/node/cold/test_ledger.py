@@ -31,7 +31,7 @@ FAULTS = Faults(lambda seconds: None)
 VALUE = b"an incompressible value"
 PART = Part(bytes(16), 0, 0, 100, b"\0k")
 
-ROOMY = 2**30, LAST, 0, (0.0, 0, 0.0)  # the fields of a commit that evicts nothing
+ROOMY = 2**30, LAST, 0, (0.0, 0, 0.0), 100  # the fields of a commit that evicts nothing
 
 
 def commit(store: ColdStore, number: int, **changes: Any) -> Committed | Failure:

@@ -53,6 +53,7 @@ from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.node.store.tiers.ranking import is_valuable
 from tiercluster.tiermap import Tier
+from tiercluster.values.keys import is_token
 
 from .backfill import Backfill
 from .intake import Intake
@@ -228,7 +229,9 @@ class Reconciler:
                 continue
             band = band_in(ledger.worths.get(id))
             is_old = id & ROW_MASK <= self._young_after and ledger.is_open
-            if is_old and disk.follows(band, evicted.limit_bytes, evicted.is_short):
+            # A disk evicts a token only when it is unused, and so worth the least.
+            lowest = 0 if is_token(key) else band
+            if is_old and disk.follows(lowest, evicted.limit_bytes, evicted.is_short):
                 self._evict(key, slot)
             elif not self._offers.is_leaving:
                 ledger.worths.note_copies(id, is_lacking=True)

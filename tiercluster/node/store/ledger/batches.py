@@ -55,6 +55,7 @@ class Commit(NamedTuple):
         evicts_below: But only those below this `Rank`: that of the next part to go.
         oldest_newcomer: The rows with a lower stamp are newcomers no longer.
         ranking: The ``clock``, ``written`` and ``newest`` of the `Ranking`.
+        kept_tokens: See `ranking.kept_tokens`.
         is_retry: The last commit was not answered, so the result must name its removals, too.
     """
 
@@ -73,6 +74,7 @@ class Commit(NamedTuple):
     evicts_below: Sequence[float]
     oldest_newcomer: int
     ranking: tuple[float, int, float]
+    kept_tokens: int
     is_retry: bool = False
 
 

@@ -26,8 +26,9 @@ from tiercluster.node.store.entries.key_hashes import ALL_WORDS, KeyHashes
 from tiercluster.node.store.entries.packed_index import Leaf, PackedIndex, size_of
 from tiercluster.node.store.tiers.cold import ColdTier
 from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
-from tiercluster.node.store.tiers.ranking import LAST, Rank
+from tiercluster.node.store.tiers.ranking import LAST, TOKEN_PRIORITY, Rank
 from tiercluster.node.store.tiers.warm import Numbers
+from tiercluster.values.keys import is_token
 from tiercluster.values.serialization import is_manifest
 
 from .batches import CHECKED_BYTES, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
@@ -216,11 +217,15 @@ class LedgerTable:
         if not before or (worth == before and not is_read):
             return
         self.worths.change(id, worth)
-        priority = self._disk.ranking.clock + gain_in(worth, self._hashes.word_of(key))
+        priority = self._priority(key, self._hashes.word_of(key), worth)
         if put := self.pending.get(id):
             self.pending[id] = put._replace(worth=worth, priority=priority)
         if id & ROW_MASK <= self.last_sent and (id in self.read or len(self.read) < MAX_READ):
             self.read[id] = worth, priority
+
+    def _priority(self, key: bytes, word: int, worth: int) -> float:
+        """That of a row which is used now."""
+        return TOKEN_PRIORITY if is_token(key) else self._disk.ranking.clock + gain_in(worth, word)
 
     # --- new entries ------------------------------------------------------------------------------
 
@@ -258,7 +263,8 @@ class LedgerTable:
         word, check = self._hashes.word_and_check(key)
         row = id, word, check, size_of(size_bytes), expires - self.index.shift_s
         stamp = disk.ranking.stamp(size_bytes + STAMPED_BYTES, size_bytes, disk.limit)
-        disk.ranking.newest = priority = disk.ranking.clock + gain_in(worth, word)
+        if (priority := self._priority(key, word, worth)) < TOKEN_PRIORITY:
+            disk.ranking.newest = priority
         self.pending[id] = Put(*row, worth, stamp, priority, *record)
         disk.pending_bytes += size_bytes + PUT_BYTES
         if len(value) >= CHECKED_BYTES:

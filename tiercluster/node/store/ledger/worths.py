@@ -22,7 +22,7 @@ from tiercluster.node.store.tiers.ranking import (
     gain_of,
     is_valuable,
 )
-from tiercluster.values.keys import TAGS_MARK
+from tiercluster.values.keys import is_token
 from tiercluster.values.serialization import COST, COST_SHIFT, COSTS_S, is_manifest
 
 from .batches import ROW_BITS, ROW_MASK, WORTH_BITS
@@ -38,7 +38,7 @@ _DRAW_MASK = 0xFFFF
 def worth_of(record: Record, hits: int = 0) -> int:
     """Other values depend on a manifest and on the token of a tag, so those have the top cost."""
     key, _, flags, value = record
-    is_pointer = key.startswith(TAGS_MARK, 1) or is_manifest(value, flags)
+    is_pointer = is_token(key) or is_manifest(value, flags)
     cost = (COST if is_pointer else flags & COST) >> COST_SHIFT
     return with_hits(size_of(len(key) + len(value)) << _SIZE_SHIFT | cost << _HITS_BITS, hits)
 

@@ -48,7 +48,7 @@ from tiercluster.node.store.entries.cold_queue import (
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.store import GRACE_S, EntryStore, Found, Keys, Unknown
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT
-from tiercluster.node.store.tiers.ranking import LAST, Rank
+from tiercluster.node.store.tiers.ranking import LAST, Rank, kept_tokens
 from tiercluster.tiermap import TierMap
 from tiercluster.values.serialization import PERSISTENT
 
@@ -476,6 +476,7 @@ class LedgerWriter:
             evicts_below=parts.lowest(now),
             oldest_newcomer=ranking.oldest_newcomer(self._disk.limit, self._disk.wanted_bytes),
             ranking=(ranking.clock, ranking.written, ranking.newest),
+            kept_tokens=kept_tokens(self._disk.limit),
             is_retry=table.commit > self._durable + 1,
         )
         table.commit += 1

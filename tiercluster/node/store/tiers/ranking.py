@@ -15,6 +15,9 @@ The clock does not pass the newcomer that needs the room, which by its priority 
 1. A cheap value evicts one of many equally costly ones, and the clock rises to theirs.
 2. The next cheap values rank as high as those, and evict another. And so on.
 
+The token of a tag ranks above all values, because nothing tells which of them name it. But a token
+that was not used while new ones filled a quarter of the disk ranks below all, until its next use.
+
 See docs/decisions/0075-one-ranking.md.
 """
 
@@ -27,6 +30,8 @@ from typing import NamedTuple
 BASE_COST = 1e-8  # seconds per byte, added to each cost: any value must be made and sent again
 MAX_HITS = 31  # that count; a value that was read a million times must be able to age
 NEWCOMERS_SHARE = 5  # the last 1 / NEWCOMERS_SHARE of the disk that was written
+TOKEN_PRIORITY = 2.0**40  # the ledger adds the number of the newest token at the last use
+TOKENS_SHARE, TOKEN_ROW_BYTES = 4, 200  # see `kept_tokens`
 BANDS_AN_OCTAVE = 2
 MUCH_LESS = 2 * BANDS_AN_OCTAVE  # bands: about a quarter of the worth
 
@@ -58,6 +63,11 @@ def gain_of(cost: float, hits: int, draw: float) -> float:
     # The write counts as 0.5 to 1.5 uses. With exactly one, values of equal cost would leave in the
     # order in which they came, and a loop over slightly more than the disk holds would never hit.
     return (0.5 + draw + min(hits, MAX_HITS)) * (cost + BASE_COST)
+
+
+def kept_tokens(limit_bytes: int) -> int:
+    """How many new tokens an unused one outlasts, on a disk of this size."""
+    return limit_bytes // TOKENS_SHARE // TOKEN_ROW_BYTES
 
 
 class Tally:

@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import key, noise
-from tiercluster.cluster.protocol.messages import Delete, DeletePrefix, Get, Status, Sync
+from tiercluster.cluster.protocol.messages import (
+    Delete,
+    DeletePrefix,
+    Get,
+    Mode,
+    Status,
+    Store,
+    Sync,
+)
 from tiercluster.node.cold import ledger
 from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad, ColdSpace
 from tiercluster.node.common.failures import FailureKind
@@ -14,6 +22,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import sweep
 from tiercluster.node.store.ledger import table, writer
 from tiercluster.tiermap import NodeStopping, Tier
+from tiercluster.values.keys import Space
 from tiercluster.values.serialization import PERSISTENT, cost_flags
 
 from .world import Node, store
@@ -70,6 +79,23 @@ def test_newcomers_have_a_share_of_a_disk_that_is_full_of_costly_rows() -> None:
     node.start()
     assert (kept(node, range(96, 100)), kept(node, range(40, 90))) == (4, 0)
     assert kept(node, range(40)) >= 22
+
+
+@pytest.mark.slow
+def test_the_tokens_of_unused_tags_do_not_fill_the_disk() -> None:
+    node = Node(cold=MiB)
+    tokens = [Space(b"").tags().prefix + b"%016d" % number for number in range(9000)]
+    write(node, range(10), COSTLY)
+    for at in range(0, len(tokens), 300):
+        some, flags = tuple(tokens[at : at + 300]), bytes([PERSISTENT] * 300)
+        node.call(Store(int(Mode.SET), some, (8,) * 300, flags, (None,), ()), bytes(8 * 300))
+        assert node.call(Get((tokens[0],), False)).fields.sizes == (8,)
+        write(node, range(100 + at, 102 + at))
+        if at == 4500:
+            node.start()
+    assert kept(node, range(10)) == 10
+    node.start()
+    assert set(node.call(Get(tuple(tokens[-900:]), False)).fields.sizes) == {8}
 
 
 def lose_an_answer(node: Node) -> None:
