@@ -3,6 +3,10 @@
     writes add up --> a round: count --above the share--> evict large values, and then entries
                                 '--a sample of the ranks--> the rank up to which entries go
 
+The oldest entries go first, but the most valuable persistent ones are spared, in up to four fifths
+of the room. They are chosen by worth per age (A. Blankstein, S. Sen, M. Freedman: Hyperbolic
+Caching. USENIX ATC 2017), which needs no state beside the ledger's.
+
 A round reads no disk and runs in steps. A writer that outruns it must take the next steps itself,
 and is told to retry if they are not enough. Each holder evicts on its own. A
 key has only its newest value on a node (invariant I2), so no eviction uncovers an older one.
@@ -14,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from itertools import accumulate, compress
-from math import inf
+from math import inf, log2
 from typing import Any, NamedTuple
 
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
@@ -27,18 +31,21 @@ from tiercluster.node.store.entries.packed_index import SIZES, PackedIndex
 from tiercluster.node.store.entries.retention import pinned_for
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.walk import END, Listing, Walk
-from tiercluster.node.store.ledger.batches import ROW_BITS
+from tiercluster.node.store.ledger.batches import ROW_BITS, ROW_MASK
 from tiercluster.node.store.ledger.table import address_of
+from tiercluster.node.store.ledger.worths import band_in
 from tiercluster.node.store.parts.service import PartService
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
+from tiercluster.node.store.tiers.ranking import BANDS_AN_OCTAVE, NEWCOMERS_SHARE, is_valuable
 from tiercluster.values.keys import Space, scope_prefix
+from tiercluster.values.serialization import PERSISTENT
 
 from .census import KEY_US, PIECE, STEP_US, Steps
 
 MAX_SAMPLE = 1024  # ranks of one kind of entries
 MAX_KEPT_ROWS = 50_000  # of one kind, from the count to the eviction; more are looked up again
 # Work is in estimated microseconds, as in the census.
-ROW_US, LOOKUP_US = 0.5, 5
+ROW_US, WORTH_US, LOOKUP_US = 0.5, 2, 5
 WRITER_US = 10_000  # that one write may have to do
 PERIOD_S = 1.0  # at least, between two routine rounds of one namespace
 TIME_SHARE = 0.02  # that all routine rounds together may take
@@ -46,6 +53,8 @@ LISTED_KEYS = 256  # in a page of the shared namespaces
 
 _CHARGED = tuple(size + ENTRY_BYTES for size in SIZES)
 _PINNED = 1 << 63  # added to a rank
+_SPARED_SHARE = 1 - 1 / NEWCOMERS_SHARE
+_MERITS_AN_OCTAVE = 1024
 
 
 class Quotas:
@@ -184,10 +193,10 @@ class Quotas:
     def _round(self, account: Account) -> Steps:
         began, state, written_bytes = self._now, self._state, account.written_bytes
         entries = _Entries(self._store, account, lambda: self._now)
+        work_us = yield from entries.choose_spared()
         # Hot comes last, so that an entry that is demoted meanwhile is not counted twice.
         kinds = [_Ranking(rows, MAX_KEPT_ROWS) for rows in (entries.packed, entries.persistent)]
         kinds += _Ranking(entries.shared), _Ranking(entries.hot, MAX_KEPT_ROWS)
-        work_us = 0.0
         for kind in kinds:
             work_us += yield from kind.count()
         account.entry_bytes = sum([kind.size_bytes for kind in kinds])
@@ -224,14 +233,17 @@ class Quotas:
 
 
 def _evict(account: Account, kinds: list[_Ranking], max_bytes: float, fixed_bytes: float) -> Steps:
-    """Hot has the newest and the most read entries, so it is served first. The ages of the other
-    kinds cannot be compared: each may claim an equal share of the rest, less ``fixed_bytes``."""
+    """After the spared rows, hot is served first: it has the newest and the most read entries. The
+    ages of the other kinds cannot be compared: each may claim an equal share of the rest, less
+    ``fixed_bytes``."""
     *lower, hot = kinds
+    spared = {kind: min(kind.pinned_bytes, _SPARED_SHARE * max_bytes) for kind in lower}
+    max_bytes -= sum(spared.values())
     left_bytes = max(max_bytes - hot.size_bytes - fixed_bytes, 0)
-    for at, kind in enumerate(sorted(lower, key=lambda kind: kind.size_bytes)):
-        its_bytes = min(kind.size_bytes, left_bytes / (len(lower) - at))
+    for at, kind in enumerate(sorted(lower, key=lambda kind: kind.size_bytes - spared[kind])):
+        its_bytes = min(kind.size_bytes - spared[kind], left_bytes / (len(lower) - at))
         left_bytes -= its_bytes
-        yield from kind.shrink(account, its_bytes)
+        yield from kind.shrink(account, spared[kind] + its_bytes)
     yield from hot.shrink(account, max_bytes)
 
 
@@ -254,6 +266,7 @@ class _Ranking:
         self._chunks, self._max_kept, self._kept = chunks, max_kept, list[_Chunk]()
         self._sample: list[tuple[int, float]] = []
         self.size_bytes = 0.0
+        self.pinned_bytes = 0.0
 
     def count(self) -> Generator[float, None, float]:
         """Returns its work."""
@@ -265,6 +278,7 @@ class _Ranking:
             if seen > self._max_kept:
                 self._kept.clear()
             self.size_bytes += sum(sizes)
+            self.pinned_bytes += sum(compress(sizes, map(_PINNED.__le__, ranks)))
             self._sample += zip(ranks[some], sizes[some], strict=True)
             if len(self._sample) > MAX_SAMPLE:
                 self._sample, stride = self._sample[::2], 2 * stride
@@ -276,7 +290,7 @@ class _Ranking:
         """Evict down to about this size."""
         if self.size_bytes <= max_bytes:
             return
-        highest = self._rank_at(1 - max_bytes / self.size_bytes)
+        highest = self.highest_beyond(max_bytes)
         for ranks, sizes, handles, evict, work_us in self._kept or self._chunks():
             due = [at for at, rank in enumerate(ranks) if rank <= highest]
             for at in due:
@@ -287,8 +301,11 @@ class _Ranking:
                     return
             yield work_us + LOOKUP_US * len(due)
 
-    def _rank_at(self, share: float) -> float:
-        """The rank up to which the entries have this share of the bytes."""
+    def highest_beyond(self, max_bytes: float) -> float:
+        """The rank up to which the entries must go, to leave this size."""
+        if self.size_bytes <= max_bytes:
+            return -inf
+        share = 1 - max_bytes / self.size_bytes
         ranks, sizes = zip(*sorted(self._sample), strict=True)
         sums = [*accumulate(sizes)]
         return next(compress(ranks, (one > share * sums[-1] for one in sums)), inf)
@@ -305,6 +322,61 @@ class _Entries:
         free_bytes = account.max_entry_bytes(store.parts.bytes_by_namespace[account.name])
         self._is_full = account.entry_bytes + account.written_bytes > free_bytes
         self._is_hot_counted, self._expired_bytes = False, 0.0
+        self._room_bytes = max(free_bytes, 0) * (1 - 1 / SLACK_SHARE)
+        self._last_row = store.ledger.last_row
+        self._spared_above = inf  # a merit
+
+    def choose_spared(self) -> Generator[float, None, float]:
+        """Find the merit above which rows are spared. Returns its work."""
+        if not self._store.packed.disk.ranking.rows.valuable:
+            return 0.0
+        valuable = _Ranking(self._valuable)
+        work_us = yield from valuable.count()
+        if valuable.size_bytes:
+            self._spared_above = valuable.highest_beyond(_SPARED_SHARE * self._room_bytes)
+        return work_us
+
+    def _valuable(self) -> Iterator[_Chunk]:
+        """The valuable rows of the user's own keys, by merit, only to be counted. Tokens would
+        all be among them, whether their tags are in use or not."""
+        ledger = self._store.ledger
+        for slot in [*ledger.index.leaves]:
+            for leaf in ledger.index.leaves.get(slot, [])[:]:
+                is_current = leaf in ledger.index.leaves.get(slot, ())
+                own = self._words[:1]
+                rows = ledger.index.unexpired(leaf, own, self._clock()) if is_current else []
+                merits, sizes = list[int](), list[float]()
+                for number, _, size in rows:
+                    if (merit := self._merit(slot << ROW_BITS | number)) is not None:
+                        merits.append(merit)
+                        sizes.append(_CHARGED[size])
+                yield _Chunk(merits, sizes, (), self._forget, LOOKUP_US + WORTH_US * len(rows))
+
+    def _merit(self, id: int) -> int | None:
+        """The logarithm of the row's worth per age; None unless it is valuable."""
+        band = band_in(self._store.ledger.worths.get(id))
+        if not is_valuable(band):
+            return None
+        age = max(self._last_row - (id & ROW_MASK), 1)
+        return round(_MERITS_AN_OCTAVE * (band / BANDS_AN_OCTAVE - log2(age)))
+
+    @property
+    def _spares_any(self) -> bool:
+        return self._spared_above < inf
+
+    def _is_spared(self, id: int) -> bool:
+        merit = self._merit(id)
+        return merit is not None and merit > self._spared_above
+
+    def _is_pinned(self, key: bytes, flags: int, value: bytes) -> bool:
+        """Whether this entry in hot goes last."""
+        if pinned_for(key, flags, value):
+            return True
+        may_be_spared = (
+            self._spares_any and flags & PERSISTENT and key.startswith(self._prefixes[0])
+        )
+        found = self._store.ledger.find(key, slot_of(key)) if may_be_spared else None
+        return found is not None and self._is_spared(found[0])
 
     def hot(self) -> Iterator[_Chunk]:
         """By their last use. A count at the limit uses up one read of each entry."""
@@ -319,11 +391,12 @@ class _Entries:
             for row in filter(freq.__getitem__, rows if is_first else ()):
                 used_at[row], freq[row] = accounts.clock, freq[row] - self._is_full
             values, ranks = [hot.values[row] for row in rows], [used_at[row] for row in rows]
-            pins = map(pinned_for, keys, map(hot.flags.__getitem__, rows), values)
+            pins = map(self._is_pinned, keys, map(hot.flags.__getitem__, rows), values)
             for at in compress(range(len(rows)), pins):
                 ranks[at] += _PINNED
             sizes = [len(k) + len(v) + ENTRY_BYTES for k, v in zip(keys, values, strict=True)]
-            yield _Chunk(ranks, sizes, keys, self._evict_hot, PIECE / 10 + KEY_US * len(keys))
+            each_us = KEY_US + LOOKUP_US if self._spares_any else KEY_US
+            yield _Chunk(ranks, sizes, keys, self._evict_hot, PIECE / 10 + each_us * len(keys))
 
     def _evict_hot(self, rank: int, key: bytes) -> bool:
         """An entry that was written or demoted since it was ranked is left to the next round."""
@@ -371,10 +444,10 @@ class _Entries:
         """Those without a copy in hot, by age. They count while the disk takes writes."""
         ledger, counts = self._store.ledger, COLD in self._store.tier_health.writable
 
-        def evict(slot: int, number: int, word: int) -> bool:
+        def evict(slot: int, rank: int, word: int) -> bool:
             # The row is only hidden until the disk has removed it, which keeps invariant I8.
             return ledger.is_open and ledger.discard(
-                slot, address_of(slot << ROW_BITS | number), range(word, word + 1)
+                slot, address_of(slot << ROW_BITS | rank % _PINNED), range(word, word + 1)
             )
 
         return self._rows(lambda: ledger.index, evict) if counts else iter(())
@@ -391,16 +464,26 @@ class _Entries:
                     if not self._spares_expired(_CHARGED[size]):
                         evict(slot, address, word)
                 rows = index().unexpired(leaf, self._words, self._clock()) if is_current else []
+                each_us = ROW_US
                 if index() is ledger.index:
                     rows = [row for row in rows if not ledger.is_copied(slot << ROW_BITS | row[0])]
+                    if self._spares_any:
+                        rows = [self._pinned_if_spared(slot, *row) for row in rows]
+                        each_us += WORTH_US
                 addresses, words, sizes = zip(*rows, strict=True) if rows else ((), (), ())
                 yield _Chunk(
                     addresses,
                     [_CHARGED[at] for at in sizes],
                     words,
                     partial(evict, slot),
-                    LOOKUP_US * (1 + len(expired)) + ROW_US * len(rows),
+                    LOOKUP_US * (1 + len(expired)) + each_us * len(rows),
                 )
+
+    def _pinned_if_spared(
+        self, slot: int, number: int, word: int, size: int
+    ) -> tuple[int, int, int]:
+        is_spared = word in self._words[0] and self._is_spared(slot << ROW_BITS | number)
+        return number + _PINNED if is_spared else number, word, size
 
     def _spares_expired(self, size_bytes: float) -> bool:
         """Expired entries do not count, but ledgers and replicas keep them for GRACE_S. A round

@@ -23,7 +23,7 @@ from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.usage import quotas
 from tiercluster.tiermap import DiskUnplaced, Drain, LimitNamespace, Tier
 from tiercluster.values.keys import Space, scope_prefix
-from tiercluster.values.serialization import PERSISTENT
+from tiercluster.values.serialization import PERSISTENT, cost_flags
 
 __all__ = ["make"]
 
@@ -75,6 +75,35 @@ def test_a_flood_of_any_entries_evicts_only_the_oldest_of_its_own(
     assert set(keys[-170:]) <= set(left)
     assert kept(node, theirs) == theirs
     assert node.core.engine.usage(node.now).limited[0].evicted == 1000 - len(left)
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("flags", [PERSISTENT, 0])
+@pytest.mark.parametrize("others", [0, 150], ids=["in hot", "on disk"])
+def test_a_flood_of_cheap_entries_leaves_the_costly_ones(others: int, flags: int) -> None:
+    node = Node()
+    costly = fill(node, key("costly"), 10, PERSISTENT | cost_flags(3600))
+    fill(node, OTHER.prefix, others)
+    limit(node, 40)
+    cheap = fill(node, key("cheap"), 80, flags)
+    node.wait(2)
+    assert kept(node, costly + cheap[-10:]) == costly + cheap[-10:]
+    assert len(kept(node, cheap)) <= 32
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hot", [MiB, 8 * MiB])
+def test_costly_entries_leave_room_for_new_ones_and_age(hot: int) -> None:
+    node = Node(hot=hot, cold=8 * MiB)
+    limit(node, 200)
+    old = fill(node, key("old"), 200, PERSISTENT | cost_flags(20))
+    cheap = fill(node, key("cheap"), 200, PERSISTENT)
+    node.wait(2)
+    assert kept(node, cheap[-10:]) == cheap[-10:]
+    assert 120 <= len(kept(node, old)) <= 160
+    new = fill(node, key("new"), 1000, PERSISTENT | cost_flags(4))
+    node.wait(2)
+    assert (kept(node, old), kept(node, new[-140:])) == ([], new[-140:])
 
 
 def test_a_lower_limit_spares_what_was_read_and_a_removed_one_spares_all() -> None:
