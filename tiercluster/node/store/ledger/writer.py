@@ -62,6 +62,7 @@ PAUSE_S = 0.1  # after a failure
 TRIP_FAILURES = 3  # in a row; reads and probes may succeed on a disk whose syncs do not
 SWEEP_S = 5.0  # for which rows that may be removed wait for others
 COMMIT_SHARE = 32  # a commit adds 1 / COMMIT_SHARE of a disk that is short of space
+MAX_COMMIT_SHARE = 10  # and this share of any other
 CLOCK_STEP_S = 0.5  # of the wall clock; a larger one is recorded at once
 MAX_HELD, MAX_HELD_BYTES = 2**14, 64 * 2**20  # answers
 HELD_S = 30.0  # for a request without a deadline
@@ -446,9 +447,11 @@ class LedgerWriter:
 
     @property
     def _max_put_bytes(self) -> int:
-        """SQLite's log needs room for a whole commit, beside the database."""
-        disk = self._disk
-        return disk.limit // COMMIT_SHARE + 1 if disk.is_short else 2 * MAX_PENDING_BYTES
+        """A commit evicts only older rows. So its own must be few, or they would displace rows of
+        any worth. On a disk that is short of space, SQLite's log also needs room for the whole
+        commit, beside the database."""
+        share = COMMIT_SHARE if self._disk.is_short else MAX_COMMIT_SHARE
+        return min(self._disk.limit // share + 1, 2 * MAX_PENDING_BYTES)
 
     def _commit(self, now: float) -> None:
         table, parts = self._table, self._store.parts

@@ -149,6 +149,18 @@ def test_a_value_that_is_read_gets_back_the_copy_that_was_evicted() -> None:
     assert copies(cluster, name) == 2
 
 
+def test_a_burst_of_cheap_rows_that_waited_for_the_disk_evicts_no_costly_one() -> None:
+    cluster = Cluster(count=1, cold=MiB)
+    costly = write(cluster, named("costly", 4), HOUR)
+    cluster["n1"].holds_cold = True
+    for number, name in enumerate(named("cheap", 20)):
+        value = noise(number, SIZE)
+        cluster.send("n1", replace(put(name, value), flags=bytes((PERSISTENT,))), value)
+    cluster["n1"].holds_cold = False
+    cluster.tick(0.3, 3)
+    assert all(map(cluster.get, costly))
+
+
 def test_a_holder_that_leaves_hands_over_its_last_copies_whatever_they_evict() -> None:
     cluster = Cluster(n2=MiB)
     names = cluster.keys_of("n1", "n2", count=22)
