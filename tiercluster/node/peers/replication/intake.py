@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Container
 from functools import partial
+from math import inf
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import Evicts, RowState
@@ -30,7 +31,7 @@ ASK_AGAIN_S = 2.0
 
 
 class _Wish(NamedTuple):
-    """A row that was asked for. The stream brings neither its ``hits`` nor what it may evict."""
+    """A row that is to come. The stream brings neither its ``hits`` nor what it may evict."""
 
     hits: int
     evicts: Evicts
@@ -64,7 +65,8 @@ class Intake:
         """Store a copy that a backfill has brought, or decline it."""
         store, key = self._store, record.key
         wish = self._wishes.pop(key, None)
-        evicts = wish.evicts if wish else self._rule.evicts(self._view.node, slot, now)
+        usual = self._rule.evicts(self._view.node, slot, now)
+        evicts = max(wish.evicts, usual) if wish else usual
         replaced = store.ledger.worth(key, slot)
         hits = max(wish.hits if wish else 0, hits_in(replaced))
         if replaced or self._admits(record, hits, evicts) or store.place_of(key, slot, now) != GONE:
@@ -121,6 +123,10 @@ class Intake:
             return RowState.HELD
         is_coming = store.ledger.worth(key, slot) or (me is not None and me.is_backfilling)
         if slot in store.completeness.incomplete and (is_coming or slot in put_off):
+            # The row must have its hits as soon as it comes, not with the next offer:
+            # 1. The backfill brings it without them, and then a disk's worth of cheap rows.
+            # 2. This node becomes the owner, and evicts it. The other holders follow.
+            self._remember(key, self._wishes.get(key) or _Wish(hits_in(worth), Evicts.NEVER, -inf))
             return RowState.LACKING
         if not store.ledger.is_open or store.is_loading or not is_valuable(band_in(worth)):
             return RowState.LACKING
@@ -138,6 +144,9 @@ class Intake:
             wish = earlier._replace(evicts=max(wish.evicts, earlier.evicts))
         else:
             self._unasked.append(key)
+        self._remember(key, wish)
+
+    def _remember(self, key: bytes, wish: _Wish) -> None:
         self._wishes[key] = wish
         if len(self._wishes) > MAX_WANTED:
             self._wishes.popitem(last=False)

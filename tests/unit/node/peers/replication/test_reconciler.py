@@ -15,6 +15,7 @@ from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.peers.replication import backfill, intake
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.reads import MAX_SLOW_READS, SAMPLED_READS, RecentReads
+from tiercluster.node.store.ledger.worths import hits_in
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S
 from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.tiermap import NodeState
@@ -159,6 +160,20 @@ def test_a_burst_of_cheap_rows_that_waited_for_the_disk_evicts_no_costly_one() -
     cluster["n1"].holds_cold = False
     cluster.tick(0.3, 3)
     assert all(map(cluster.get, costly))
+
+
+def test_a_returning_member_gives_a_backfilled_row_the_hits_that_were_offered_before() -> None:
+    cluster = Cluster()
+    (name,) = write(cluster, cluster.keys_of("n1", "n2"))
+    cluster.change("n2", state=NodeState.DOWN)
+    read(cluster, [name], times=10)
+    cluster["n2"].shard.store.forget(name, slot_of(name))
+    cluster.holds = lambda message: message.kind is Kind.REPLICA_VERSIONS
+    cluster.change("n2", state=NodeState.UP, backfilling=True, incarnation="n2#2")
+    cluster.tick(0.05, 2)
+    cluster.release()
+    cluster.tick(0.05, 2)
+    assert hits_in(cluster["n2"].shard.store.ledger.worth(name, slot_of(name))) == 10
 
 
 def test_a_holder_that_leaves_hands_over_its_last_copies_whatever_they_evict() -> None:
