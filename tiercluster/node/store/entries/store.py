@@ -333,7 +333,7 @@ class EntryStore:
     def note_read_elsewhere(self, key: bytes, slot: int, hits: int) -> None:
         """The key was read at its owner, which has seen so many hits. A full disk is to keep it
         here, too; hot is for the entries that clients read at this node."""
-        if self.ledger.is_used and self.ledger.find(key, slot):
+        if self.ledger.is_used and (self.ledger.find(key, slot) or key in self.ledger.displaced):
             self.ledger.note_hits(key, slot, hits, is_read=True)
         elif found := self.packed.index.find(key, slot):
             self.packed.mark(found[0])

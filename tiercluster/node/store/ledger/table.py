@@ -113,7 +113,7 @@ class LedgerTable:
         self.last_row = self.last_sent = self.hidden_in = 0
         self.dirty: dict[bytes, int] = {}
         self.cleared: dict[bytes, int] = {}
-        self.displaced: dict[bytes, None] = {}
+        self.displaced: dict[bytes, int] = {}  # with the hits of each
         self.former: Rows | None = None
         self.counts = Counter[str]()
         self._begin()
@@ -212,8 +212,10 @@ class LedgerTable:
         new to this node."""
         id, _ = self.find(key, slot) or (0, 0.0)
         before = self.worths.get(id)
-        least = hits_in(before) + 1 if is_read else hits_in(before)
-        worth = with_hits(before, max(hits, least))
+        known = hits_in(before) if before else self.displaced.get(key, 0)
+        worth = with_hits(before, max(hits, known + 1 if is_read else known))
+        if not before and key in self.displaced:
+            self.displaced[key] = hits_in(worth)
         if not before or (worth == before and not is_read):
             return
         self.worths.change(id, worth)
@@ -273,7 +275,7 @@ class LedgerTable:
 
     def displace(self, key: bytes) -> None:
         if len(self.displaced) < MAX_DISPLACED:
-            self.displaced[key] = None
+            self.displaced.setdefault(key, 0)
         else:
             self.counts["not_persisted"] += key not in self.displaced
 

@@ -597,20 +597,21 @@ class LedgerWriter:
         displaced = self._table.displaced
         self._fetch_at = now + PAUSE_S
         for key in [*islice(displaced, PORTION)]:
-            del displaced[key]
+            hits = displaced.pop(key)
             if self._store.place_of(key, slot_of(key), now) != GONE:
-                displaced[key] = None
+                displaced[key] = hits
 
     def _bring_home(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
         store, table = self._store, self._table
         self._is_fetching = False
         for (key, slot), one in zip(keys, outcomes, strict=True):
-            del table.displaced[key]
+            hits = table.displaced.pop(key)
             if isinstance(one, Unknown):
-                table.displace(key)
+                table.displaced[key] = hits
             if not (isinstance(one, Found) and one.flags & PERSISTENT):
                 continue
             if table.keep(one.record(key), slot, one.expires, one.place == HOT):
                 store.packed.forget(key, slot)
+            table.note_hits(key, slot, hits)
         if all(key in table.displaced for key, _ in keys):
             self._fetch_at = now + PAUSE_S

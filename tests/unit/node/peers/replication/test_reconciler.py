@@ -18,7 +18,7 @@ from tiercluster.node.store.entries.reads import MAX_SLOW_READS, SAMPLED_READS, 
 from tiercluster.node.store.ledger.worths import hits_in
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S
 from tiercluster.node.store.tiers.entry import GONE
-from tiercluster.tiermap import NodeState
+from tiercluster.tiermap import NodeState, Tier
 from tiercluster.values.serialization import PERSISTENT, cost_flags
 
 SIZE = 60_000  # a disk of 1 MiB has room for 16
@@ -173,6 +173,17 @@ def test_a_returning_member_gives_a_backfilled_row_the_hits_that_were_offered_be
     cluster.tick(0.05, 2)
     cluster.release()
     cluster.tick(0.05, 2)
+    assert hits_in(cluster["n2"].shard.store.ledger.worth(name, slot_of(name))) == 10
+
+
+def test_an_entry_that_waits_in_memory_for_its_disk_keeps_the_hits_that_it_is_told_of() -> None:
+    cluster = Cluster()
+    cluster.fail("n2", Tier.COLD)
+    (name,) = write(cluster, cluster.keys_of("n1", "n2"))
+    read(cluster, [name], times=10)
+    cluster.holds = lambda message: message.kind is Kind.OFFER_ROWS
+    cluster.recover("n2", Tier.COLD, keep=True)
+    cluster.tick(0.1, 5)
     assert hits_in(cluster["n2"].shard.store.ledger.worth(name, slot_of(name))) == 10
 
 
