@@ -82,7 +82,8 @@ class Checkers:
         self._volatile = set(keys)  # those that no call has made persistent
         self.nodes: list[SimNode] = []
         self.promises = Promises()
-        self.copies = ReplicationReceiver(keys, max(EACH, plan.stock * plan.has_users))
+        each = max(EACH, plan.stock * plan.has_users)
+        self.copies = ReplicationReceiver(keys + plan.precious_keys, each)
         self.excuses = Excuses(loop, plan, network)
         self.misses = Misses(loop, keys, self.promises, self.excuses)
         self.reached: set[str] = set()  # caps, and kinds of requests

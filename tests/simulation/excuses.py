@@ -7,7 +7,7 @@ holders have been out since all of them last said that they are complete.
 | what happened | excuses |
 | --- | --- |
 | its namespace may have had a quota | any miss of that key, in every world |
-| a full disk evicted the key's block or row | any miss of that key |
+| a full disk evicted the key's block or row, or declined its copy | any miss of that key |
 | memory let entries go, above a disk that is full, sick or out | any miss in that node's slots |
 | a surge made a node drop entries | nothing yet: that node is out through a fault |
 | the holders of all its copies were out, at least one through a fault | any miss in the slot |
@@ -21,6 +21,7 @@ member that served, and was in sync with their owner.
 A stop of the whole cluster takes no node out, unless that loses its disk or is late for the start.
 
 Of a persistent value that has reached the disk, these excuse less (`durability`).
+Of a value of high rank (`ranks`), neither an eviction nor a lack of memory excuses anything.
 
 Where the plan says that all values fit (`Plan.is_spacious`), no eviction excuses anything. Where it
 says that nothing may be lost (`Plan.is_roomy`), nothing does.
@@ -45,6 +46,7 @@ from tiercluster.tiermap import (
     NodeState,
     RemoveNode,
     TierMap,
+    has_working_disk,
 )
 from tiercluster.values.keys import namespace_of
 
@@ -76,6 +78,7 @@ class _Slot:
     has_fault: bool = False
     is_single: bool = False
     lost_at: float = -INF
+    destroyed_at: float = -INF  # lost, and not for lack of room
     unreachable_at: float = -INF
 
 
@@ -90,7 +93,7 @@ class Excuses:
         self.said: dict[str, dict[str, int]] = {}
         self.faulty: set[str] = set()
         self._slot_of = {key: slot_of(key) for key in plan.all_keys}
-        used = range(len(self.holders)) if plan.has_large_values else self._slot_of.values()
+        used = range(len(self.holders)) if plan.has_parts else self._slot_of.values()
         self._slots = {slot: _Slot(slot) for slot in sorted(set(used))}
         self._durability = Durability(loop, self._slots)
         self.limited_until = -INF  # `Plan.limited`
@@ -151,6 +154,28 @@ class Excuses:
         is_hidden = any(self._may_hide(slot, since) for slot in self._slots.values())
         return (unreachable_at >= since or is_hidden) and not self._plan.is_roomy
 
+    def may_be_destroyed(self, key: bytes, is_large: bool, since: float, stored_at: float) -> bool:
+        """`may_be_lost` for a persistent value of high rank, for which there is always room."""
+        slots = self._slots_of_value(key, is_large)
+        is_volatile = any(self._is_volatile(slot, since, stored_at) for slot in slots)
+        return is_volatile and any(slot.destroyed_at >= since for slot in slots)
+
+    def may_be_out_of_reach(self, key: bytes, is_large: bool, since: float) -> bool:
+        """`may_be_unreachable` or `may_be_hidden`, for such a value."""
+        return any(
+            slot.unreachable_at >= since
+            or (slot.destroyed_at >= since and self._may_hide(slot, since))
+            for slot in self._slots_of_value(key, is_large)
+            if slot is not self._parts
+        )
+
+    def _slots_of_value(self, key: bytes, is_large: bool) -> list[_Slot]:
+        return [self._parts, *self._slots.values()] if is_large else [self._slots[slot_of(key)]]
+
+    def may_lack_copies(self, name: str) -> bool:
+        member = self.map.member(name)
+        return name in self.faulty or (member is not None and _is_stood_in_for(member))
+
     def holders_of(self, key: bytes) -> tuple[str, ...]:
         return self.holders[self._slot_of[key]]
 
@@ -158,6 +183,7 @@ class Excuses:
         """Whether the status says that the replicas are complete (`node/monitoring/health/`)."""
         serving = {node.name for node in self.nodes if node.is_serving}
         members = [member for member in self.map.members if member.has_tier]
+        members = [m for m in members if not _is_stood_in_for(m)] or members
         are_ready = (
             m.id in serving and self._is_backfilled(m.id) and not m.out_of_sync for m in members
         )
@@ -317,7 +343,7 @@ class Excuses:
         is_single = self.map.copies == 1
         is_spread = {node.name: self._can_be_spread(node.name) for node in self.nodes}
         for number, slot in self._slots.items():
-            names = self.holders[number]
+            names = self._counted(self.holders[number])
             if self.map.old_ring or (self._plan.places and backfilled.issuperset(names)):
                 slot.is_spread = is_spread[names[0]] if names else (False, False)
             if slot.out and len(names) > 1 and backfilled.issuperset(names):
@@ -334,21 +360,36 @@ class Excuses:
                 self._may_lose(slot, names, out)
             if is_disturbed and len(slot.out) > (NOBODY in slot.out):
                 slot.unreachable_at = now
-        if self._plan.has_large_values:
+        if self._plan.has_parts:
             self._look_at_parts(out, clears)
+
+    def _counted(self, names: tuple[str, ...]) -> tuple[str, ...]:
+        """A holder whose disk has stand-ins is no excuse any more once those are complete."""
+        if not (self._plan.begins_full and self.map.unplaced):
+            return names
+        placed = tuple(name for name in names if name not in self.map.unplaced)
+        return placed if len(placed) > 1 else names
 
     def _look_at_parts(self, out: set[str], clears: bool) -> None:
         """Parts are copied apart from their slots, and may be complete later. Planned work passes
         on only one copy of each. A disk that was full has its copies back only when no node reports
-        any for which it had no room."""
-        parts, lack_room = self._parts, any(map(internals.has_parts_without_room, self.nodes))
-        if clears and parts.out and not (self.faulty or lack_room) and self.is_complete():
+        any for which it had no room; but for values of high rank there is always room."""
+        parts, is_crowded = self._parts, any(map(internals.has_parts_without_room, self.nodes))
+        lack_room = is_crowded and not self._plan.begins_full
+        counted = self._counted(tuple(node.name for node in self.nodes))
+        faulty = self.faulty.intersection(counted)
+        if clears and parts.out and not (faulty or lack_room) and self.is_complete():
             parts.out = set()
-        parts.out |= self.faulty | {m.id for m in self.map.members if m.id in out and m.has_tier}
-        if self.faulty and len(parts.out) >= self.map.copies:
+        worked_on = {m.id for m in self.map.members if m.id in out and m.has_tier}
+        parts.out |= faulty | worked_on.intersection(counted)
+        if faulty and len(parts.out) >= self.map.copies:
             self._lose(parts)
 
     def _lose(self, slot: _Slot) -> None:
+        slot.destroyed_at = self._loop.now
+        self._spill(slot)
+
+    def _spill(self, slot: _Slot) -> None:
         slot.lost_at = self._loop.now
         if self._plan.has_persistence:
             self._durability.may_lose(slot.number)
@@ -399,7 +440,7 @@ class Excuses:
         if is_full or node.name in self.faulty or self._is_worked_on(node):
             for number, slot in self._slots.items():
                 if node.name in self.holders[number] or node.name in slot.out:
-                    self._lose(slot)
+                    self._spill(slot)
 
     def _is_faulty(self, node: SimNode) -> bool:
         name, now = node.name, self._loop.now
@@ -430,6 +471,11 @@ class Excuses:
         if member is None or node.core is None or internals.has_let_go(node):
             return True
         return not (_is_in_service(member) and internals.uses_all_tiers(node))
+
+
+def _is_stood_in_for(member: Member) -> bool:
+    """Whether the status ignores what the member lacks."""
+    return not member.is_placed and not has_working_disk(member)
 
 
 def _is_in_service(member: Member) -> bool:

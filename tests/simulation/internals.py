@@ -247,6 +247,20 @@ def watch_ledger(
     writer.holds, store.ledger._change_unseen = watched_holds, watched_change
 
 
+def watch_declines(core: Any, declined: Callable[[list[bytes]], None]) -> None:
+    """``declined`` gets the key of each copy that a full disk does not take."""
+    intake = core.engine.receiver._intake
+    take = intake.take
+
+    def watched_take(record: Record, *rest: Any) -> None:
+        before = intake.declined
+        take(record, *rest)
+        if intake.declined > before:
+            declined([record.key])
+
+    intake.take = watched_take
+
+
 def _watch_finding(store: Any, judge: Judge) -> None:
     original = store.find
 

@@ -187,7 +187,8 @@ class Misses:
             for name in excuses.holders_of(key):
                 self.compared += 1
                 is_lacking = (
-                    name not in excuses.faulty and internals.visible(nodes[name], key) is None
+                    not excuses.may_lack_copies(name)
+                    and internals.visible(nodes[name], key) is None
                 )
                 if is_lacking and self._must_be_there(write):
                     text = f"{name} of {excuses.holders_of(key)} lacks {len(write.value)} bytes"

@@ -56,7 +56,8 @@ class Nemesis:
     def start(self) -> None:
         self._network.spikes = self._plan.spikes
         plan = self._plan
-        if plan.voters and not (plan.places or plan.has_directories or plan.crashes):
+        is_staged = plan.places or plan.has_directories or plan.crashes or plan.ordeals
+        if plan.voters and not is_staged:
             self._voters()
         if self._plan.faults:
             self._later()

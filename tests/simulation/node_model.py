@@ -31,7 +31,7 @@ from .checkers import Checkers
 from .cold_model import ColdModel, Disk
 from .consensus_model import Consensus
 from .control_seat import ControlSeat
-from .internals import watch_ledger, watch_reads
+from .internals import watch_declines, watch_ledger, watch_reads
 from .loop import Loop
 from .network import Network
 from .shard_seat import ShardSeat
@@ -137,6 +137,7 @@ class SimNode:
         if self.channels:
             self.core.engine.parts.use_offer(ChannelOffer(1, token.encode()))
         watch_reads(self.core, lambda place: self._checkers.read(self, place))
+        watch_declines(self.core, self._checkers.excuses.evicted)
         watch_ledger(
             self.core,
             lambda keys: self._checkers.waits_for_ledger(self, keys),

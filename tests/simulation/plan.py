@@ -111,6 +111,16 @@ CRASHING = {
 }
 SICK_DISKS = tuple((name, 60 if name == "disk" else weight) for name, weight in FAULTS)
 FIRST_KEYED_SEED = 90_000_000
+FIRST_FULL_SEED = 64  # the worlds before it are one of each usual kind, and tests name them
+FULL_DISK_BYTES = 96_000
+PRECIOUS = b"precious"  # the namespace of `precious`
+COSTLY = (*(f"costly{number}" for number in range(6)), "costly-large")
+POPULAR = (*(f"popular{number}" for number in range(4)), "popular-large")
+# the methods of `ordeals.Ordeals` among which a world chooses
+ORDEALS = (
+    *("disk_fails", "drain_disk", "drain_node", "roll", "crash"),
+    *("pause", "join", "remove", "replace_disk"),
+)
 
 
 class Tag(NamedTuple):
@@ -195,6 +205,18 @@ class Plan:
     has_persistence: bool = False  # most values are persistent, and must survive (`durability`)
     crashes: tuple[str, ...] = ()  # of all nodes, one after the other; from BEFORE_A_CRASH
     limited: tuple[bytes, ...] = ()  # the namespaces that get quotas (`quotas`)
+    begins_full: bool = False  # of cheap values, among which some are worth much (`precious`)
+    dies_for_good: str = ""  # then a "disk" or a "node", until all is healed
+    ordeals: tuple[str, ...] = ()  # then these, one at a time and in place of faults; from ORDEALS
+
+    @property
+    def has_parts(self) -> bool:
+        return self.has_large_values or self.begins_full
+
+    @property
+    def precious_keys(self) -> tuple[bytes, ...]:
+        names = COSTLY + POPULAR if self.begins_full else ()
+        return tuple(namespaced_key(PRECIOUS, name.encode()) for name in names)
 
     def persists(self, key: bytes, value: bytes) -> bool:
         """A quarter of the keys never do, a quarter always, and the others with most values."""
@@ -272,6 +294,8 @@ def plan_of(seed: int) -> Plan:
 
 def usual_plan(seed: int) -> Plan:
     """The world of a seed in a run without flags. The other kinds are made from `plan_of`."""
+    if seed >= FIRST_FULL_SEED and Random(f"begins full {seed}").random() < 0.5:
+        return precious_plan(plan_of(seed))
     kind = {4: users_plan, 10: users_plan, 8: mixed_plan, 13: returns_plan}.get(seed % 16)
     return sometimes_in_domains(kind(plan_of(seed)) if kind else plan_of(seed))
 
@@ -619,6 +643,67 @@ def full_plan(plan: Plan) -> Plan:
     return replace(plan, is_full=True, call_every_s=0.02, fault_every_s=1.2, touches=True)
 
 
+def precious_plan(plan: Plan) -> Plan:
+    """Disks that are full from the start, with costly and much-read values among cheap ones. Even
+    seeds have ordeals, and odd seeds all faults."""
+    random = Random(f"precious plan {plan.seed}")
+    rough = replace(
+        rough_plan(plan.seed),
+        begins_full=True,
+        has_persistence=True,
+        cold_bytes=FULL_DISK_BYTES,
+        clients=2,
+        call_every_s=0.4,
+        uses_wire=plan.uses_wire,
+        late=0,
+        is_starved=False,
+        ends_partitioned=False,
+    )
+    if plan.seed % 2 == 0:
+        plan = _with_ordeals(rough, random)
+    else:
+        plan = replace(
+            rough,
+            nodes=min(plan.nodes, 4),
+            replicas=plan.replicas,
+            dies_for_good=random.choice(("", "", "disk")) if plan.nodes > 1 else "",
+            faults=ALL_STOP,
+            fault_every_s=random.choice((0.6, 1.2)),
+            rough_s=2.5,
+        )
+    return replace(plan, channels=CHANNELS[:1] * plan.nodes)
+
+
+def _with_ordeals(plan: Plan, random: Random) -> Plan:
+    """Any 9 even seeds in a row have each ordeal. There are four nodes where three are too few.
+    Beside a dead node the guard allows no drain."""
+    ordeals = (ORDEALS[plan.seed // 2 % len(ORDEALS)],)
+    dead_node = () if ordeals[0].startswith("drain") else ("node",)
+    dies_for_good = random.choice(("", "", "", "disk", "disk", "disk", *dead_node))
+    if not dies_for_good:
+        ordeals = (random.choice(("disk_fails", "drain_disk", "crash", "pause")), *ordeals)
+    takes_a_disk = not {"disk_fails", "drain_disk", "drain_node"}.isdisjoint(ordeals)
+    needs_four = "remove" in ordeals or dies_for_good == "node" or (dies_for_good and takes_a_disk)
+    late = ordeals.count("join")
+    nodes = (4 if needs_four else 3) + late
+    if dies_for_good == "node" and "remove" in ordeals:
+        nodes += 1
+    return replace(
+        plan,
+        dies_for_good=dies_for_good,
+        ordeals=ordeals,
+        nodes=nodes,
+        late=late,
+        voters=3 if late or dies_for_good == "node" else 0,
+        replicas=2 if dies_for_good else random.choice((2, 2, 2, 3)),
+        faults=(),
+        stop_grace_s=8.0,
+        spikes=0.0,
+        lags=0.0,
+        snapshots=0.0,
+    )
+
+
 def many_plan(plan: Plan) -> Plan:
     """Ten members, among which pings are rarer and changes of replicas wait. With an odd seed,
     only three are grantors at first."""
@@ -779,7 +864,7 @@ def _routine_probe_s(plan: Plan) -> float:
     if plan.is_idle:
         return IDLE_PROBE_S
     # A disk may shrink until no part fits. Then only a probe shows that it takes writes again.
-    if plan.has_large_values:
+    if plan.has_parts:
         return RecoverySettings().routine_probe_s
     return RECOVERY.routine_probe_s
 

@@ -44,6 +44,7 @@ from .planted_large import LARGE_BUGS
 from .planted_ledgers import LEDGER_BUGS
 from .planted_locks import LOCK_BUGS
 from .planted_losses import LOSS_BUGS
+from .planted_precious import PRECIOUS_BUGS
 from .planted_probes import PROBE_BUGS
 from .planted_quotas import QUOTA_BUGS
 from .planted_returns import RETURN_BUGS
@@ -169,6 +170,7 @@ BUGS: dict[str, Bug] = (
     | LEDGER_BUGS
     | DOMAIN_BUGS
     | QUOTA_BUGS
+    | PRECIOUS_BUGS
     | DIRECTORY_BUGS
     | RETURN_BUGS
     | STOP_BUGS

@@ -28,6 +28,7 @@ from .plan import (
     moves_plan,
     numbered_keys,
     plan_of,
+    precious_plan,
     returns_plan,
     roomy_plan,
     rough_plan,
@@ -126,6 +127,7 @@ class Bug(NamedTuple):
     has_crashes: bool = False  # likewise
     has_moves: bool = False  # likewise
     has_directories: bool = False  # likewise
+    has_ordeals: bool = False  # likewise
     has_transactions: bool = False  # in the rough world
     changes: Mapping[str, Any] = MappingProxyType({})  # to the plan, of whichever kind
 
@@ -133,6 +135,8 @@ class Bug(NamedTuple):
         return replace(self._plan_of_its_kind(seed), **self.changes)
 
     def _plan_of_its_kind(self, seed: int) -> Plan:
+        if self.has_ordeals:
+            return replace(precious_plan(plan_of(2 * seed)), seed=seed)
         if self.has_directories:
             return directories_plan(plan_of(seed))
         if self.has_crashes:

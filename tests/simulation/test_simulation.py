@@ -17,7 +17,7 @@ import pytest
 
 from tests.harness.seeds import seeds
 
-from .plan import plan_of
+from .plan import ORDEALS, plan_of
 from .run import KINDS
 from .world import World
 
@@ -50,7 +50,7 @@ def run(seed: int) -> History:
     return History(world.loop.trace.digest, world.checkers.promises.judged)
 
 
-@pytest.mark.parametrize("seed", seeds(4, 64))  # `usual_plan` repeats its kinds after 64
+@pytest.mark.parametrize("seed", seeds(4, 64))  # `usual_plan` has each kind by then
 def test_a_cluster_keeps_its_promises(seed: int) -> None:
     run(seed)
 
@@ -69,6 +69,12 @@ def run_kind(kind: str, seed: int) -> None:
 )
 def test_a_cluster_keeps_its_promises_in_each_special_kind_of_world(kind: str, seed: int) -> None:
     run_kind(kind, seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(0, 4 * len(ORDEALS), first=6))
+def test_a_full_cluster_keeps_its_values_of_high_rank(seed: int) -> None:
+    run_kind("precious", seed)
 
 
 @pytest.mark.slow

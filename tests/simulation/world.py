@@ -22,7 +22,8 @@ from tiercluster.node.control import disk_placement
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.failover import recovery
 from tiercluster.node.peers.membership.timeout_multiplier import MANY
-from tiercluster.node.peers.replication import backfill
+from tiercluster.node.peers.replication import backfill, intake
+from tiercluster.node.store import second_copies
 from tiercluster.node.store.entries import accounts, store
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.writer import MAX_HELD
@@ -47,7 +48,9 @@ from .near_reader import NearReader
 from .nemesis import Nemesis
 from .network import Network
 from .node_model import SimNode
+from .ordeals import Ordeals
 from .plan import Plan, settings_of, usual_plan
+from .precious import PreciousUsers
 from .quotas import SLACK_BYTES, Quotas
 from .rota import Rota
 from .transactors import Transactors
@@ -65,6 +68,7 @@ STOPPED_S = 9.0  # until a stopping node has handed over its data
 CALM_S = 0.5
 OVERRUN_S = 2.0  # instead of 30, until a node asks again for what it had no room for
 UNPLACE_AFTER_S = 1.0  # instead of 15, so that the longer faults of a disk reach it
+SHORT_OUTAGE_S = 1.5  # instead of 30, until copies for a node that is away may evict
 AGREE_S = 3.0  # until all copies are there after the last change
 SWEPT_S = 2.5  # for two rounds of the sweep through the index
 PARTITIONED_S = 2.5  # until nobody waits for a node that its owner does not reach
@@ -182,6 +186,7 @@ class World:
             self._join()
             if self.plan.is_idle:
                 IdleCluster(self, operators).run()
+            ordeals = self._fill(operators) if self.plan.begins_full else None
             directories = Directories(self, operators) if self.plan.has_directories else None
             if directories is not None:
                 directories.begin()
@@ -194,12 +199,14 @@ class World:
                 ClockSteps(self.loop, self.plan, self.nodes, self.checkers.promises)
             quotas = Quotas(self, operators) if self.plan.limited else None
             nemesis.start()
-            self._be_rough(operators)
+            self._be_rough(operators, ordeals)
             self._wait(
                 lambda: not (nemesis.is_restarting or rota.is_restarting),
                 BUSY_JOIN_S,
                 "a restart of all",
             )
+            if ordeals is not None:
+                ordeals.stop()
             nemesis.stop()
             rota.stop()
             if directories is not None:
@@ -208,6 +215,8 @@ class World:
             for callers in filter(None, (users, large_users, transactors, quotas)):
                 callers.stop()
             self._get_well(operators)
+            if ordeals is not None:
+                ordeals.finish()
             if quotas is not None:
                 quotas.finish()
             if users is not None:
@@ -230,8 +239,15 @@ class World:
             if self.plan.trial:
                 getattr(Trials(self), self.plan.trial)()
 
-    def _be_rough(self, operators: Operators) -> None:
-        if self.plan.crashes:
+    def _fill(self, operators: Operators) -> Ordeals:
+        users = PreciousUsers(self.network, self.plan, self.clients, self.checkers.excuses)
+        users.fill()
+        return Ordeals(self, operators, users)
+
+    def _be_rough(self, operators: Operators, ordeals: Ordeals | None) -> None:
+        if ordeals is not None:
+            ordeals.run()
+        elif self.plan.crashes:
             crashes = Crashes(self, operators)
             self._wait(lambda: crashes.is_over, math.inf, "crashes")
         else:
@@ -248,9 +264,11 @@ class World:
             stack.enter_context(patch.object(accounts, "MIN_SLACK_BYTES", SLACK_BYTES))
             if "disks_away" in self.plan.crashes:
                 stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
+            for module in (second_copies, intake) if self.plan.begins_full else ():
+                stack.enter_context(patch.object(module, "SHORT_OUTAGE_S", SHORT_OUTAGE_S))
             if self.plan.has_locks:
                 stack.enter_context(short_leases(self.loop))
-            if self.plan.has_large_values:
+            if self.plan.has_parts:
                 stack.enter_context(scaled_down(self.loop))
                 stack.enter_context(patch.object(store, "NO_ROOM_S", OVERRUN_S))
             if self.plan.has_surges and not self.plan.is_spacious:
@@ -289,7 +307,7 @@ class World:
             return  # that is a part of it
         is_calm = not self.plan.is_starved and self.plan.lags <= USUAL_LAGS
         self._wait(self._has_begun, JOIN_S if is_calm else BUSY_JOIN_S, "joining")
-        for node in late:
+        for node in () if self.plan.ordeals else late:
             delay_s = self.loop.uniform(0.0, self.plan.rough_s / 2)
             self.loop.after(delay_s, lambda node=node: None if node.is_up else node.start())
 
