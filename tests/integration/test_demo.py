@@ -26,6 +26,8 @@ def test_a_tier_fails_over_and_comes_back_without_a_failed_or_stale_read(
     document, seconds = demo(tmp_path, *flags)
     assert document["ok"] is True
     assert document["failed_reads"] == document["stale_reads"] == 0
+    assert isinstance(costly := document["costly_results"], dict)
+    assert costly["kept_during"] == costly["kept_after"] == costly["stored"] > 0
     assert isinstance(document["seconds"], dict)
     assert None not in document["seconds"].values()
     assert seconds < 60

@@ -9,7 +9,7 @@ import pytest
 
 from tests.harness.cluster import wait_until
 from tiercluster import Client
-from tiercluster.cli.lab.demo.report import DemoReport, DemoTimes
+from tiercluster.cli.lab.demo.report import CostlyResults, DemoReport, DemoTimes
 from tiercluster.cli.lab.demo.show import trace
 from tiercluster.cli.lab.demo.traffic import (
     PHASES,
@@ -33,6 +33,7 @@ GOOD = DemoReport(
     phases={name: Tally(hits=7, misses=3, reads_took=ONE_MS) for name in PHASES},
     phase_seconds=dict.fromkeys(PHASES, 2.0),
     moments=DemoTimes(100.0, 100.5, 101.0, (101.1, 101.25), 110.0, 112.5),
+    costly=CostlyResults(45, kept_during=45, kept_after=45, cheap_evicted=200),
 )
 
 
@@ -103,6 +104,9 @@ def test_a_flawless_demo_is_reported_as_good_with_its_intervals() -> None:
         ),
         (replace(GOOD, phases=dict.fromkeys(PHASES, Tally())), "nothing was read"),
         (replace(GOOD, moments=DemoTimes(100.0)), "n2/cold never failed over"),
+        (replace(GOOD, costly=replace(GOOD.costly, kept_during=43)), "2 costly results were lost"),
+        (replace(GOOD, costly=replace(GOOD.costly, kept_after=42)), "3 costly results were lost"),
+        (replace(GOOD, costly=replace(GOOD.costly, cheap_evicted=0)), "the disks were never full"),
         (replace(GOOD, clients=3), "a client kept using the tier"),
         (replace(GOOD, moments=replace(GOOD.moments, enabled=None)), "n2/cold never recovered"),
     ],

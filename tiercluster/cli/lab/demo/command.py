@@ -20,10 +20,11 @@ from tiercluster.common.ports import reserved_ports
 
 from .disk import real_disk
 from .report import print_report
+from .results import DISK_BYTES
 from .show import REF, Show
 
-# Small memory tiers: most of the trace's 26 MB must live in the cold tiers.
-SIZES = ("--hot", "1MiB", "--warm", "1MiB", "--cold", "64MiB", "--allow-faults")
+# Small tiers: most of the trace must live on the disks, and those are soon full.
+SIZES = ("--hot", "1MiB", "--warm", "1MiB", "--cold", str(DISK_BYTES), "--allow-faults")
 READY_S = 90.0  # for a busy machine; usually a second or two
 
 
@@ -34,10 +35,11 @@ READY_S = 90.0  # for a busy machine; usually a second or two
 @json_flag
 @click.pass_context
 def demo(ctx: click.Context, inject: bool, as_json: bool) -> None:
-    """Watch a disk fail over and recover in a three-node cluster that replays a real key trace.
+    """Watch a disk fail over and recover in a full cluster that replays a real key trace.
 
     Everything runs in a temporary directory on free local ports and is cleaned up afterwards. Exits
-    with 0 if no read failed or was stale and the tier failed over and recovered.
+    with 0 if no read failed or was stale, no costly result was lost, and the tier failed over and
+    recovered.
 
     The demo never touches another cluster: it ignores --cluster, --credentials and all
     TIERCLUSTER_* variables.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 import click
@@ -49,6 +49,21 @@ def _between(start: float | None, end: float | None) -> float | None:
 
 
 @dataclass(frozen=True, slots=True)
+class CostlyResults:
+    """How many were stored, and how many could be read while the disk was out, and at the end.
+    ``cheap_evicted``: the results that the full disks had given up in their place."""
+
+    stored: int
+    kept_during: int = 0
+    kept_after: int = 0
+    cheap_evicted: int = 0
+
+    @property
+    def lost(self) -> int:
+        return self.stored - min(self.kept_during, self.kept_after)
+
+
+@dataclass(frozen=True, slots=True)
 class DemoReport:
     """All measurements of the demo."""
 
@@ -59,6 +74,7 @@ class DemoReport:
     phases: dict[str, Tally]
     phase_seconds: dict[str, float]
     moments: DemoTimes
+    costly: CostlyResults
 
     @property
     def total(self) -> Tally:
@@ -66,7 +82,7 @@ class DemoReport:
 
     @property
     def is_good(self) -> bool:
-        """No read failed or was stale, and the tier failed over and came back."""
+        """No read failed or was stale, nothing costly was lost, and the tier went and came back."""
         return not self.problems()
 
     def problems(self) -> list[str]:
@@ -76,6 +92,8 @@ class DemoReport:
             (seen.reads == 0, "nothing was read"),
             (seen.failed_reads > 0, f"{seen.failed_reads} reads failed"),
             (seen.wrong > 0, f"{seen.wrong} reads were stale"),
+            (self.costly.cheap_evicted == 0, "the disks were never full"),
+            (self.costly.lost > 0, f"{self.costly.lost} costly results were lost"),
             (self.moments.committed is None, f"{self.ref} never failed over"),
             (figures["first_error_to_last_client"] is None, "a client kept using the tier"),
             (self.moments.enabled is None, f"{self.ref} never recovered"),
@@ -96,6 +114,7 @@ class DemoReport:
             "failed_reads": seen.failed_reads,
             "stale_reads": seen.wrong,
             "failed_writes": seen.failed_writes,
+            "costly_results": asdict(self.costly),
             "seconds": self.moments.figures(self.clients),
             "phases": {name: self._phase(name) for name in PHASES},
         }
@@ -128,6 +147,7 @@ def print_report(report: DemoReport) -> None:
     click.echo(f"Each client sent requests {pace};\nuse `tiercluster bench` to measure speed.")
     if report.is_good:
         click.echo("No read failed or was stale, and the tier failed over and recovered.")
+        click.echo(f"The full cluster kept all {report.costly.stored} costly results.")
 
 
 def _phase_row(name: str, phase: dict[str, Any]) -> tuple[object, ...]:
@@ -143,7 +163,11 @@ def _phase_row(name: str, phase: dict[str, Any]) -> tuple[object, ...]:
 
 
 def _rows(report: DemoReport, document: dict[str, Any]) -> list[tuple[object, ...]]:
+    costly = report.costly
     counts: list[tuple[object, ...]] = [
+        ("costly results kept with the disk out", f"{costly.kept_during} of {costly.stored}"),
+        ("costly results kept at the end", f"{costly.kept_after} of {costly.stored}"),
+        ("cheap results evicted to make room", costly.cheap_evicted),
         ("failed reads", document["failed_reads"]),
         ("stale reads", document["stale_reads"]),
         ("reads, writes", f"{document['reads']}, {document['writes']}"),

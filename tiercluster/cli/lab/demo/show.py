@@ -1,4 +1,4 @@
-"""The acts of the demo: warm up, break a tier, watch the failover, heal it, watch it come back."""
+"""The acts of the demo: fill the disks, break one, watch the failover, heal it, see it return."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from tiercluster.client.client import Client
 from tiercluster.common.clock import monotonic
 from tiercluster.tiermap import Health, TierMap, TierRecord, TierRef, TierState
 
+from . import results
 from .disk import Disk, Injected
-from .report import DemoReport, DemoTimes
-from .traffic import PHASES, DemoClient, Stage, playing
+from .report import CostlyResults, DemoReport, DemoTimes
+from .traffic import PHASES, TIMEOUT_S, DemoClient, Stage, playing
 
 REF = TierRef.parse("n2/cold")
 FAILOVER_S, RETURN_S = 45.0, 90.0  # for a busy machine; usually a second or two each
@@ -45,29 +46,39 @@ class Show:
     stage: Stage = field(default_factory=Stage)
     phase_seconds: dict[str, float] = field(default_factory=lambda: dict.fromkeys(PHASES, 0.0))
     entered: float = field(default_factory=monotonic)
+    costly: CostlyResults = field(default_factory=lambda: CostlyResults(results.COSTLY))
 
     def run(self) -> DemoReport:
         addresses = ",".join(plan.listen for plan in self.cluster)
         requests = trace()[:REQUESTS]
         with (
             Admin(tuple(addresses.split(","))) as admin,
+            Client(addresses, namespace="results", timeout=TIMEOUT_S) as client,
             playing(addresses, self.stage, requests) as workers,
         ):
             self.entered = monotonic()
-            moments, how = self._acts(admin, addresses, workers)
+            moments, how = self._acts(admin, client, addresses, workers)
         phases = {name: total(w.tallies[name] for w in workers) for name in PHASES}
         for error in [w.last_error for w in workers if w.last_error]:
             self.narrator.say(f"client error: {error}")
         return DemoReport(
-            how, str(REF), len(requests), len(workers), phases, self.phase_seconds, moments
+            how,
+            str(REF),
+            len(requests),
+            len(workers),
+            phases,
+            self.phase_seconds,
+            moments,
+            self.costly,
         )
 
     # --- the acts -------------------------------------------------------------------------------
 
     def _acts(
-        self, admin: Admin, addresses: str, workers: Sequence[DemoClient]
+        self, admin: Admin, client: Client, addresses: str, workers: Sequence[DemoClient]
     ) -> tuple[DemoTimes, str]:
-        self.narrator.say(f"{len(workers)} clients are replaying the trace to fill the cold tiers")
+        self.narrator.say(f"{len(workers)} clients are replaying the trace")
+        self._fill(client)
         self._warm_up(workers)
         self._enter("before")
         self.narrator.say(f"measuring the healthy cluster for {STEADY_S:g} s")
@@ -75,16 +86,33 @@ class Show:
         disk = self.disk or self._injected_disk(admin)
         self._enter("during")
         moments = self._break(admin, addresses, workers, disk)
-        time.sleep(DURING_S)
+        heals_at = monotonic() + DURING_S
+        self.costly = replace(self.costly, kept_during=self._count_costly(client))
+        time.sleep(max(0.0, heals_at - monotonic()))
         moments = self._heal(admin, moments, disk)
         self._enter("after")
         time.sleep(STEADY_S)
         self._enter("after")
+        self.costly = replace(self.costly, kept_after=self._count_costly(client))
         return moments, disk.how
+
+    def _fill(self, client: Client) -> None:
+        self.narrator.say(
+            f"storing {results.COSTLY} results that took an hour each, "
+            f"and then {results.CHEAP} cheap ones"
+        )
+        results.fill(client)
+        self.costly = replace(self.costly, cheap_evicted=results.count_evicted(client))
+        self.narrator.say(f"FULL: {self.costly.cheap_evicted} cheap results have been evicted")
+
+    def _count_costly(self, client: Client) -> int:
+        kept = results.count_costly(client)
+        self.narrator.say(f"{kept} of {results.COSTLY} costly results are still there")
+        return kept
 
     def _warm_up(self, workers: Sequence[DemoClient]) -> None:
         """Wait until each player has replayed its share once, to make hit ratios comparable."""
-        deadline, last = monotonic() + WARM_UP_S, monotonic()
+        deadline, last = self.entered + WARM_UP_S, monotonic()
         while (now := monotonic()) < deadline and not all(w.is_through for w in workers):
             time.sleep(0.1)
             if now - last >= PROGRESS_S:

@@ -1,0 +1,39 @@
+"""The demo's results: a few that took an hour, and so many cheap ones that the disks overflow."""
+
+from __future__ import annotations
+
+import hashlib
+
+from tiercluster.client.client import Client
+
+DISK_BYTES = 16 * 2**20
+RESULT_BYTES = 100_000
+COSTLY, COST_S = 45, 3600.0
+CHEAP = 400  # with their replicas, 1.6 times what the three disks hold
+
+
+def fill(client: Client) -> None:
+    """The costly results come first, so a cache that went by age would evict them."""
+    for key in _keys("costly", COSTLY):
+        client.set(key, _result(key), cost=COST_S)
+    for key in _keys("cheap", CHEAP):
+        client.set(key, _result(key), persist=True)
+
+
+def count_costly(client: Client) -> int:
+    """How many of the costly results can be read, and are right."""
+    return sum(client.get(key) == _result(key) for key in _keys("costly", COSTLY))
+
+
+def count_evicted(client: Client) -> int:
+    """How many of the cheap results have made room for others."""
+    return CHEAP - sum(1 for _ in client.scan("cheap"))
+
+
+def _keys(prefix: str, count: int) -> list[str]:
+    return [f"{prefix}{number}" for number in range(count)]
+
+
+def _result(key: str) -> bytes:
+    """Bytes that depend only on the key, and do not compress."""
+    return hashlib.shake_128(key.encode()).digest(RESULT_BYTES)
