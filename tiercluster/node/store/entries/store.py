@@ -491,7 +491,8 @@ class EntryStore:
     def gives_way(self) -> bool:
         """Whether the disk evicts as soon as others fill its file system. A local node has the only
         copies, and the space may come back, so it waits until it has something to write."""
-        return not self.waits_for_ledger or COLD not in self.tier_health.writable
+        is_writing = bool(self.ledger.pending) or self.packed.disk.has_grown
+        return not self.waits_for_ledger or is_writing or COLD not in self.tier_health.writable
 
     def drop(self, slot: int, now: float) -> None:
         """No tier took an entry of this slot. A backfill would only bring it here to be dropped."""

@@ -50,6 +50,7 @@ class ColdTier:
         self.capacity = capacity_bytes  # in force now
         self._own = capacity_bytes
         self._space_bytes = sys.maxsize  # that the file system leaves the tier
+        self.has_grown = False  # by a row or a block, since that was measured
         self.ranking = Ranking()
         self._lent = self._max_lent = self._fitted = 0
         self.largest = capacity_bytes // LARGEST_SHARE
@@ -100,6 +101,7 @@ class ColdTier:
         """The tier's files and the free space are so much together. The headroom is for SQLite's
         log, for other programs, and for the Raft journal, which is often on the same disk."""
         self._space_bytes = size_bytes - min(size_bytes // HEADROOM_SHARE, MAX_HEADROOM_BYTES)
+        self.has_grown = False
 
     @property
     def table_bytes(self) -> int:
@@ -122,6 +124,7 @@ class ColdTier:
 
     def reserve(self, count: int) -> int:
         """The first of ``count`` new serials. They stay unused if their write fails."""
+        self.has_grown = True
         for column in self._rows:
             column.extend([0] * count)
         size_bytes = min(self._segment_bytes, self._margin)

@@ -264,6 +264,7 @@ def test_a_full_file_system_costs_files_but_a_local_node_only_once_its_disk_is_o
 ) -> None:
     one = make(nodes=1, replicas=1, waits_for_ledger=is_local)
     fill(one, "k", 5)
+    one.wait(0.5)  # until nothing is left to write
     node = one.cluster["n1"]
     node.step(ColdSpace(used_bytes(one)))
     one.wait(0.5)
@@ -271,6 +272,23 @@ def test_a_full_file_system_costs_files_but_a_local_node_only_once_its_disk_is_o
     node.step(ColdFailed(UNASKED, Failure(FailureKind.NO_SPACE, "full"), 0.0))
     one.wait(0.5)
     assert one.count("large_values_evicted") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("persist", [True, False])
+def test_files_of_a_local_node_make_way_for_small_values_on_a_small_file_system(
+    make: Make, persist: bool
+) -> None:
+    memory = TierSettings(MiB, 15)
+    one = make(nodes=1, replicas=1, waits_for_ledger=True, hot=memory, warm=memory)
+    one.cluster["n1"].step(ColdSpace(2 * MiB))
+    fill(one, "k", 4, size=45 * PIECE)
+    one.wait(SOON_S)
+    for number in range(80 if persist else 500):
+        assert one.run(one.api.set(f"s{number}", value(number, 7000), None, (), None, persist))
+        one.wait(0.1 * (number % 2))
+    one.wait(0.5)
+    assert used_bytes(one) + one.count("ledger_bytes") <= 2 * MiB
 
 
 @pytest.mark.slow
