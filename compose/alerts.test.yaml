@@ -180,5 +180,5 @@ tests:
         exp_alerts:
           - exp_labels: {subject: n1/cold, severity: warning}
             exp_annotations:
-              summary: n1/cold has shrunk or is read-only
+              summary: n1/cold has shrunk, because its file system is full
               what_to_do: docs/operations.md#disk-full

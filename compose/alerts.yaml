@@ -98,7 +98,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.subject }} has shrunk or is read-only"
+          summary: "{{ $labels.subject }} has shrunk, because its file system is full"
           what_to_do: docs/operations.md#disk-full
 
       - alert: TierclusterCopiesMissing

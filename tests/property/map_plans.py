@@ -15,6 +15,7 @@ from tiercluster.tiermap import (
     ChangeVoters,
     Command,
     DiskPlaced,
+    DiskReadOnly,
     DiskUnplaced,
     Drain,
     Drained,
@@ -111,6 +112,13 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
         TierRecovered, **envelope, ref=refs, generation=generations, keep=flags, evidence=evidences
     ),
     st.builds(DiskUnplaced, **envelope, node=nodes, incarnation=incarnations.filter(bool)),
+    st.builds(
+        DiskReadOnly,
+        **envelope,
+        node=nodes,
+        incarnation=incarnations.filter(bool),
+        is_read_only=flags,
+    ),
     st.builds(DiskPlaced, **envelope, node=nodes, known=st.integers(0, 40)),
     st.builds(Drain, **envelope, node=nodes, tiers=tiers, force=flags),
     st.builds(

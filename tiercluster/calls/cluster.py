@@ -81,7 +81,7 @@ def tiers(api: Api) -> Procedure[list[TierStatus]]:
                     state=str(record.state),
                     generation=record.generation,
                     **{name: getattr(own, name) if own.tier else None for name in _FIGURES},
-                    reason=record.reason,
+                    reason=record.why,
                     since_version=record.since_version,
                 )
             )

@@ -32,7 +32,11 @@ class Placement:
         self.map = tier_map
         self._holders, self._ring = holders(tier_map), ring_of(tier_map)
         self.up = {member.id: member for member in tier_map.members if member.state is NodeState.UP}
-        self._open = {node for node, member in self.up.items() if takes_parts(member)}
+        self._open = {
+            node
+            for node, member in self.up.items()
+            if takes_parts(member) and not member.tier(Tier.COLD).is_read_only
+        }
 
     def holders(self, part: Part) -> tuple[str, ...]:
         return self._holders[slot_of_part(part)]

@@ -286,6 +286,16 @@ class TierRecovered(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DiskReadOnly(CommandHeader):
+    """The node's disk refuses writes, or takes them again. The guard cannot refuse that, but counts
+    such a disk as out."""
+
+    node: NodeId
+    incarnation: Id
+    is_read_only: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DiskUnplaced(CommandHeader):
     """The node's disk has stayed out, so the next members take its copies. Guarded."""
 
@@ -443,6 +453,7 @@ Command = (
     | TierRecovered
     | DiskUnplaced
     | DiskPlaced
+    | DiskReadOnly
     | Drain
     | Drained
     | Restore

@@ -34,6 +34,7 @@ from .commands import (
     ChangeVoters,
     Command,
     DiskPlaced,
+    DiskReadOnly,
     DiskUnplaced,
     Drain,
     Drained,
@@ -190,6 +191,8 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return tier_recovering(tier_map, command)
         case TierRecovered():
             return tier_recovered(tier_map, command)
+        case DiskReadOnly():
+            return disk_read_only(tier_map, command)
         case DiskUnplaced():
             return disk_unplaced(tier_map, command)
         case DiskPlaced():
@@ -295,10 +298,19 @@ def _stamped(before: Member | None, after: Member, version: int, by: str) -> Mem
         if _has_new_state_or_incarnation(before, after)
         else after.since_version,
         tiers=tuple(
-            new if old == new else replace(new, since_version=version, by=by)
+            new if _is_same_tier(old, new) else replace(new, since_version=version, by=by)
             for old, new in zip(olds, after.tiers, strict=True)
         ),
     )
+
+
+def _is_same_tier(old: TierRecord | None, new: TierRecord) -> bool:
+    # Whether a disk is read-only does not count as a change. Otherwise:
+    #   1. A disk becomes read-only, and its node proposes DiskReadOnly.
+    #   2. Its reads fail too, and its breaker opens.
+    #   3. DiskReadOnly is committed. The node finds the tier healthy since a newer version, takes
+    #      that for a recovery, and uses it again.
+    return old is not None and replace(old, is_read_only=new.is_read_only) == new
 
 
 def _has_new_state_or_incarnation(before: Member | None, after: Member) -> bool:
@@ -382,6 +394,9 @@ def _tier_event(
     after: TierMap, command: Command, node: str, old: TierRecord, new: TierRecord
 ) -> Event:
     ref = str(TierRef(node, new.tier))
+    if isinstance(command, DiskReadOnly):
+        why = new.why if new.is_read_only else "its disk takes writes again"
+        return _event(after, command, ref, old.state, new.state, why, ())
     return _event(after, command, ref, old.state, new.state, new.reason, new.evidence)
 
 
@@ -1161,6 +1176,17 @@ def _subject(node: str, tiers: tuple[Tier, ...]) -> str:
 # --- The placement of disks (decision 0076) -------------------------------------------------------
 
 
+def disk_read_only(tier_map: TierMap, command: DiskReadOnly) -> Verdict:
+    """Record whether a member's disk is read-only."""
+    member = _up_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    record = replace(member.tier(Tier.COLD), is_read_only=command.is_read_only)
+    if record == member.tier(Tier.COLD):
+        return noop(f"the map has that of {member.id}/cold already")
+    return done(with_member(tier_map, with_records(member, record)))
+
+
 def disk_unplaced(tier_map: TierMap, command: DiskUnplaced) -> Verdict:
     """Stop counting a member as one of the copies of its slots, unless too few disks work."""
     member = _up_member(tier_map, command.node, command.incarnation)
@@ -1860,7 +1886,7 @@ class Guard:
     from local settings: members with different limits would disagree about the map.
 
     The rules apply to each class in which the change makes another tier unavailable. A tier is
-    unavailable when it or its node is not usable; LEFT members do not count.
+    unavailable when it is read-only, or it or its node is not usable; LEFT members do not count.
 
     1. At most ``max(1, floor(members * max_unavailable))`` tiers of the class are unavailable.
     2. If more than one is, their weights are at most ``max_unavailable`` of all weights. So the
@@ -1946,7 +1972,7 @@ def has_working_disk(member: Member) -> bool:
 
 
 def _is_healthy(record: TierRecord) -> bool:
-    return record.health is Health.UP and not record.suspect
+    return record.health is Health.UP and not (record.suspect or record.is_read_only)
 
 
 def is_one_fault(tier_map: TierMap, members: Sequence[Member]) -> bool:
@@ -1994,7 +2020,8 @@ def _why_no_substitute(member: Member, tier: Tier) -> str:
 
 def is_available(member: Member, tier: Tier) -> bool:
     """Whether new work may be placed on this tier of this member."""
-    return member.state is NodeState.UP and member.tier(tier).is_usable
+    record = member.tier(tier)
+    return member.state is NodeState.UP and record.is_usable and not record.is_read_only
 
 
 def unavailable(tier_map: TierMap, tier: Tier) -> tuple[str, ...]:

@@ -51,6 +51,7 @@ DEFAULT_REPLICAS = 2
 MIN_MEMBERS_FOR_COPIES = 3  # members
 ON_ETCD = "etcd"  # in place of the consensus port, if the map is kept there
 FORCED = "drain forced"  # reason of a DRAINING tier that waits for no other copies
+READ_ONLY = "its disk is read-only"  # in place of the reason of such a tier
 FORCED_RECONFIGURATION_GAP = 10_000  # more versions than lost voters can have committed unseen
 CLUSTER = "cluster"  # in place of a node, in the events of a cluster stop and resumption
 STOPPED = "stopped"  # reason of a member that is DOWN after a clean stop
@@ -268,6 +269,7 @@ class TierRecord:
     by: Name = ""  # proposer of the last change
     since_version: Count = 0
     evidence: Evidence = ()
+    is_read_only: bool = False  # it counts as DOWN, but its node still reads it (`DiskReadOnly`)
 
     @property
     def is_usable(self) -> bool:
@@ -291,7 +293,12 @@ class TierRecord:
             case _, Health.RECOVERING:
                 return TierState.RECOVERING
             case _:
-                return TierState.UP
+                return TierState.DOWN if self.is_read_only else TierState.UP
+
+    @property
+    def why(self) -> str:
+        """The reason for its `state`."""
+        return READ_ONLY if self.is_read_only and self.is_usable else self.reason
 
 
 # --- Members --------------------------------------------------------------------------------------

@@ -74,7 +74,7 @@ def trouble(cluster: StagedCluster, what: str) -> None:
         ("tier down", "tier n3/cold", "fail", "DOWN: I/O errors; it returns to service"),
         ("latched", "tier n3/cold", "fail", "no longer probed"),
         ("shrunk", "tier n3/cold", "warn", "UP, but has shrunk to 5.0 MiB"),
-        ("read-only", "tier n3/cold", "warn", "its disk is read-only"),
+        ("read-only", "tier n3/cold", "fail", "its disk is read-only"),
         ("drained", "tier n3/cold", "warn", "n3/cold is DRAINED"),
         ("sick voter", "vote of n3", "fail", "is not voting: cannot write raft/journal"),
         ("index", "memory of n3", "warn", "needs 5.0 MiB more"),

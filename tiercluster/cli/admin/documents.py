@@ -25,7 +25,7 @@ def state_of(member: Member, record: TierRecord) -> TierState:
 
 def reason_of(member: Member, record: TierRecord) -> str:
     if member.state is NodeState.UP or record.admin is AdminState.OUT:
-        return record.reason
+        return record.why
     return f"{member.id} is {member.state}" + (f": {member.reason}" if member.reason else "")
 
 

@@ -16,6 +16,7 @@ from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.common.units import short_size
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import (
+    READ_ONLY,
     TIERS,
     Drain,
     Event,
@@ -259,7 +260,9 @@ def _summary(found: dict[str, Any]) -> list[str]:
     suspect = "   SUSPECT: its failover was refused by the guard" if found["suspect"] else ""
     state = f"{found['ref']}   {found['state']}   generation {found['generation']}{suspect}"
     lines = [state]
-    if found["reason"]:
+    if found["reason"] == READ_ONLY:  # ``since_version`` does not count that as a change
+        lines.append(READ_ONLY)
+    elif found["reason"]:
         lines.append(f"since version {found['since_version']}: {found['reason']}")
     if version := found["unplaced_in"]:
         lines.append(f"since version {version}: out of the placement; other nodes hold its copies")

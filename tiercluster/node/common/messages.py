@@ -130,6 +130,7 @@ class ShardTurn:
     ``has_ledger``: this node keeps persistent entries.
     ``ledger_to_void``: the version for a `VoidLedger` that the shard waits for; 0 for none.
     ``writes_to_disk``: the cold tier takes new entries.
+    ``is_read_only``: its disk has refused a write, but can be read.
     ``complete_in``: the map under which the store was sealed with all its entries; 0 for none.
     """
 
@@ -145,6 +146,7 @@ class ShardTurn:
     has_ledger: bool = False
     ledger_to_void: int = 0
     writes_to_disk: bool = True
+    is_read_only: bool = False
     complete_in: int = 0
 
 

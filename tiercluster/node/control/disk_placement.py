@@ -5,7 +5,8 @@
 
 While the disk is unplaced, the next members hold its copies (`cluster/protocol/routing.py`). Ceph
 likewise marks a disk "out" some time after "down". A drain needs no proposal: the map unplaces a
-drained disk by itself. See docs/decisions/0076-a-disk-leaves-the-placement.md.
+drained disk by itself. A read-only disk is reported at once, because no breaker does that for it.
+See docs/decisions/0076-a-disk-leaves-the-placement.md.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.tiermap import (
     DiskPlaced,
+    DiskReadOnly,
     DiskUnplaced,
     Member,
+    Tier,
     TierMap,
     evidence,
     has_working_disk,
@@ -43,6 +46,19 @@ class DiskPlacement:
         assigns to it."""
         if turn.version < tier_map.version or not me.has_tier:
             return []
+        return self._of_read_only(me, turn) + self._of_placement(tier_map, me, turn, has_all, now)
+
+    def _of_read_only(self, me: Member, turn: ShardTurn) -> list[Proposal]:
+        if turn.is_read_only == me.tier(Tier.COLD).is_read_only:
+            return []
+        command = DiskReadOnly(
+            id="", by=me.id, node=me.id, incarnation=me.incarnation, is_read_only=turn.is_read_only
+        )
+        return [Proposal("read-only", (me.incarnation, turn.is_read_only), command)]
+
+    def _of_placement(
+        self, tier_map: TierMap, me: Member, turn: ShardTurn, has_all: bool, now: float
+    ) -> list[Proposal]:
         if not turn.writes_to_disk:
             return self._while_out(tier_map, me, now)
         if me.is_placed or not (has_all and me.serves and has_working_disk(me)):

@@ -112,7 +112,9 @@ class TierFailover:
         """Whether all tiers are healthy and nothing is to be done until the next event."""
         if self._member is None or self._trips or self._attempts:
             return False
-        return all(t.health is Health.UP and not t.suspect for t in self._member.tiers)
+        return all(
+            t.health is Health.UP and not (t.suspect or t.is_read_only) for t in self._member.tiers
+        )
 
     # --- events ---------------------------------------------------------------------------------
 

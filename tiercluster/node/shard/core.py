@@ -564,11 +564,12 @@ class ShardCore:
         sole_parts = self.engine.parts.sole_parts + self.engine.reconciler.lacking
         self._heartbeats.sole_parts = sole_parts
         ledger = self.engine.store.ledger.is_used, self.engine.ledger.version_to_void
-        has_disk = COLD in self.engine.tier_health.writable
-        gist = facts, is_full, sole_parts > 0, ledger, has_disk
+        health = self.engine.tier_health
+        disk = COLD in health.writable, health.tiers[COLD].is_read_only
+        gist = facts, is_full, sole_parts > 0, ledger, disk
         is_news, self._reported_turn = gist != self._reported_turn, gist
         multiplier = self._lease.timeout_multiplier
-        turn = ShardTurn(now, *facts, is_news, is_full, multiplier, sole_parts, *ledger, has_disk)
+        turn = ShardTurn(now, *facts, is_news, is_full, multiplier, sole_parts, *ledger, *disk)
         if self.engine.store.is_sealed:
             turn = replace(turn, complete_in=self.engine.shutdown.holding.complete_in)
         self._outbox.append(ToControl(turn))

@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
 from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.control.disk_placement import CALM_S, UNPLACE_AFTER_S, DiskPlacement
-from tiercluster.tiermap import DiskPlaced, DiskUnplaced, Member, TierMap
+from tiercluster.tiermap import (
+    DiskPlaced,
+    DiskReadOnly,
+    DiskUnplaced,
+    MapState,
+    Member,
+    TierMap,
+    apply,
+)
 
 
 def proposed(
     works_at: Callable[[int], bool], unplaced_in: int = 0, has_all: bool = False
 ) -> tuple[int, type] | None:
-    """The first proposal within ten minutes, and its second. The map has the disk UP, as it has a
-    read-only one."""
+    """The first proposal within ten minutes, and its second."""
     me = Member("n1", "a:1", incarnation="i", unplaced_in=unplaced_in)
     tier_map = TierMap("c", 9, 9, (me, Member("n2", "b:1"), Member("n3", "c:1")))
     placement = DiskPlacement()
@@ -28,6 +36,18 @@ def proposed(
 
 def test_a_disk_that_takes_no_writes_leaves_after_a_while() -> None:
     assert proposed(lambda now: now < 100) == (100 + UNPLACE_AFTER_S, DiskUnplaced)
+
+
+def test_the_map_is_told_at_once_and_only_once_whether_a_disk_is_read_only() -> None:
+    state = MapState(TierMap("c", 9, 9, (Member("n1", "a:1", incarnation="i"),)))
+    placement, told = DiskPlacement(), []
+    for now, is_read_only in enumerate((False, True, True, False, False)):
+        turn = ShardTurn(now, frozenset(), state.map.version, is_read_only=is_read_only)
+        for proposal in placement.proposals(state.map, state.map.members[0], turn, True, now):
+            assert isinstance(proposal.command, DiskReadOnly)
+            told.append((now, proposal.command.is_read_only))
+            state = apply(state, replace(proposal.command, id=str(now)))
+    assert told == [(1, True), (3, False)]
 
 
 def test_a_disk_that_flaps_leaves_as_soon() -> None:

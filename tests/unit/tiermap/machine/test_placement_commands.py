@@ -10,6 +10,7 @@ import pytest
 from tiercluster.tiermap import (
     TIERS,
     DiskPlaced,
+    DiskReadOnly,
     DiskUnplaced,
     Drain,
     HandedOver,
@@ -121,6 +122,28 @@ def test_a_dead_disk_with_stand_ins_still_counts_against_further_failures() -> N
     log = Log(4)
     log.lose("n2")
     assert log.fail("n1") is REFUSED
+
+
+def test_a_read_only_disk_is_down_but_readable_and_its_return_is_no_recovery() -> None:
+    log = Log()
+    for is_read_only in True, False:
+        log.commit(DiskReadOnly, node="n2", incarnation="i", is_read_only=is_read_only)
+        record = log.map.members[1].tier(Tier.COLD)
+        assert (record.is_readable, record.since_version) == (True, 0)
+    assert [(e.ref, e.to_state, e.reason) for e in log.state.events] == [
+        ("n2/cold", "DOWN", "its disk is read-only"),
+        ("n2/cold", "UP", "its disk takes writes again"),
+    ]
+
+
+@pytest.mark.parametrize(("count", "code"), [(3, REFUSED), (4, DONE)])
+def test_the_guard_counts_a_read_only_disk_like_a_dead_one(count: int, code: OutcomeCode) -> None:
+    log = Log(count)
+    log.commit(DiskReadOnly, node="n2", incarnation="i", is_read_only=True)
+    assert log.commit(Drain, node="n1", tiers=(Tier.COLD,)) is REFUSED
+    assert log.unplace("n2") is DONE
+    assert log.commit(DiskPlaced, node="n2", known=log.map.version) is STALE
+    assert log.commit(Drain, node="n1", tiers=(Tier.COLD,)) is code
 
 
 def test_keys_do_not_move_on_the_word_of_members_that_have_become_stand_ins_since() -> None:

@@ -622,6 +622,9 @@ def _of_tier(ref: str, record: TierRecord, report: TierReport) -> Iterator[Findi
     match record.state:
         case TierState.DRAINED:
             pass
+        case _ if _is_read_only(record, report):
+            text = f"{ref} takes no copies: its disk is read-only; what it holds is still read"
+            yield Finding(FindingKind.TIER_FAILING, ref, text, *_CAUSES["read_only"][1:])
         case TierState.DOWN if report.latched:
             text = f"{ref} is DOWN: {cause}; it failed so often that it is no longer probed"
             advice = f"{advice}, then run `tiercluster tier restore {ref}`"
@@ -651,9 +654,12 @@ def _of_tier(ref: str, record: TierRecord, report: TierReport) -> Iterator[Findi
             size = short_size(report.capacity_bytes)
             text = f"{ref} is UP, but has shrunk to {size}: there is no space for more"
             yield Finding(FindingKind.TIER_LIMITED, ref, text, *_CAUSES["no_space"][1:])
-        case _ if report.note == "read-only":
-            text = f"{ref} is UP, but its disk is read-only"
-            yield Finding(FindingKind.TIER_LIMITED, ref, text, *_CAUSES["read_only"][1:])
+
+
+def _is_read_only(record: TierRecord, report: TierReport) -> bool:
+    """By the map or by its node, unless something worse has happened to the tier since."""
+    is_read = record.is_readable and not (record.suspect or report.is_tripped)
+    return is_read and (record.is_read_only or report.note == "read-only")
 
 
 def _cause(record: TierRecord) -> _Cause:

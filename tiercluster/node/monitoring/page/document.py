@@ -150,7 +150,7 @@ def _tier(record: TierRecord, report: TierReport) -> dict[str, Any]:
         "state": str(record.state),
         "generation": record.generation,
         "suspect": record.suspect,
-        "reason": record.reason,
+        "reason": record.why,
         "note": report.note,
         **{name: getattr(report, name) if report.tier else None for name in FIGURES},
     }

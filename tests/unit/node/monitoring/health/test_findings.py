@@ -117,9 +117,12 @@ CASES: list[tuple[View, str, bool]] = [
     ),
     (
         view(UNPLACED, {"counters": NO_ROOM, "tiers": (TierReport("cold", note="read-only"),)}),
-        "tier_limited n2/cold, unplaced n2/cold",
+        "tier_failing n2/cold, unplaced n2/cold",
         False,
     ),
+    (view(says={"tiers": (TierReport("cold", note="read-only"),)}), "tier_failing n2/cold", True),
+    (view(cold(is_read_only=True)), "tier_failing n2/cold", True),
+    (view(cold(is_read_only=True, health=Health.DOWN)), "tier_down n2/cold", True),
     (
         view(cold(admin=AdminState.OUT) | UNPLACED, {"counters": NO_ROOM}),
         "tier_drained n2/cold",
