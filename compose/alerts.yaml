@@ -102,7 +102,7 @@ groups:
           what_to_do: docs/operations.md#disk-full
 
       - alert: TierclusterCopiesMissing
-        expr: max by (subject) (tiercluster_finding{kind=~"lacks_copies|no_room|out_of_sync"})
+        expr: max by (subject) (tiercluster_finding{kind=~"lacks_copies|at_risk|no_room|out_of_sync"})
         for: 30m
         labels:
           severity: warning

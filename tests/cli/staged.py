@@ -16,6 +16,7 @@ from tests.harness.memory_cluster import Answer, MemoryCluster, joined
 from tiercluster import Client
 from tiercluster.cli.connections import read_view
 from tiercluster.cli.invocation import Invocation
+from tiercluster.cluster.protocol.last_copies import refuse_loss
 from tiercluster.cluster.protocol.messages import (
     Decided,
     Report,
@@ -154,6 +155,7 @@ class StagedAdmin:
         self._check()
         if self._cluster.trouble_of_proposals is not None:
             raise self._cluster.trouble_of_proposals
+        refuse_loss(command, self._cluster.map, self.status_of)
         self._cluster.commit(command)
         outcome = outcome_of(self._cluster.state, command.id)
         assert outcome is not None

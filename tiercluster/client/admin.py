@@ -10,6 +10,7 @@ from typing import Any
 from tiercluster.calls.cluster import fetch_events, report_of
 from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
 from tiercluster.cluster.options import check_timeout, parse_nodes
+from tiercluster.cluster.protocol.last_copies import refuse_loss
 from tiercluster.cluster.protocol.messages import (
     Decided,
     Fault,
@@ -106,7 +107,8 @@ class Admin:
 
         Raises:
             NoQuorum: The change could not be committed.
-            Refused: The change is unsafe.
+            Refused: The change is unsafe. That includes a drain or a removal without ``force`` that
+                would lose the last copy of a costly value.
             UnknownRef: The command names a node or tier that does not exist.
         """
         asked = Propose(encode_command(command))
@@ -114,6 +116,9 @@ class Admin:
             return _decided(self._request(command.node, Kind.PROPOSE, asked))
         until = monotonic() + self._timeout
         tier_map, first = self._fetch_map()
+        checked_at = monotonic()
+        refuse_loss(command, tier_map, self.status_of)
+        until += monotonic() - checked_at
         others = [m.id for m in tier_map.members if m.state is NodeState.UP and m.id != first]
         error: Unavailable | None = None
         # The last member is asked again: the map that removes it may arrive before its answer.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from xxhash import xxh3_64_intdigest
 
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of
-from tiercluster.tiermap import Member, NodeState, Tier, TierMap
+from tiercluster.tiermap import Member, NodeState, Tier, TierMap, has_working_disk
 
 from .parts import Part
 
@@ -23,6 +23,17 @@ def takes_parts(member: Member) -> bool:
     """Whether the member's disk is in service, and neither is about to leave."""
     is_staying = (member.serves or member.is_backfilling) and not member.stopping
     return is_staying and member.tier(Tier.COLD).is_usable
+
+
+def counts_as_copy(member: Member) -> bool:
+    """Whether what is on the member's disk counts as a copy: the disk works, and stays."""
+    return takes_parts(member) and has_working_disk(member)
+
+
+def others_needed(me: Member | None, tier_map: TierMap) -> int:
+    """On how many other members a value of this one must be. If its own disk does not count, one is
+    enough: that member sees to the others, so that the value is counted only once."""
+    return tier_map.copies - 1 if me is not None and counts_as_copy(me) else 1
 
 
 class Placement:

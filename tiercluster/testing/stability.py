@@ -19,7 +19,13 @@ from tiercluster.tiermap import NodeState, TierRef, TierState
 
 # While anything is broken, replicas may be incomplete for as long as it stays broken.
 OF_REPLICAS = frozenset(
-    {FindingKind.LACKS_COPIES, FindingKind.NO_ROOM, FindingKind.OUT_OF_SYNC, FindingKind.MOVING}
+    {
+        FindingKind.LACKS_COPIES,
+        FindingKind.AT_RISK,
+        FindingKind.NO_ROOM,
+        FindingKind.OUT_OF_SYNC,
+        FindingKind.MOVING,
+    }
 )
 
 

@@ -99,7 +99,7 @@ def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> No
     A tier is out of service if it is down, failing or recovering; a node that is down counts as
     three tiers. Drained tiers are listed but not counted. Loss of quorum, no response and
     disagreement between members are CRITICAL. Unusable credentials are UNKNOWN. Any other problem
-    is a WARNING, including missing replicas, even while a disk is drained.
+    is a WARNING, including missing replicas, and costly values with too few copies.
 
     \b
     Example:
@@ -179,6 +179,7 @@ def performance(view: View, limits: Limits) -> str:
     return (
         f"tiers_out={_out(view)};{limits.warning};{limits.critical};0;{_tiers(view)} "
         f"slots_to_backfill={sum(view.backfill(node).slots for node in view.statuses)} "
+        f"values_at_risk={sum(map(view.values_at_risk, view.statuses))} "
         f"entries={sum(tier.entries for tier in tiers)} size={sum(tier.bytes for tier in tiers)}B "
         f"hits={sum(tier.hits for tier in tiers)}c "
         f"misses={sum(status.count('misses') for status in view.statuses.values())}c"

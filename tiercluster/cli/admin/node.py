@@ -81,8 +81,9 @@ def drain(
     """Take a node or a host out of service and move its keys to the other nodes.
 
     All shards of the node are drained. The node stays DRAINING until the other nodes have all the
-    replicas they need; --wait shows what is still missing. If the cluster refuses (exit code 6),
-    nothing is drained.
+    replicas they need; --wait shows what is still missing. The cluster refuses (exit code 6) if too
+    little would remain in service, or if the last copy of a costly value would be lost. Nothing is
+    drained then.
 
     \b
     Example:
@@ -130,7 +131,7 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
     docs/security.md.
 
     A cluster of two nodes keeps no replicas, so removing one of three is refused (exit code 6)
-    while the other two are missing replicas.
+    while the other two are missing replicas, or have costly values with too few copies.
 
     \b
     Example:

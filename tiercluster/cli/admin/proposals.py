@@ -20,6 +20,7 @@ from tiercluster.cli.connections import not_found, open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import AdminLike, Invocation
 from tiercluster.cli.rendering import print_json
+from tiercluster.cluster.protocol.last_copies import loss_by
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, Unavailable
@@ -31,6 +32,7 @@ from tiercluster.tiermap import (
     Drain,
     Member,
     OutcomeCode,
+    RemoveNode,
     Restore,
     Tier,
     TierMap,
@@ -151,6 +153,9 @@ def achieve(
 ) -> tuple[Decided, TierMap]:
     """Propose the command, and return once `goals` finds the intent fulfilled, with the map that
     shows it; Stop if it is not."""
+    is_forced = isinstance(command, Drain | RemoveNode) and command.force
+    if is_forced and (loss := loss_by(command, admin.hello(), admin.status_of)):
+        click.echo(f"warning: {loss}", err=True)
     decided = propose(admin, command, target.name if intent is Intent.REMOVE else str(target))
     is_new = decided.code == OutcomeCode.DONE
     goal = Goal(intent, target.nodes, target.tiers, decided.version, is_new)

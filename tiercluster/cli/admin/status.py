@@ -73,9 +73,9 @@ def status(ctx: click.Context, name: str | None, wait: bool, timeout: float, as_
     are out of service are listed. Pass NAME, a node or a host, to list all tiers of that machine.
 
     With --wait, the command returns once it is safe to stop or drain the next node: all members are
-    serving, no replicas are missing, and every tier is working, DRAINED, or a failed disk whose
-    copies other nodes have taken. Until then, it prints
-    what it is waiting for.
+    serving, no replicas are missing, no costly or much-read value has too few copies, and every
+    tier is working, DRAINED, or a failed disk whose copies other nodes have taken. Until then, it
+    prints what it is waiting for.
 
     \b
     Example:

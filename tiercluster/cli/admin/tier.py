@@ -12,6 +12,7 @@ from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cluster.protocol.last_copies import loss_by
 from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.common.units import short_size
 from tiercluster.node.monitoring.health.view import View
@@ -110,8 +111,9 @@ def drain(
     becomes DRAINED. If entries would be left behind, which is always the case for cold, the tier
     stays DRAINING until the other nodes have all the replicas they need (for at most 30 s if the
     tier has failed). That includes the copies of a cold tier, which the next nodes take. The
-    cluster refuses (exit code 6) if too little would remain in service. --force overrides both
-    rules. Draining a drained tier does nothing and exits with 0.
+    cluster refuses (exit code 6) if too little would remain in service, or if the last copy of a
+    costly value would be lost. --force overrides these rules.
+    Draining a drained tier does nothing and exits with 0.
 
     --wait reports progress and any entries left behind, and returns once the tier is DRAINED. It is
     then safe to remove the disk.
@@ -334,6 +336,9 @@ def preview(view: View, member: Member, drain: Drain) -> Preview:
     ref = TierRef(drain.node, drain.tiers[0])
     outcome = outcome_of(apply(MapState(view.map), drain), drain.id)
     refused = outcome.reason if outcome and outcome.code is OutcomeCode.REFUSED else ""
+    if not (refused or drain.force):
+        statuses = {m.address: view.statuses.get(m.id) for m in view.map.up}
+        refused = loss_by(drain, view.map, statuses.get)
     return Preview(ref, refused, _goes_to(view, member, ref.tier), view.statuses.get(ref.node))
 
 

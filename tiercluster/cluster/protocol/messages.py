@@ -168,6 +168,7 @@ class RowState(IntEnum):
     HELD = 0
     WANTED = 1  # it has asked the owner for it
     LACKING = 2
+    TOO_LARGE = 3  # for its disk, however much room that has
 
 
 class Evicts(IntEnum):

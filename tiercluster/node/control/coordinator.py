@@ -253,6 +253,7 @@ class Coordinator:
             case ShardStopped(reason):
                 self._actions += self._lifecycle.shard_stopped(reason, now)
             case StopRequested():
+                self._log_last_copies()
                 self._lifecycle.is_signalled = True
                 self._actions += self._lifecycle.stop(now)
             case _:
@@ -317,6 +318,14 @@ class Coordinator:
         if count.bit_length() > before.bit_length():
             remedy = "increase --cold, or reduce --shards"
             self._log("warning", "dropped_too_large", entries=count, remedy=remedy)
+
+    def _log_last_copies(self) -> None:
+        """A signal cannot be refused as a drain can, so tell the operator what is at stake. A node
+        that stops alone, or with its cluster, comes back with its disk and loses nothing."""
+        count = dict(self._stats.counters if self._stats else ()).get("last_copies", 0)
+        if count and not self.is_stopping and self._rebalance.has_to_hand_over(self._state.map):
+            effect = "other nodes take them over; one without room evicts as costly ones for them"
+            self._log("warning", "stops_with_last_copies", values=count, effect=effect)
 
     def _note_sole_parts(self, node: str, count: int, now: float) -> None:
         self._rebalance.sole_parts[node] = count

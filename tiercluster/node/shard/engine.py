@@ -500,6 +500,18 @@ class ShardEngine:
             note=self._recovery.note(place),
         )
 
+    def _copy_counters(self) -> tuple[tuple[str, int], ...]:
+        """Of small and large values together; see `cluster/protocol/last_copies.py`."""
+        rows, parts = self.reconciler, self.parts.replicator
+        last = rows.last_copies, parts.last_copies
+        is_read = self.tier_health.tiers[COLD].is_readable and not self.view.map.is_stopped
+        return (
+            ("values_at_risk", rows.at_risk + parts.at_risk.values if is_read else 0),
+            ("last_copies", sum(one.values for one in last)),
+            ("last_copy_bytes", sum(one.size_bytes for one in last)),
+            ("spare_bytes", self.store.packed.disk.spare_bytes),
+        )
+
     def counters(self) -> tuple[tuple[str, int], ...]:
         components = (
             self.verbs,
@@ -519,6 +531,7 @@ class ShardEngine:
         return (
             ("entries", self.store.held),
             *(counter for component in components for counter in component.counters()),
+            *self._copy_counters(),
             ("second_chances", self._second_chance.kept),
             ("compacted", self._second_chance.compacted),
             ("prefix_marks", self.store.clears.count),

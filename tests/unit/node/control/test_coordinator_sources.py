@@ -8,12 +8,15 @@ import pytest
 
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import LEADS, LOST, SETTINGS, World, join, vote_out
+from tiercluster.node.common.latency import IDLE
 from tiercluster.node.common.messages import (
     ConsensusReport,
     HandOver,
     PingReceived,
+    ShardStats,
     ShardStopped,
     StopServing,
+    TierStats,
     UseMap,
     Withhold,
 )
@@ -287,6 +290,19 @@ def test_an_order_to_stop_that_was_lost_is_sent_again() -> None:
     world.node.order_lost()
     world.run(0.05)
     assert world.of(StopServing) == [StopServing(SETTINGS.stop_grace_s)]
+
+
+@pytest.mark.parametrize(("others", "logged"), [((), []), (("n2", "n3"), [7])])
+def test_a_node_that_leaves_its_cluster_with_last_copies_logs_it(
+    others: tuple[str, ...], logged: list[int]
+) -> None:
+    world = World()
+    for node in others:
+        world.commit(join(node))
+    tiers = (TierStats(0, 0, 0, 0, 0),) * 3
+    world.tell(ShardStats(tiers, (("last_copies", 7),), ("closed",) * 3, (IDLE,) * 3))
+    world.tell(StopRequested())
+    assert [facts["values"] for facts in world.logged("stops_with_last_copies")] == logged
 
 
 def stopping_while_n2_lacks(*counts: int) -> World:

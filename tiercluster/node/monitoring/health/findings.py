@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum, StrEnum, auto
 from typing import NamedTuple
 
+from tiercluster.cluster.protocol.last_copies import costly_values
 from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.common.units import short_size, short_time
@@ -67,6 +68,7 @@ class FindingKind(StrEnum):
     TIER_RECOVERING = auto()
     TIER_LIMITED = auto()
     LACKS_COPIES = auto()
+    AT_RISK = auto()
     NO_ROOM = auto()
     OUT_OF_SYNC = auto()
     MOVING = auto()
@@ -140,6 +142,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.TIER_RECOVERING: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN),
     FindingKind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN, is_awaited=False),
     FindingKind.LACKS_COPIES: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
+    FindingKind.AT_RISK: Rule(Level.WARNING, "values on {}", Runbook.COPIES),
     FindingKind.NO_ROOM: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
     FindingKind.OUT_OF_SYNC: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
     FindingKind.MOVING: Rule(Level.WARNING, "owners", None),
@@ -550,11 +553,30 @@ def _of_copies(view: View, member: Member) -> Iterator[Finding]:
     elif (status := view.statuses.get(node)) and (parts := status.count("parts_to_copy")):
         text = f"{node} is checking or making the replicas of {parts:,} parts of large values"
         yield Finding(FindingKind.LACKS_COPIES, node, text, _HOLD_ON)
+    elif status and status.count("rows_to_copy"):
+        text = f"{node} is checking or making the replicas of its costly and much-read values"
+        yield Finding(FindingKind.LACKS_COPIES, node, text, _HOLD_ON)
+    if at_risk := view.values_at_risk(node):
+        yield _at_risk(view, node, at_risk)
     if member.out_of_sync:
         text = f"{node} is not replicating the keys of {listed(member.out_of_sync)} yet"
         yield Finding(
             FindingKind.OUT_OF_SYNC, node, text, "it retries automatically within a minute"
         )
+
+
+def _at_risk(view: View, node: str, count: int) -> Finding:
+    """`status --wait` and `check` show no advice, so the text says what to do."""
+    out = [m for m in view.map.present if not (m.has_tier and _has_disk(view, m))]
+    if (disks := len(view.map.present) - len(out)) < view.map.copies:
+        why = f"only {disks} of the disks can take copies (repair or restore one, or add a node)"
+    elif placed := [member.id for member in out if member.is_placed]:
+        why = f"the disk of {listed(placed)} is out (bring it back, or wait for others to stand in)"
+    else:
+        why = "if that lasts, their other holders have no room (add a node, or increase --cold)"
+    text = f"{node} has {costly_values(count)} with too few copies: {why}"
+    advice = f"a fault of {node} may lose them, and a drain that would needs --force"
+    return Finding(FindingKind.AT_RISK, node, text, advice)
 
 
 def _of_unplaced(view: View, member: Member) -> Iterator[Finding]:
@@ -762,10 +784,6 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
             "for its tiers"
         )
         advice = "they are lost unless another node has them; increase --cold, or reduce --shards"
-        yield Finding(FindingKind.TOO_LARGE, node, text, advice)
-    if parts := status.count("parts_without_room"):
-        text = f"{parts:,} parts of large values on {node} lack a replica, as no disk has room"
-        advice = "they may be lost with this node; bring absent nodes back, or increase --cold"
         yield Finding(FindingKind.TOO_LARGE, node, text, advice)
     if lost := status.count("slots_lost"):
         text = f"{lost:,} slots have lost their last complete replica since {node} started"

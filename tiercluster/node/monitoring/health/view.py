@@ -67,6 +67,10 @@ class View:
         """What the node says about this tier; all zeros if it did not answer."""
         return self.statuses.get(node, _SILENCE).tier(tier)
 
+    def values_at_risk(self, node: str) -> int:
+        """The costly or much-read values on the node, small or large, that have too few copies."""
+        return self.statuses.get(node, _SILENCE).count("values_at_risk")
+
     def backfill(self, node: str) -> BackfillStatus:
         return BackfillStatus.of(self.statuses.get(node, _SILENCE).counters)
 

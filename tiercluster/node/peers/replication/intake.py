@@ -2,7 +2,8 @@
 
 a backfill brings an entry --the disk admits it--> stored
                            '--it does not--> declined; the other holders still have it
-a holder offers a valuable row --it is here--> HELD
+a holder offers a valuable row --the ledger takes no row of its size--> TOO_LARGE
+                               |--it is here--> HELD
                                |--the disk would admit it--> WANTED from the owner
                                '--it would not, or a backfill is to bring it--> LACKING
 """
@@ -119,6 +120,8 @@ class Intake:
         """Answer the offer of a row. ``is_last``: its sender is about to leave. ``put_off``: the
         slots that this node holds only while another restarts."""
         store, me = self._store, self._view.me
+        if bytes_in(worth) > self._disk.largest and not store.ledger.worth(key, slot):
+            return RowState.TOO_LARGE
         if self.has(key, slot, worth, now):
             return RowState.HELD
         is_coming = store.ledger.worth(key, slot) or (me is not None and me.is_backfilling)

@@ -16,8 +16,9 @@ values have their own reconciler, `store/parts/replicator.py`.
 from __future__ import annotations
 
 from array import array
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
+from enum import Enum, auto
 from functools import partial
 from math import inf
 from typing import TypeVar
@@ -37,7 +38,7 @@ from tiercluster.cluster.protocol.messages import (
     WantRows,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
-from tiercluster.large.placement import takes_parts
+from tiercluster.large.placement import counts_as_copy, others_needed, takes_parts
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import Answer, Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
@@ -51,7 +52,7 @@ from tiercluster.node.store.ledger.table import address_of
 from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, with_hits
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tiers.entry import COLD
-from tiercluster.node.store.tiers.ranking import is_valuable
+from tiercluster.node.store.tiers.ranking import Amount, is_valuable
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import is_token
 
@@ -72,9 +73,24 @@ PAUSE_FACTOR = 10  # times the length of a pass that has achieved nothing
 YOUNG_S = 0.5  # for which a row may be newer than the one that another holder has evicted
 
 _LACKING = bytes((RowState.LACKING,))
+_NOT_TO_FOLLOW = 0, True  # in place of `ColdTier.standing`
 _ACK = OK, Ack(), b""
 _Steps = Generator[None, None, T]  # each `yield` waits for the next tick
 _Disk = tuple[str, str, int]  # a member, its incarnation, and the generation of its cold tier
+
+
+class _Copies(Enum):
+    """What is known of the rows that may lack a copy, and so how they are reported.
+
+        any --the holders change--> CHECKING --a pass leaves no row--> COMPLETE
+        any --a holder has not taken a row--> LACKING --a pass leaves no row--> COMPLETE
+
+    A full disk evicts alone all the time, and gets the row back with the next pass. Those rows are
+    not reported while the state is COMPLETE, or a healthy cluster would never be called safe."""
+
+    COMPLETE = auto()
+    CHECKING = auto()  # as `rows_to_copy`
+    LACKING = auto()  # as `values_at_risk`
 
 
 class Reconciler:
@@ -120,7 +136,34 @@ class Reconciler:
         return self._offers.is_idle
 
     def counters(self) -> tuple[tuple[str, int], ...]:
-        return ("rows_to_copy", self.lacking), ("copies_declined", self._intake.declined)
+        offers = self._offers
+        return (
+            ("rows_to_copy", self.lacking if offers.copies is _Copies.CHECKING else 0),
+            ("rows_too_large", min(offers.too_large, self.lacking)),
+            ("copies_declined", self._intake.declined),
+        )
+
+    @property
+    def at_risk(self) -> int:
+        """The valuable rows that are known to have too few copies."""
+        offers = self._offers
+        return self._rows(offers.short_slots, offers.copies is _Copies.LACKING).values
+
+    @property
+    def last_copies(self) -> Amount:
+        """The valuable rows that no other member is known to have."""
+        offers = self._offers
+        rows = self._rows(offers.sole_slots, offers.copies is not _Copies.COMPLETE)
+        return Amount(rows.values, self._store.packed.disk.room_of_rows(rows.size_bytes))
+
+    def _rows(self, slots: set[int], with_lacking: bool) -> Amount:
+        """All valuable rows of these slots; ``with_lacking``: and others that may lack a copy."""
+        worths = self._ledger.worths
+        whole = worths.valuable.of(slots)
+        if not (with_lacking and self.lacking):
+            return whole
+        some = worths.lacking.of(set(range(SLOTS)) - slots)
+        return Amount(whole.values + some.values, whole.size_bytes + some.size_bytes)
 
     def use_map(self) -> None:
         self._offers.use_holders(self._replica_state.table)
@@ -135,6 +178,8 @@ class Reconciler:
         if not self._view.map.is_replicating:  # no other node has what this one lacks
             self._store.completeness.thinned.clear()
         self._intake.tick(now)
+        if self._ledger.too_large:
+            self._say_too_large()
         self._offers.tick(now)
 
     def handle(self, args: NoteReads | RowsEvicted | OfferRows | WantRows, now: float) -> Answer:
@@ -196,7 +241,7 @@ class Reconciler:
             if is_missed and not self._intake.has(key, slot, worth, now):
                 lacking.append(key)
         if note.node in self._view.others_up:
-            self._say_evicted(note.node, lacking, (0, True))
+            self._say_evicted(note.node, lacking, _NOT_TO_FOLLOW)
 
     # --- evictions --------------------------------------------------------------------------------
 
@@ -213,6 +258,11 @@ class Reconciler:
                 alone.append((key, slot))
         for node, its in self._by_other_holder(alone).items():
             self._say_evicted(node, its, disk.standing)
+
+    def _say_too_large(self) -> None:
+        keys, self._ledger.too_large = [*self._ledger.too_large.items()], {}
+        for node, its in self._by_other_holder(keys).items():
+            self._say_evicted(node, its, _NOT_TO_FOLLOW)
 
     def _say_evicted(self, node: str, keys: list[bytes], standing: tuple[int, bool]) -> None:
         def message(some: slice) -> Fields:
@@ -268,7 +318,13 @@ class Reconciler:
 
 
 class _Offers:
-    """Offers the rows that may lack a copy to the other holders, in passes."""
+    """Offers the rows that may lack a copy to the other holders, in passes.
+
+    Attributes:
+        short_slots: Those of this node that have too few working disks for their copies.
+        sole_slots: Those whose rows no other member can have.
+        too_large: The rows that were too large for another holder in the last pass.
+    """
 
     def __init__(
         self,
@@ -287,6 +343,11 @@ class _Offers:
         self._expected: set[str] = set()  # by that rule, when the last pass began
         self._disks: list[tuple[_Disk, ...]] = [()] * SLOTS  # that should have each slot's rows
         self.is_leaving = False
+        self._needs_all = True  # of those disks; otherwise one
+        self.copies = _Copies.COMPLETE
+        self.short_slots: set[int] = set()
+        self.sole_slots: set[int] = set()
+        self.too_large = 0
         self._doubted: set[int] = set()  # slots with a new holder, whose rows are not marked yet
         self._pass: _Steps[None] | None = None
         self._now = self._due = -inf
@@ -301,7 +362,7 @@ class _Offers:
     @property
     def lacking(self) -> int:
         """Until the rows of a slot are marked, it counts as one."""
-        return self._ledger.worths.lacking + len(self._doubted) if self._can_offer else 0
+        return self._ledger.worths.lacking.count + len(self._doubted) if self._can_offer else 0
 
     @property
     def is_idle(self) -> bool:
@@ -313,27 +374,45 @@ class _Offers:
         disks = {
             m.id: (m.id, m.incarnation, m.tier(Tier.COLD).generation)
             for m in view.map.members
-            if takes_parts(m) and m is not view.me
+            if counts_as_copy(m) and m is not view.me
         }
         is_leaving = view.me is None or not takes_parts(view.me)
-        most = 1 if is_leaving else len(disks)
+        needs_all = view.me is not None and counts_as_copy(view.me)
         same = {
-            nodes: tuple([disks[node] for node in nodes if node in disks][:most])
-            for nodes in set(table)
+            nodes: tuple([disks[node] for node in nodes if node in disks]) for nodes in set(table)
         }
         before, self._disks = self._disks, [same[nodes] for nodes in table]
-        if before == self._disks and is_leaving == self.is_leaving:
+        self._count_disks(table)
+        if (before, self.is_leaving, self._needs_all) == (self._disks, is_leaving, needs_all):
             return
-        pairs = enumerate(zip(before, self._disks, strict=True))
-        self._doubted |= {slot for slot, (was, its) in pairs if not set(was).issuperset(its)}
+        if needs_all and not self._needs_all:  # one of the holders has confirmed a row, not all
+            before = [()] * SLOTS
+        for slot, (was, its) in enumerate(zip(before, self._disks, strict=True)):
+            # If one copy is enough, it may have been on the holder that has gone.
+            if not set(was).issuperset(its) or (its != was and not self._needs_all):
+                self._doubted.add(slot)
         self.is_leaving = is_leaving
+        self._needs_all = needs_all
+        self.copies = _Copies.CHECKING
         self._pass = None
         self._due = -inf
+
+    def _count_disks(self, table: Sequence[tuple[str, ...]]) -> None:
+        view = self._view
+        needed = others_needed(view.me, view.map)
+        mine = [slot for slot, nodes in enumerate(table) if view.node in nodes]
+        self.short_slots = {slot for slot in mine if len(self._disks[slot]) < needed}
+        # Without replicas, the stand-ins of a failed disk have got nothing from it.
+        is_cut_off = view.map.copies == 1 and not self._store.tier_health.tiers[COLD].is_readable
+        self.sole_slots = {slot for slot in mine if is_cut_off or not self._disks[slot]}
 
     def tick(self, now: float) -> None:
         self._now = now
         if not self._ledger.row_count:
             self._doubted.clear()
+        if not (self._doubted or self._ledger.worths.lacking.count):
+            self.copies = _Copies.COMPLETE
+            self._due = min(self._due, now + MIN_PAUSE_S)
         if not self._can_offer or self._ledger.unloaded:
             self._pass = None
         elif self._pass is None and self.lacking:
@@ -357,8 +436,13 @@ class _Offers:
                 seen = 0
                 yield
         ids = (id for band in sorted(by_band, reverse=True) for id in by_band[band])
+        left = Counter[int]()
         for batch in self._batches(ids):
-            yield from self._offer((yield from self._keys_of(batch)))
+            left.update((yield from self._place((yield from self._keys_of(batch)))))
+            if left:
+                self.copies = _Copies.LACKING
+        self.copies = _Copies.LACKING if left else _Copies.COMPLETE
+        self.too_large = left[RowState.TOO_LARGE]
         pause_s = PAUSE_FACTOR * (self._now - began) if confirmed == self._confirmed else 0.0
         self._due = self._now + min(max(pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
 
@@ -398,27 +482,49 @@ class _Offers:
                     worths.note_copies(id, is_lacking=False)
         return rows
 
-    def _offer(self, rows: dict[bytes, int]) -> _Steps[None]:
-        """Offer these rows until none is wanted any more. So the next ones wait for them."""
-        until = self._now + PATIENCE_S
+    def _place(self, rows: dict[bytes, int]) -> _Steps[list[int]]:
+        """Get these rows their copies; return a `RowState` for each that still lacks one. A last
+        copy evicts what a write would, but only if no holder takes it as a second copy."""
+        left = yield from self._offer(rows, is_last=False)
+        if not (left and self.is_leaving):
+            return [*left.values()]
+        left = yield from self._offer({key: rows[key] for key in left}, is_last=True)
+        for key in [key for key, state in left.items() if state == RowState.TOO_LARGE]:
+            del left[key]  # waiting would not help
+            self._ledger.worths.note_copies(rows[key], is_lacking=False)
+            self._ledger.counts["displaced"] += 1
+        return [*left.values()]
+
+    def _offer(self, rows: dict[bytes, int], is_last: bool) -> _Steps[dict[bytes, int]]:
+        """Offer these rows until none is wanted any more. So the next ones wait for them. Return
+        why each of the others lacks a copy."""
+        until, left, worths = self._now + PATIENCE_S, dict[bytes, int](), self._ledger.worths
         while rows and self._now < until:
-            states = yield from self._ask(rows)
+            states = yield from self._ask(rows, is_last)
             for key, id in rows.items():
-                if states[key] == {RowState.HELD}:
-                    self._ledger.worths.note_copies(id, is_lacking=False)
+                left.pop(key, None)
+                lacks = states[key] - {RowState.HELD}
+                if RowState.HELD in states[key] and not (lacks and self._needs_all):
+                    worths.note_copies(id, is_lacking=False)
                     self._confirmed += 1
-            wanted = {key: id for key, id in rows.items() if RowState.WANTED in states[key]}
+                elif worths.get(id):
+                    is_too_large = lacks == {RowState.TOO_LARGE}
+                    left[key] = RowState.TOO_LARGE if is_too_large else RowState.LACKING
+            wanted = {key: rows[key] for key in left if RowState.WANTED in states[key]}
             if len(wanted) < len(rows):
                 until = self._now + PATIENCE_S
             rows, again_at = wanted, self._now + POLL_S
             while rows and self._now < again_at:
                 yield
+        return left
 
-    def _ask(self, rows: dict[bytes, int]) -> _Steps[dict[bytes, set[int]]]:
-        """What the other holders say of each row. One that does not answer may lack it."""
+    def _ask(self, rows: dict[bytes, int], is_last: bool) -> _Steps[dict[bytes, set[int]]]:
+        """What the other holders say of each row. One that does not answer may lack it. A last copy
+        is offered only to the first."""
         by_node, worths = defaultdict[str, list[bytes]](list), self._ledger.worths
         for key, id in rows.items():
-            for node, _, _ in self._disks[id >> ROW_BITS] if worths.get(id) else ():
+            disks = self._disks[id >> ROW_BITS] if worths.get(id) else ()
+            for node, _, _ in disks[:1] if is_last else disks:
                 by_node[node].append(key)
         states, awaited = defaultdict[bytes, set[int]](set), set[str]()
 
@@ -433,7 +539,7 @@ class _Offers:
             while len(awaited) >= MAX_ASKED:
                 yield
             its = tuple([worths.get(rows[key]) for key in keys])
-            offer, done = OfferRows(tuple(keys), its, self.is_leaving), partial(finish, node)
+            offer, done = OfferRows(tuple(keys), its, is_last), partial(finish, node)
             awaited.add(node)
             if not self._peers.send(node, Kind.OFFER_ROWS, offer, b"", done, self._now, TIMEOUT_S):
                 done(None, self._now)

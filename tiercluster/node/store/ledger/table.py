@@ -31,13 +31,14 @@ from tiercluster.node.store.tiers.warm import Numbers
 from tiercluster.values.keys import is_token
 from tiercluster.values.serialization import is_manifest
 
-from .batches import CHECKED_BYTES, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
+from .batches import CHECKED_BYTES, MANIFEST_BIT, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
 from .worths import ROW_BYTES, RowWorths, gain_in, hits_in, with_hits, worth_of
 
 MAX_PENDING_BYTES = 16 * 2**20  # further entries are displaced
 MAX_LAG_BYTES = MAX_PENDING_BYTES // 4  # above this, writers of new keys and backfills wait
 MAX_DISPLACED = 2**20  # keys; further entries are not persistent until they leave hot
 MAX_DEFERRED = 2**18  # keys; then the slots that are not read back yet are given up
+MAX_TOO_LARGE = 8192  # keys between two ticks; the other holders do not hear of further ones
 MAX_READ = 8192  # rows whose reads wait for the next commit; further ones keep their priorities
 PUT_BYTES = 400  # of memory for a pending entry, beside its key and value
 STAMPED_BYTES = 120  # of the disk for a row, beside its key and value
@@ -46,7 +47,6 @@ KEY_BYTES = 110  # of memory for a copy, a displaced key or a version
 # The last bits of a row's number say how large it is at most: 512 B, 2 KiB, and so on to 8 MiB.
 _SIZE_BITS, _SMALLEST_BITS = 3, 9
 _SIZE_MASK = (1 << _SIZE_BITS) - 1
-_MANIFEST_BIT = 1 << _SIZE_BITS  # the next one says that it is a manifest, for `orphans.py`
 
 
 def address_of(id: int) -> int:
@@ -59,7 +59,7 @@ def id_at(address: int) -> int:
 
 
 def is_manifest_at(address: int) -> bool:
-    return bool(id_at(address) & _MANIFEST_BIT)
+    return bool(id_at(address) & MANIFEST_BIT)
 
 
 @dataclass(slots=True)
@@ -102,6 +102,7 @@ class LedgerTable:
         read: By id, the worth and the priority that a read has given a row on the disk.
         deferred: By slot and key, a new expiry, or None for any other change.
         wanted: The unloaded slots for which requests wait.
+        too_large: By key, the slots of entries that got no row, until the other holders are told.
         former: What a ledger may hold that was given up, until the map says that it is void.
         lifetime: Counts the ledgers that were given up.
     """
@@ -114,6 +115,7 @@ class LedgerTable:
         self.dirty: dict[bytes, int] = {}
         self.cleared: dict[bytes, int] = {}
         self.displaced: dict[bytes, int] = {}  # with the hits of each
+        self.too_large: dict[bytes, int] = {}
         self.former: Rows | None = None
         self.counts = Counter[str]()
         self._begin()
@@ -237,6 +239,8 @@ class LedgerTable:
         self.is_used = True
         if len(record.value) > self._disk.largest:
             self.counts["not_persisted"] += 1
+            if len(self.too_large) < MAX_TOO_LARGE:
+                self.too_large[record.key] = slot
             return False
         id, its_expiry = self.find(record.key, slot) or (0, UNCHECKED)
         if its_expiry == UNCHECKED:
@@ -257,8 +261,8 @@ class LedgerTable:
         key, version, flags, value = record
         size_bytes = len(key) + len(value)
         size = min(max(size_bytes.bit_length() - _SMALLEST_BITS + 1, 0) // 2, _SIZE_MASK)
-        kind = _MANIFEST_BIT if is_manifest(value, flags) else 0
-        self.last_row = number = (self.last_row | _MANIFEST_BIT | _SIZE_MASK) + 1 | kind | size
+        kind = MANIFEST_BIT if is_manifest(value, flags) else 0
+        self.last_row = number = (self.last_row | MANIFEST_BIT | _SIZE_MASK) + 1 | kind | size
         id, worth, disk = slot << ROW_BITS | number, worth_of(record), self._disk
         self.index.put(key, slot, number, expires, size_bytes)
         self.worths.add(id, worth)

@@ -10,12 +10,14 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections import Counter
+from collections.abc import Iterable
 from functools import cache
 
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.store.entries.packed_index import SIZES, size_of
 from tiercluster.node.store.tiers.ranking import (
     MAX_HITS,
+    Amount,
     Ranking,
     Tally,
     band_of,
@@ -25,12 +27,13 @@ from tiercluster.node.store.tiers.ranking import (
 from tiercluster.values.keys import is_token
 from tiercluster.values.serialization import COST, COST_SHIFT, COSTS_S, is_manifest
 
-from .batches import ROW_BITS, ROW_MASK, WORTH_BITS
+from .batches import MANIFEST_BIT, ROW_BITS, ROW_MASK, WORTH_BITS
 
 ROW_BYTES = 9  # includes the arrays' spare capacity
 MAX_WORTH = 0xFFFF
 
 _LACKS_COPY = MAX_WORTH + 1
+_IS_MANIFEST = MANIFEST_BIT << WORTH_BITS
 _HITS_BITS, _SIZE_SHIFT = MAX_HITS.bit_length(), 8
 _DRAW_MASK = 0xFFFF
 
@@ -70,14 +73,38 @@ def _cost_in(worth: int) -> float:
     return COSTS_S[worth >> _HITS_BITS & COST >> COST_SHIFT] / bytes_in(worth)
 
 
+class SlotTally:
+    """The number and the bytes of some rows, in all and by slot."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._counts = Counter[int]()
+        self._bytes = Counter[int]()
+
+    def add(self, slot: int, worth: int, count: int) -> None:
+        self.count += count
+        self._counts[slot] += count
+        self._bytes[slot] += count * bytes_in(worth)
+
+    def of(self, slots: Iterable[int]) -> Amount:
+        found = self._counts.keys() & slots if self.count else ()
+        count = sum(map(self._counts.__getitem__, found))
+        return Amount(count, sum(map(self._bytes.__getitem__, found)))
+
+
 class RowWorths:
-    """The worths by id, which it also adds up in the `Ranking`. ``lacking``: how many valuable rows
-    another holder may lack (`peers/replication/reconciler.py`)."""
+    """The worths by id, which it also adds up in the `Ranking`.
+
+    Attributes:
+        valuable: The valuable rows, except manifests: a large value counts by its parts.
+        lacking: The valuable rows that another holder may lack (`peers/replication/reconciler.py`).
+    """
 
     def __init__(self, ranking: Ranking) -> None:
         self._by_band = ranking.rows = Tally()
         self._slots: dict[int, array[int]] = {}  # each in the order of the numbers
-        self.lacking = 0
+        self.valuable = SlotTally()
+        self.lacking = SlotTally()
 
     def get(self, id: int) -> int:
         """0 if there is no such row."""
@@ -97,31 +124,34 @@ class RowWorths:
         if rows is None:
             rows = self._slots[id >> ROW_BITS] = array("Q")
         rows.append((id & ROW_MASK) << WORTH_BITS | worth)
-        self._tally(worth, 1)
+        self._tally(id >> ROW_BITS, rows[-1], 1)
 
     def load(self, slot: int, column: bytes) -> None:
         """The rows of a slot that has none yet."""
         if column:
             self._slots[slot] = rows = array("Q", column)
-            for worth, count in Counter(map(MAX_WORTH.__and__, rows)).items():
-                self._tally(worth, count)
+            for row, count in Counter(map((MAX_WORTH | _IS_MANIFEST).__and__, rows)).items():
+                self._tally(slot, row, count)
 
     def change(self, id: int, worth: int) -> None:
         rows, at = self._search(id)
-        self._tally(rows[at] & MAX_WORTH, -1)
-        self._tally(worth, 1)
+        self._tally(id >> ROW_BITS, rows[at], -1)
         rows[at] = rows[at] & ~MAX_WORTH | worth
+        self._tally(id >> ROW_BITS, rows[at], 1)
 
     def remove(self, id: int) -> None:
         rows, at = self._search(id)
         if at >= 0:
-            row = rows.pop(at)
-            self._tally(row & MAX_WORTH, -1)
-            if row & _LACKS_COPY:
-                self.lacking -= 1
+            self._tally(id >> ROW_BITS, rows.pop(at), -1)
 
-    def _tally(self, worth: int, count: int) -> None:
-        self._by_band.add(band_in(worth), count * bytes_in(worth))
+    def _tally(self, slot: int, row: int, count: int) -> None:
+        worth = row & MAX_WORTH
+        band = band_in(worth)
+        self._by_band.add(band, count * bytes_in(worth))
+        if is_valuable(band) and not row & _IS_MANIFEST:
+            self.valuable.add(slot, worth, count)
+        if row & _LACKS_COPY:
+            self.lacking.add(slot, worth, count)
 
     # --- copies -----------------------------------------------------------------------------------
 
@@ -131,21 +161,21 @@ class RowWorths:
         if at < 0:
             return
         if is_lacking:
-            self._mark(rows, at)
+            self._mark(id >> ROW_BITS, rows, at)
         elif rows[at] & _LACKS_COPY:
             rows[at] ^= _LACKS_COPY
-            self.lacking -= 1
+            self.lacking.add(id >> ROW_BITS, rows[at] & MAX_WORTH, -1)
 
     def doubt_copies(self, slot: int) -> None:
         """Another holder may lack any row of the slot."""
         rows = self._slots.get(slot, _NO_ROWS)
         for at in range(len(rows)):
-            self._mark(rows, at)
+            self._mark(slot, rows, at)
 
-    def _mark(self, rows: array[int], at: int) -> None:
+    def _mark(self, slot: int, rows: array[int], at: int) -> None:
         if not rows[at] & _LACKS_COPY and is_valuable(band_in(rows[at] & MAX_WORTH)):
             rows[at] |= _LACKS_COPY
-            self.lacking += 1
+            self.lacking.add(slot, rows[at] & MAX_WORTH, 1)
 
     def lacking_in(self, slot: int) -> tuple[list[tuple[int, int]], int]:
         """The id and the band of each row that may lack a copy; and how many rows the slot has."""

@@ -10,7 +10,7 @@ parts is on a member that stays (`sole_parts`). A disk that is drained alone als
 stand-ins.
 
 The most valuable parts go first. `second_copies` says what they may evict; the last copy of a part
-is worth as much as a new write.
+is worth as much as a new write. A valuable one first looks for a member with room to spare.
 """
 
 from __future__ import annotations
@@ -33,16 +33,23 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.large.parts import Part, bytes_of
-from tiercluster.large.placement import Placement, slot_of_part, takes_parts
+from tiercluster.large.placement import (
+    Placement,
+    counts_as_copy,
+    others_needed,
+    slot_of_part,
+    takes_parts,
+)
 from tiercluster.large.tickets import Detours
 from tiercluster.node.common.cold_messages import ColdMovePart
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.stand_in_rate import STAND_IN_PART_BYTES_PER_S, StandInRate
 from tiercluster.node.store.second_copies import SecondCopies
+from tiercluster.node.store.tiers.ranking import Amount
 
 from .files import PartFiles
-from .table import HeldPart, LargeValue, PartTable
+from .table import HeldPart, LargeValue, PartTable, room_for
 from .tasks import Steps, Task, ask
 
 ROUND_PARTS = 64
@@ -51,6 +58,7 @@ MAX_COPIES = 2  # under way; they compete with clients for the disk and the netw
 RETRY_S = 0.2  # after a round without progress
 WRITER_S = 0.5  # after a part has come: its writer is probably sending the other copies
 NEW_S = 2.0  # after which a part that is still unverified is reported
+MAX_STAND_INS = 2  # members after the holders that are asked for a copy which one of those lacks
 MAX_SENT_HITS = 2**31 - 1
 
 _FULL = PartState.NO_ROOM, PartState.OVER_QUOTA
@@ -82,7 +90,10 @@ class Replicator:
         self._rechecks: dict[HeldPart, None] = {}  # verified, but their turn has come again
         self._deferred: dict[HeldPart, None] = {}  # their targets were busy in this round
         self._full: dict[HeldPart, set[str]] = {}  # the members that have had no room for it
+        self._declined: set[HeldPart] = set()  # those parts, also during the next attempt
         self._stranded: set[HeldPart] = set()  # last copies that no member takes
+        self._insisted: set[HeldPart] = set()  # last copies that no member takes as a second copy
+        self._short: dict[HeldPart, LargeValue] = {}  # had too few copies when last verified
         self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
         self._rate = StandInRate(view, STAND_IN_PART_BYTES_PER_S)
@@ -133,7 +144,25 @@ class Replicator:
     @property
     def without_room(self) -> int:
         """The parts that lack a copy because its holder is full, or no member takes them."""
-        return len(self._stranded.union(self._full))
+        return len(self._stranded | self._declined)
+
+    @property
+    def at_risk(self) -> Amount:
+        """The valuable values of which a part here has too few copies, and the room of those."""
+        table = self._table
+        short = self._short.items() if self._files.is_readable else ()
+        found = {
+            held: one for held, one in short if one in table.valuable and one not in table.ended
+        }
+        return Amount(len({*found.values()}), sum([room_for(held.part) for held in found]))
+
+    @property
+    def last_copies(self) -> Amount:
+        """Like `at_risk`; but without replicas, all valuable values."""
+        if self._view.map.copies > 1 or (self._is_leaving and self._files.is_readable):
+            return self.at_risk
+        values = self._table.valuable.difference(self._table.ended)
+        return Amount(len(values), sum([value.size_bytes for value in values]))
 
     @property
     def is_idle(self) -> bool:
@@ -155,6 +184,8 @@ class Replicator:
         self._awaited, self._unmarked = (), self._table.held_by_worth()
         self._mark_some()
         self._to_copy, self._full, self._stranded, self._round_at = {}, {}, set(), 0.0
+        self._declined = set()
+        self._insisted = set()
 
     def _mark_some(self) -> None:
         for _ in range(min(len(self._unmarked), MARKED_PARTS)):
@@ -198,6 +229,9 @@ class Replicator:
         self._deferred.pop(held, None)
         self._full.pop(held, None)
         self._stranded.discard(held)
+        self._declined.discard(held)
+        self._insisted.discard(held)
+        self._short.pop(held, None)
 
     # --- verifying --------------------------------------------------------------------------------
 
@@ -245,7 +279,7 @@ class Replicator:
         while asked := [
             (node, held.part)
             for held in batch
-            for node in self._targets(held, placement, states)
+            for node in self._to_ask(held, placement, states)
             if (node, held.part) not in states
         ]:
             states |= dict.fromkeys(asked, PartState.BUSY)
@@ -254,12 +288,48 @@ class Replicator:
             if held not in table:
                 continue
             self._stranded.discard(held)
+            # Another attempt at a copy that was declined is no work that anybody should wait for.
+            is_retry = held in self._declined and not self._is_leaving
+            self._count_copies(held, placement, states)
             if table.has_ended(held.part.id) or self._order_copies(held, placement, states):
                 table.unverified.pop(held, None)
                 self._round_at = 0.0
-            else:
+                if held not in self._full:
+                    self._declined.discard(held)
+            elif not is_retry:
                 table.unverified[held] = None
         self._start_copies(self._task.now)
+
+    def _to_ask(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
+        """The targets. If they lack a valuable part, also the members that its writer may have
+        given it to instead."""
+        targets, part = self._targets(held, placement, states), held.part
+        are_asked = all((node, part) in states for node in targets)
+        is_valuable = self._table.values.get(part.id) in self._table.valuable
+        if are_asked and is_valuable and self._is_short(part, placement, states):
+            return self._likely(part, placement)
+        return targets
+
+    def _likely(self, part: Part, placement: Placement) -> list[str]:
+        """The other members whose copies of the part count, and that are likely to have one."""
+        takers = placement.takers(part)[: len(placement.holders(part)) + MAX_STAND_INS]
+        return [
+            one for one in takers if one != self._view.node and counts_as_copy(placement.up[one])
+        ]
+
+    def _is_short(self, part: Part, placement: Placement, states: States) -> bool:
+        found = [states.get((node, part)) for node in self._likely(part, placement)]
+        return found.count(PartState.STORED) < others_needed(self._view.me, placement.map)
+
+    def _count_copies(self, held: HeldPart, placement: Placement, states: States) -> None:
+        """Note whether the part has too few copies. An answer that will change tells nothing."""
+        part, targets = held.part, self._targets(held, placement, states)
+        said = {states[node, part] for node in targets}
+        is_new = PartState.ABSENT in said and held.is_active(self._task.now, NEW_S)
+        if not self._is_short(part, placement, states):
+            self._short.pop(held, None)
+        elif not is_new and said.isdisjoint((PartState.ARRIVING, PartState.BUSY)):
+            self._short[held] = self._table.values[part.id]
 
     def _targets(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
         """The other members that should have the part: its holders, as far as they take it. If none
@@ -279,6 +349,11 @@ class Replicator:
         part, targets = held.part, self._targets(held, placement, states)
         lacking = [node for node in targets if states[node, part] != PartState.STORED]
         is_last = self._is_leaving and lacking == targets
+        insists = held in self._insisted or self._table.values[part.id] not in self._table.valuable
+        if is_last and not targets and not insists:
+            self._insisted.add(held)
+            self._full.pop(held, None)
+            return False
         if is_last:
             if not targets:
                 self._stranded.add(held)
@@ -293,7 +368,7 @@ class Replicator:
         for node in lacking if self._files.is_readable else ():
             if states[node, part] in (PartState.ABSENT, PartState.ARRIVING):
                 second = self._rule.evicts(node, slot_of_part(part), self._task.now)
-                self._to_copy[node, held] = Evicts.ALWAYS if is_last else second
+                self._to_copy[node, held] = Evicts.ALWAYS if is_last and insists else second
         return not lacking
 
     def _is_surplus(self, part: Part, placement: Placement) -> bool:
@@ -328,6 +403,7 @@ class Replicator:
             is_enough = self._is_leaving and not self._awaits_stand_ins
             if state in _FULL and held in self._table:
                 self._full.setdefault(held, set()).add(node)
+                self._declined.add(held)
             elif state == PartState.BUSY and held in self._table:
                 self._deferred[held] = None
             elif state == PartState.STORED and is_enough and version == self._view.version:
@@ -335,6 +411,8 @@ class Replicator:
                 self._table.unverified.pop(held, None)
             elif state == PartState.FAILED:  # each of the others would wait for a timeout, too
                 self._to_copy = {to: how for to, how in self._to_copy.items() if to[0] != node}
+            if state == PartState.STORED and held in self._declined:
+                self._rechecks[held] = None
             if state in (PartState.STORED, *_FULL):
                 self._round_at = 0.0
 

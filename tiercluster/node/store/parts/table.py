@@ -26,7 +26,7 @@ from tiercluster.large.part_files import file_bytes
 from tiercluster.large.parts import ID_BYTES, Part, bytes_of, read_part
 from tiercluster.node.store.ledger.batches import PartRow
 from tiercluster.node.store.tiers.cold import ColdTier
-from tiercluster.node.store.tiers.ranking import LAST, Rank, Tally, band_of, gain_of
+from tiercluster.node.store.tiers.ranking import LAST, Rank, Tally, band_of, gain_of, is_valuable
 from tiercluster.values.keys import scope_of
 from tiercluster.values.serialization import is_manifest
 
@@ -117,6 +117,7 @@ class PartTable:
         values: By id, in the order in which the collector is to check them.
         arriving: The parts that are not stored yet.
         unverified: The stored parts whose other copies the replicator has yet to look for.
+        valuable: The values that are costly or much read.
         unfinished: The values whose writers may still be at work.
         ended: The values that stay only for their last readers, or until their room is needed.
         unlinked: The names of the files that the cold process has yet to be told to remove.
@@ -144,6 +145,7 @@ class PartTable:
         self.values = OrderedDict[bytes, LargeValue]()
         self.arriving: dict[HeldPart, None] = {}
         self.unverified: dict[HeldPart, None] = {}
+        self.valuable: set[LargeValue] = set()
         self.unfinished: dict[LargeValue, None] = {}
         self.ended: dict[LargeValue, None] = {}
         self.bytes_by_namespace = Counter[bytes | None]()
@@ -248,6 +250,13 @@ class PartTable:
             value.hits = hits
             self._ranking.parts.add(value.band, value.size_bytes)
             self._rank(value)
+            self._note_worth(value)
+
+    def _note_worth(self, value: LargeValue) -> None:
+        if value.parts and is_valuable(value.band):
+            self.valuable.add(value)
+        else:
+            self.valuable.discard(value)
 
     def end(self, id: bytes) -> None:
         """Nobody can begin to read this value any more. Its parts are refused from now on."""
@@ -293,6 +302,7 @@ class PartTable:
         value.size_bytes += size_bytes
         self._disk.file_bytes += size_bytes
         self._ranking.parts.add(value.band, size_bytes)
+        self._note_worth(value)
         self.bytes_by_namespace[value.namespace] += size_bytes
         if not self.bytes_by_namespace[value.namespace]:
             del self.bytes_by_namespace[value.namespace]

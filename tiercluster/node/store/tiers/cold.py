@@ -338,14 +338,19 @@ class ColdTier:
 
     @property
     def _valuable_bytes(self) -> int:
-        return self.ranking.parts.valuable + self._on_disk(self.ranking.rows.valuable)
+        return self.ranking.parts.valuable + self.room_of_rows(self.ranking.rows.valuable)
+
+    @property
+    def spare_bytes(self) -> int:
+        """The room that rows and parts can get without the eviction of a valuable one."""
+        return max(self.ranked_room() - self._valuable_bytes, 0)
 
     def _lesser_bytes(self, band: int) -> int:
         """The room of the rows and parts that are worth much less than this band."""
         ranking, highest = self.ranking, band - MUCH_LESS
-        return ranking.parts.up_to(highest) + self._on_disk(ranking.rows.up_to(highest))
+        return ranking.parts.up_to(highest) + self.room_of_rows(ranking.rows.up_to(highest))
 
-    def _on_disk(self, row_bytes: int) -> int:
+    def room_of_rows(self, row_bytes: int) -> int:
         """The room of rows with so many bytes, if they compress like the others."""
         if not row_bytes:
             return 0

@@ -46,6 +46,13 @@ class Rank(NamedTuple):
 LAST = Rank(inf, inf)
 
 
+class Amount(NamedTuple):
+    """So many values, and the room that they take."""
+
+    values: int = 0
+    size_bytes: int = 0
+
+
 def band_of(cost: float, hits: int) -> int:
     """A value's worth on a logarithmic scale, on which values of different nodes can be compared.
     It is 0 for one without a cost that was never read. ``cost``: seconds per byte."""

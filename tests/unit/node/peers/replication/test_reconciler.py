@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, noise, put
-from tiercluster.cluster.protocol.messages import Kind, OpKind, Replicate, WantRows
+from tiercluster.cluster.protocol.messages import Kind, OpKind, Replicate, RowsEvicted, WantRows
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.peers.replication import backfill, intake
@@ -18,7 +18,7 @@ from tiercluster.node.store.entries.reads import MAX_SLOW_READS, SAMPLED_READS, 
 from tiercluster.node.store.ledger.worths import hits_in
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S
 from tiercluster.node.store.tiers.entry import GONE
-from tiercluster.tiermap import NodeState, Tier
+from tiercluster.tiermap import AdminState, Health, NodeState, Tier
 from tiercluster.values.serialization import PERSISTENT, cost_flags
 
 SIZE = 60_000  # a disk of 1 MiB has room for 16
@@ -49,6 +49,10 @@ def total(cluster: Cluster, counter: str) -> int:
     return sum(cluster[member.id].counter(counter) for member in cluster.map.up)
 
 
+def lacking(cluster: Cluster) -> int:
+    return total(cluster, "rows_to_copy") + total(cluster, "values_at_risk")
+
+
 def read(cluster: Cluster, names: list[bytes], times: int) -> None:
     for name in names * times:
         assert cluster.get(name)
@@ -70,7 +74,7 @@ def test_replicas_keep_what_is_costly_or_read_and_follow_the_evictions_of_owners
     cluster.run_until_stable()
     assert {copies(cluster, name) for name in precious} == {2}
     assert {copies(cluster, name) for name in named("cheap", 45)} == {0, 2}
-    assert total(cluster, "rows_to_copy") == 0
+    assert lacking(cluster) == 0
 
 
 @pytest.mark.slow
@@ -82,7 +86,7 @@ def test_precious_values_take_the_room_of_cheap_ones_only_once_an_outage_is_long
     assert total(cluster, "evicted") == evicted
     cluster.tick(0.25, 40)
     assert {copies(cluster, name) for name in precious} == {2}
-    assert (cluster.incomplete, total(cluster, "rows_to_copy")) == ({}, 0)
+    assert (cluster.incomplete, lacking(cluster)) == ({}, 0)
 
 
 @pytest.mark.slow
@@ -105,7 +109,7 @@ def test_a_second_copy_never_evicts_its_equal_and_its_lack_is_counted() -> None:
     cluster.tick(1.0, 2 * int(SHORT_OUTAGE_S))
     counts = [copies(cluster, name) for name in names]
     assert (set(counts), cluster.incomplete) == ({1, 2}, {})
-    assert total(cluster, "rows_to_copy") == counts.count(1)
+    assert total(cluster, "values_at_risk") == counts.count(1)
 
 
 @pytest.mark.slow
@@ -125,7 +129,7 @@ def test_a_small_replica_evicts_alone_and_its_owner_keeps_the_value_and_counts_i
     cluster.run_until_stable()
     single = [name for name in names if copies(cluster, name) == 1]
     assert all(map(cluster.get, names))
-    assert cluster["n1"].counter("rows_to_copy") == len(single) >= 8
+    assert cluster["n1"].counter("values_at_risk") == len(single) >= 8
 
 
 def test_an_owner_that_is_short_of_space_leaves_its_replicas_their_copies() -> None:
@@ -196,10 +200,75 @@ def test_a_holder_that_leaves_hands_over_its_last_copies_whatever_they_evict() -
         if copies(cluster, other) == 1:
             cluster["n1"].shard.store.forget(other, slot_of(other))
     cluster.run_until_stable()
-    assert (copies(cluster, name), cluster["n1"].counter("rows_to_copy")) == (1, 1)
+    assert (copies(cluster, name), cluster["n1"].counter("values_at_risk")) == (1, 1)
     cluster.change("n1", stopping=True)
     cluster.run_until_stable()
-    assert (copies(cluster, name), cluster["n1"].counter("rows_to_copy")) == (2, 0)
+    assert (copies(cluster, name), cluster["n1"].counter("values_at_risk")) == (2, 0)
+
+
+@pytest.mark.slow
+def test_last_copies_go_to_a_stand_in_with_room_and_evict_nothing_from_a_full_holder() -> None:
+    cluster = Cluster(n2=MiB)
+    names = write(cluster, cluster.keys_of("n1", "n2", count=22), HOUR)
+    cluster.run_until_stable()
+    evicted = cluster["n2"].counter("evicted")
+    cluster.change("n1", unplaced_in=1)
+    cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING)
+    cluster.run_until_stable()
+    assert (cluster["n1"].counter("last_copies"), cluster["n2"].counter("evicted")) == (0, evicted)
+    assert min(copies(cluster, name) for name in names) == 2
+
+
+@pytest.mark.parametrize(
+    "fault", [{"health": Health.DOWN}, {"suspect": True}, {"is_read_only": True}], ids=str
+)
+def test_valuable_rows_are_at_risk_at_once_if_their_other_disk_is_out(
+    fault: dict[str, object],
+) -> None:
+    cluster = Cluster()
+    names = cluster.keys_of("n1", "n2", count=6)
+    write(cluster, names[:2], HOUR)
+    write(cluster, names[2:5])
+    cluster.set_tier("n2", Tier.COLD, **fault)
+    assert (total(cluster, "values_at_risk"), cluster["n1"].counter("last_copies")) == (2, 2)
+    write(cluster, names[5:], HOUR)
+    assert total(cluster, "values_at_risk") == 3
+    cluster.change("n2", unplaced_in=1)
+    cluster.run_until_stable()
+    assert lacking(cluster) == 0
+
+
+def test_an_eviction_that_the_next_offer_makes_up_for_is_never_reported() -> None:
+    cluster = Cluster()
+    (name,) = write(cluster, cluster.keys_of("n1", "n2"), HOUR)
+    cluster.run_until_stable()
+    cluster["n2"].shard.store.forget(name, slot_of(name))
+    cluster["n1"].shard.reconciler.handle(RowsEvicted((name,), 0, True), cluster.now)
+    while copies(cluster, name) < 2:
+        assert lacking(cluster) == 0
+        cluster.tick(0.05)
+
+
+def test_a_value_too_large_for_its_replica_is_counted_and_holds_up_no_stop() -> None:
+    cluster = Cluster()
+    cluster["n2"].shard.store.packed.disk.largest = SIZE // 2
+    write(cluster, cluster.keys_of("n1", "n2"), HOUR)
+    cluster.run_until_stable()
+    assert (lacking(cluster), cluster["n1"].counter("rows_too_large")) == (1, 1)
+    cluster.change("n1", stopping=True)
+    cluster.run_until_stable()
+    assert cluster["n1"].shard.reconciler.lacking == 0
+
+
+def test_without_replicas_each_valuable_row_is_a_last_copy_but_none_is_at_risk() -> None:
+    cluster = Cluster(replicas=1, cold=4 * MiB)
+    names = cluster.keys_of("n1", count=5)
+    write(cluster, names[3:])
+    spare_bytes = cluster["n1"].counter("spare_bytes")
+    write(cluster, names[:3], HOUR)
+    assert (lacking(cluster), total(cluster, "last_copies")) == (0, 3)
+    assert total(cluster, "last_copy_bytes") == pytest.approx(3 * SIZE, rel=0.1)
+    assert spare_bytes - cluster["n1"].counter("spare_bytes") == pytest.approx(3 * SIZE, rel=0.1)
 
 
 def test_a_new_holder_is_sent_the_most_valuable_rows_first_and_each_once() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
@@ -412,6 +413,43 @@ def test_a_full_cluster_comes_to_rest_after_the_loss_of_a_node(make: Make) -> No
     kill(three, "n3")
     three.wait(20)
     assert three.count("parts_without_room") > three.count("parts_to_copy") == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cost", [None, 3600])
+def test_declined_copies_are_counted_steadily_and_only_if_their_value_is_costly(
+    make: Make, cost: int | None
+) -> None:
+    three = make(cold_bytes=MiB)
+    for number in range(6):
+        three.set(f"k{number}", value(1), cost=cost)
+    kill(three, "n3")
+    three.wait(4)
+    seen = set[tuple[int, int]]()
+    engines = [node.core.engine for node in three.running]
+
+    def look() -> None:
+        counters = sum((Counter(dict(engine.counters())) for engine in engines), Counter[str]())
+        seen.add((counters["values_at_risk"], counters["parts_to_copy"]))
+
+    before_each(three, Kind.MOVE_PART, look)
+    before_each(three, Kind.FIND_PARTS, look)
+    three.wait(3)
+    ((at_risk, to_copy),) = seen
+    assert (at_risk > 0, to_copy) == (cost is not None, 0)
+
+
+def test_a_costly_large_value_is_at_risk_while_its_other_disk_is_out(make: Make) -> None:
+    three = make()
+    three.set("k", value(1, 9 * PIECE), cost=3600)
+    part = three.sent_parts()[0]
+    holder, other = Placement(three.cluster.map).holders(part)
+    fail(three, other)
+    three.wait(0.8)
+    assert three.cluster[holder].core.engine.parts.replicator.at_risk.values == 1
+    recover(three, other, keep=True)
+    three.wait(0.8)
+    assert three.count("values_at_risk") == 0
 
 
 @pytest.mark.slow
