@@ -4,7 +4,7 @@
 | --- | --- |
 | moves the value: its member joins or returns, or no present holder stays | as a write |
 | stands in for a member that has been away for less than SHORT_OUTAGE_S | nothing |
-| is any other second copy | what is worth much less |
+| is any other second copy | what is worth much less; if it is valuable, anything cheap |
 
 If a second copy evicted its equals, the loss of a node would become a loss of values. See
 docs/decisions/0075-one-ranking.md.

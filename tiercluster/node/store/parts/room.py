@@ -33,7 +33,7 @@ from tiercluster.node.common.effects import Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
-from tiercluster.node.store.tiers.ranking import LAST, MUCH_LESS, Rank
+from tiercluster.node.store.tiers.ranking import LAST, Rank, highest_lesser
 
 from .collector import Collector
 from .replicator import Replicator
@@ -171,7 +171,9 @@ class Room:
         if row == LAST and _size_of(victims) < excess:
             return PartState.NO_ROOM
         victims = self._below(row, victims)
-        if evicts == Evicts.LESSER and any(one.band > value.band - MUCH_LESS for one in victims):
+        if evicts == Evicts.LESSER and any(
+            one.band > highest_lesser(value.band) for one in victims
+        ):
             return PartState.NO_ROOM
         priorities = [one.priority for one in victims if not one.is_being_written(now)]
         if _size_of(victims) < excess:

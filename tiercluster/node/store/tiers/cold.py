@@ -20,7 +20,7 @@ from bisect import bisect_right
 
 from tiercluster.cluster.protocol.messages import Evicts
 
-from .ranking import LAST, MUCH_LESS, NEWCOMERS_SHARE, Rank, Ranking
+from .ranking import LAST, MUCH_LESS, NEWCOMERS_SHARE, Rank, Ranking, highest_lesser
 from .warm import LARGEST_SHARE, Block
 
 DUE_SHARE = 32  # the oldest 1 / DUE_SHARE of a full disk is due for eviction
@@ -345,9 +345,9 @@ class ColdTier:
         """The room that rows and parts can get without the eviction of a valuable one."""
         return max(self.ranked_room() - self._valuable_bytes, 0)
 
-    def _lesser_bytes(self, band: int) -> int:
-        """The room of the rows and parts that are worth much less than this band."""
-        ranking, highest = self.ranking, band - MUCH_LESS
+    def _bytes_up_to(self, highest: int) -> int:
+        """The room of the rows and parts up to this band."""
+        ranking = self.ranking
         return ranking.parts.up_to(highest) + self.room_of_rows(ranking.rows.up_to(highest))
 
     def room_of_rows(self, row_bytes: int) -> int:
@@ -361,7 +361,7 @@ class ColdTier:
         if evicts > Evicts.LESSER or size_bytes <= (free_bytes := self._free_bytes):
             return True
         # Newcomers are not evicted, and any of the lesser values may be one.
-        lesser_bytes = self._lesser_bytes(band) - self.limit // NEWCOMERS_SHARE
+        lesser_bytes = self._bytes_up_to(highest_lesser(band)) - self.limit // NEWCOMERS_SHARE
         return evicts == Evicts.LESSER and size_bytes <= free_bytes + lesser_bytes
 
     def follows(self, band: int, their_limit: int, is_short: bool) -> bool:
@@ -374,7 +374,7 @@ class ColdTier:
         if is_smaller and is_short:
             return False
         spare_bytes = max(self._free_bytes, 0) if is_smaller else 0
-        return spare_bytes + self._lesser_bytes(band) < self.limit // SPARE_SHARE
+        return spare_bytes + self._bytes_up_to(band - MUCH_LESS) < self.limit // SPARE_SHARE
 
     @property
     def standing(self) -> tuple[int, bool]:

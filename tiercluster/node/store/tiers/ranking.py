@@ -64,6 +64,12 @@ def is_valuable(band: int) -> bool:
     return band >= MUCH_LESS
 
 
+def highest_lesser(band: int) -> int:
+    """The highest band that the second copy of a value may evict: one that is worth much less, or
+    any cheap one for a valuable value. So that lacks a copy only if a disk is full of its like."""
+    return max(band - MUCH_LESS, MUCH_LESS - 1) if is_valuable(band) else band - MUCH_LESS
+
+
 def gain_of(cost: float, hits: int, draw: float) -> float:
     """By how much a value's priority is above the clock right after a use. ``draw``: from 0 to 1,
     random, and the same on all nodes."""

@@ -191,6 +191,16 @@ def test_an_entry_that_waits_in_memory_for_its_disk_keeps_the_hits_that_it_is_to
     assert hits_in(cluster["n2"].shard.store.ledger.worth(name, slot_of(name))) == 10
 
 
+def test_a_much_read_value_gets_its_copy_on_a_disk_full_of_values_that_were_read_once() -> None:
+    cluster = Cluster(n2=MiB)
+    names = write(cluster, cluster.keys_of("n1", "n2", count=20))
+    read(cluster, names, times=1)
+    name = next(name for name in names if copies(cluster, name) == 1)
+    read(cluster, [name], times=3)
+    cluster.run_until_stable()
+    assert (copies(cluster, name), lacking(cluster)) == (2, 0)
+
+
 def test_a_holder_that_leaves_hands_over_its_last_copies_whatever_they_evict() -> None:
     cluster = Cluster(n2=MiB)
     names = cluster.keys_of("n1", "n2", count=22)
