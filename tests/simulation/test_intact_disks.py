@@ -36,6 +36,7 @@ pytestmark = pytest.mark.slow
 
 SMALL, LARGE = 300, 10_000  # bytes; the latter has several parts
 WELL_S = 20.0
+START_WAIT_S = 10.0
 CORRUPT = Failure(FailureKind.CORRUPT, "a bad sector")
 OUTAGE_S = 1.0  # for which a backfill waits for a tier
 
@@ -287,6 +288,58 @@ def test_a_dead_disk_does_not_keep_the_parts_of_deleted_values(make: Make) -> No
     assert [len(node.disk.files) for node in cluster.named("13")] == [0, 0]
 
 
+def restart_without_disks(cluster: Cluster, how: str, away: str) -> None:
+    """Stop or crash all nodes, and start them while these disks are not mounted."""
+    for node in cluster.nodes:
+        getattr(node, how)()
+    cluster.wait(4.0)
+    for node in cluster.named(away):
+        node.disk.is_mounted = False
+    for node in cluster.nodes:
+        node.settings = replace(node.settings, start_wait_s=START_WAIT_S)
+        node.start()
+
+
+@pytest.mark.parametrize(
+    ("how", "away"), [("stop", "123"), ("stop", "23"), ("crash", "123"), ("crash", "2")]
+)
+def test_a_cluster_that_starts_waits_for_disks_that_are_mounted_late(
+    make: Make, how: str, away: str
+) -> None:
+    cluster = make()
+    cluster.fill()
+    restart_without_disks(cluster, how, away)
+    cluster.wait(START_WAIT_S / 2)
+    for node in cluster.named(away):
+        node.disk.is_mounted = True
+    cluster.get_well()
+    assert (cluster.wrong(), cluster.lacking()) == ([], [])
+
+
+def test_a_cluster_that_starts_waits_for_no_disk_whose_replicas_are_back(make: Make) -> None:
+    cluster = make()
+    cluster.fill()
+    restart_without_disks(cluster, "stop", "2")
+    cluster.wait(START_WAIT_S / 2)
+    assert not cluster.consensus.state.map.is_stopped
+    assert cluster.wrong() == []
+
+
+def test_disks_that_come_after_the_wait_bring_nothing_back(make: Make) -> None:
+    cluster = make()
+    cluster.fill()
+    restart_without_disks(cluster, "stop", "123")
+    cluster.wait(2 * START_WAIT_S)
+    for key in list(cluster.values):
+        cluster.delete(key)
+    for node in cluster.nodes:
+        node.disk.is_mounted = True
+    cluster.get_well()
+    cluster.crash("123")
+    cluster.get_well()
+    assert cluster.wrong() == []
+
+
 # --- a node that runs on is left behind ---------------------------------------------------------
 
 
@@ -330,12 +383,21 @@ def void_and_crash(cluster: Cluster) -> None:
     cluster.nodes[0].start()
 
 
+def start_without_disk(cluster: Cluster) -> None:
+    node = cluster.nodes[0]
+    node.crash()
+    node.disk.is_mounted = False
+    node.start()
+    cluster.wait(4.0)
+    node.disk.is_mounted = True
+
+
 def corrupt_for_a_while(cluster: Cluster) -> None:
     cluster.nodes[0].core.engine.tier_health.trip(COLD, CORRUPT, cluster.nodes[0].clock())
     cluster.wait(1.0)
 
 
-@pytest.mark.parametrize("mishap", [void_and_crash, corrupt_for_a_while])
+@pytest.mark.parametrize("mishap", [void_and_crash, start_without_disk, corrupt_for_a_while])
 def test_parts_outlast_a_new_generation_of_their_disk(
     make: Make, mishap: Callable[[Cluster], None]
 ) -> None:

@@ -59,7 +59,7 @@ FREE_LOSSES = 2  # a node may be lost this often within LATELY_S, and still rejo
 LATELY_S = 300.0
 READY_TIMEOUT_S = 2.0  # after joining, announce readiness by then even if the shard does not serve
 HAND_OVER_S = 60.0  # a handover times out if no other member completes a slot for this long
-LOG_EACH_S = 10.0  # between two log lines about a handover
+LOG_EACH_S = 10.0  # between two log lines about a wait
 ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
 SILENT_SHARD_S = 30.0  # a stopping shard that reports no turn for this long counts as hung
 STOPPED_S = 1.0  # how long an exiting process waits for NodeStopped to be committed
@@ -282,6 +282,8 @@ class Lifecycle:
             if why := self._why_ledger_is_missing:
                 remedy = NOT_OPENED.format(why=why, data=self._settings.data)
                 actions += self.end(remedy, now, "disk_not_opened")
+            elif self._waits_for_missing_disk(now):
+                actions += self._log_wait_for_disk(now)
             elif now >= max(self._rejoin_at, self._held_down_until):
                 proposal = self._join_proposal(state.map)
                 actions += self._log_missing_disk(now)
@@ -296,6 +298,23 @@ class Lifecycle:
             return "it does not respond"
         failure = self.cold.failure
         return failure.detail or failure.kind if failure else ""
+
+    def _waits_for_missing_disk(self, now: float) -> bool:
+        """Whether to hold the join back for a disk that did not open, as for a late member."""
+        # 1. All machines boot, and their nodes start a second before the disks are mounted.
+        # 2. They join without their disks, and the cluster resumes.
+        # 3. The disks open. Any key may have changed by now, so all their entries are given up.
+        has_failed = self.cold is not None and self.cold.failure is not None
+        is_in_time = now < self._behind_at + self._settings.start_wait_s
+        is_missing = has_failed and not self._runs_through_stop
+        return is_missing and is_in_time and _needs_disk_of(self._settings.id, self._map)
+
+    def _log_wait_for_disk(self, now: float) -> list[Action]:
+        if now < self._log_at:
+            return []
+        self._log_at = now + LOG_EACH_S
+        left_s = self._behind_at + self._settings.start_wait_s - now
+        return [log("warning", "waits_for_disk", left_s=round(left_s))]
 
     def _log_missing_disk(self, now: float) -> list[Action]:
         """Say once that the join no longer waits for the cold store."""
@@ -670,6 +689,19 @@ class Lifecycle:
         self._is_finished = True
         ok = not self._counters["shard_failures"]
         return [log("info", "stopped", told_the_cluster=has_left), Finish(ok, self._exit_error)]
+
+
+def _needs_disk_of(node: str, tier_map: TierMap) -> bool:
+    """Whether a stopped cluster may have persistent values on this member's disk alone: the disk
+    worked until the stop, and not all other members are back with saved replicas."""
+    me = tier_map.member(node)
+    if me is None or node not in tier_map.awaited or not tier_map.has_ledgers:
+        return False
+    others = [m for m in tier_map.members if m.id in tier_map.stop.served and m is not me]
+    are_back = all(tier_map.is_back(m) and m.disk_of and not m.has_crashed for m in others)
+    has_replicas = tier_map.copies > 1 and bool(others) and are_back
+    cold = me.tier(Tier.COLD)
+    return me.is_placed and cold.is_usable and not cold.suspect and not has_replicas
 
 
 def _stopping(tier_map: TierMap) -> set[str]:

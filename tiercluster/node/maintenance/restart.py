@@ -2,6 +2,7 @@
 
     Shutdown: sweeping --> moving --all moved, or the grace is over--> flushing --> closing --> over
     Startup:  OPENING --> SAVED, CRASHED or BARE --this process is in a running map--> DECIDED
+                 '--it fails--> MISSING --the node has not joined, or a probe is due--> OPENING
 
 `FATES` says what then becomes of the disk: by what it has, and by its `Standing` in that map.
 
@@ -388,7 +389,8 @@ class DiskState(Enum):
     SAVED = auto()  # it has the marker and the index of a clean stop
     CRASHED = auto()  # it has a ledger, whose header takes the place of an index
     BARE = auto()  # it has neither
-    DECIDED = auto()  # it has met its `Fate`, or did not open
+    MISSING = auto()  # it did not open, and nothing has touched it since
+    DECIDED = auto()  # it has met its `Fate`, or a probe has emptied it
 
 
 class Standing(Enum):
@@ -455,6 +457,7 @@ class Startup:
         self._attempts_left = OPEN_ATTEMPTS
         self._reads_until = 0.0
         self._reopen_at = inf
+        self._failure: Failure | None = None  # of the last attempt, until the tier is taken out
         self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
         self.entries = 0
@@ -464,11 +467,18 @@ class Startup:
     @property
     def is_undecided(self) -> bool:
         """Whether the disk's contents may still be adopted or wiped."""
-        return self.state is not DiskState.DECIDED
+        return self.state not in (DiskState.MISSING, DiskState.DECIDED)
 
     @property
     def is_opening(self) -> bool:
         return self.state is DiskState.OPENING
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the join may still wait for the store to open (`control/lifecycle.py`). Its tier
+        is not taken out meanwhile: the cluster would resume with entries that nobody can read."""
+        is_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
+        return is_closed and not (self._view.incarnation or self._store.is_sealed)
 
     @property
     def has_crashed(self) -> bool:
@@ -481,7 +491,21 @@ class Startup:
         self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False, process=self._token))
 
     def tick(self, now: float) -> None:
-        if now >= self._reopen_at:
+        """Try again to open the store, or take a missing one out once the node has gone on."""
+        if self.state is DiskState.MISSING and not self.is_awaited:
+            self._take_out(now)
+        elif now >= self._reopen_at:
+            self.begin()
+
+    def _take_out(self, now: float) -> None:
+        failure, self._failure = self._failure, None
+        if failure is not None:
+            self._store.tier_health.trip(COLD, failure, now)
+
+    def before_probe(self) -> None:
+        """Open a missing store first. A probe would empty it, parts included, because this process
+        knows nothing of what it holds."""
+        if self.state is DiskState.MISSING:
             self.begin()
 
     def await_process(self, now: float) -> None:
@@ -520,7 +544,8 @@ class Startup:
         self._attempts_left -= 1
         if self._attempts_left <= 0 or self._replica_state.incarnation:
             self._give_up(Failure(FailureKind.DEAD, died.reason), now)
-            self._queue.receive(died, now)
+            if not self.is_awaited:
+                self._queue.receive(died, now)
         else:
             self.begin()
 
@@ -533,10 +558,11 @@ class Startup:
             self._give_up(failure, now)
 
     def _give_up(self, failure: Failure, now: float) -> None:
-        self.state = DiskState.DECIDED
-        self._reopen_at = inf
+        self.state = DiskState.MISSING
+        self._reopen_at = now + REOPEN_S
+        self._failure = failure
         self._outbox.control(ColdReady(False, "", 0, failure))
-        self._store.tier_health.trip(COLD, failure, now)
+        self.tick(now)
 
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
         """Handle the answer to `begin`, and tell the control worker that the node can join.
@@ -572,6 +598,9 @@ class Startup:
     def found_empty(self, has_ledger: bool) -> bool:
         """A probe has found no blocks on the disk. Unless the ledger is left, discard the undecided
         index, and return whether it listed any entries."""
+        if self.state is DiskState.MISSING:
+            self.state = DiskState.DECIDED
+            self._reopen_at = inf
         if has_ledger:
             self.undecided = self.undecided and replace(self.undecided, oldest=0, size_bytes=0)
             return False

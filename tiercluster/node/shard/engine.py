@@ -224,6 +224,7 @@ class ShardEngine:
             recovery,
             settings,
             outbox,
+            self.startup.before_probe,
             self.startup.found_empty,
             self.ledger,
         )
@@ -425,7 +426,8 @@ class ShardEngine:
         self._recovery.tick(now)
         self._readonly.tick(now)
         self.cold_queue.tick(now)
-        if not (self.shutdown.is_begun or self.startup.is_reading(now)):  # a probe would time out
+        is_closed = self.startup.is_awaited or self.startup.is_reading(now)  # a probe would fail
+        if not (self.shutdown.is_begun or is_closed):
             self._routine.tick(now)
         self.store.watch_tiers()
         self.startup.tick(now)

@@ -48,7 +48,7 @@ class Probes:
                   --half-open, one is under way--> the result of that one is the answer
                   --open, or a drain is closing the tier--> ProbeDenied: not now
 
-    ``found_empty``: see `Startup`.
+    ``before_probe`` and ``found_empty``: see `Startup`.
     """
 
     def __init__(
@@ -58,10 +58,12 @@ class Probes:
         recovery: Recovery,
         settings: NodeSettings,
         outbox: Outbox,
+        before_probe: Callable[[], None],
         found_empty: Callable[[bool], bool],
         ledger: LedgerWriter,
     ) -> None:
         self._queue, self._ledger = queue, ledger
+        self._before_probe = before_probe
         self._found_empty = found_empty
         self._recovery = recovery
         self._store = store
@@ -86,6 +88,7 @@ class Probes:
     def _begin(self, place: int, token: int | None, now: float) -> None:
         """``token`` is that of the breaker, None if it is closed."""
         if place == COLD:
+            self._before_probe()
             self._queue.submit(
                 partial(ColdProbe, commits=self._ledger.commits_on_disk),
                 lambda outcome, at: self._cold_probed(token, outcome, at),

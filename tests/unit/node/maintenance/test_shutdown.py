@@ -75,6 +75,7 @@ def test_the_index_is_unpacked_before_the_node_joins_when_a_pause_costs_it_nothi
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_a_disk_that_reads_a_large_marker_is_neither_probed_nor_closed(is_stopped: bool) -> None:
     world = only(Tier.COLD)
+    world.join()
     world.cold.silent = True
     world.shard.startup.begin()
     world.shard.startup.marker_found(1600 * MiB, world.now)

@@ -68,7 +68,7 @@ class Node(CoreWorld):
             self.now += REOPEN_S
             self.tick()
         self._run_disk()
-        (ready,) = (one for one in self.reports if isinstance(one, ColdReady))
+        ready = next(one for one in self.reports if isinstance(one, ColdReady))
         if before:
             self.commit(AwaitDisks, known=self.state.map.version)
         last = before.incarnation if before else ""
