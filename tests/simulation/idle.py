@@ -13,9 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING
-from unittest.mock import patch
 
-from tiercluster.node.store import probes
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import AdminState, Tier, TierRecord, TierRef, TierState
 
@@ -34,8 +32,7 @@ FILL_S = 1.5
 ROUNDS = 2
 OUT_S = IDLE_PROBE_S + 3.0  # three probes that time out, and a decision
 BACK_S = 7.0  # a probe that hangs, the longest hold-down, the stable time, and two decisions
-TRIM_AFTER_S = 2.0  # in place of the product's
-MAKES_ROOM_S = TRIM_AFTER_S + 4 * 2.5  # four probes more, each after its hold-down
+MAKES_ROOM_S = 4 * 2.5  # four probes more, each after its hold-down
 JOIN_S = DRAIN_S = 12.0
 SYNCS_S = (0.0, 0.08, 0.4)  # of a disk that is well
 
@@ -80,10 +77,9 @@ class IdleCluster:
         self._workload = Workload(self._loop, world.plan, world.clients, world.checkers)
         self._loop.run(self._loop.now + FILL_S)
         self._workload.stop()
-        with patch.object(probes, "TRIM_AFTER_S", TRIM_AFTER_S):
-            for _ in range(ROUNDS):
-                self._round()
-                self._world.wait_until_well(BACK_S)
+        for _ in range(ROUNDS):
+            self._round()
+            self._world.wait_until_well(BACK_S)
 
     def _round(self) -> None:
         choice = self._random.choice
