@@ -49,6 +49,9 @@ REMOVED_ROWS, REMOVED_BYTES = 4096, 32 * 2**20  # by one commit, beyond as many 
 BULK_ROWS = 64  # in one statement; SQLite before 3.32 takes only 999 values
 ROW_BYTES = 80  # of the file for an entry, beside its block
 LOG_BYTES, LOG_SHARE = 4 * 2**20, 16  # the write-ahead log is reused from the lesser size on
+SHRINK_BYTES, SHRINK_SHARE = 16 * 2**20, 64  # the file shrinks by the lesser size in one step
+MIN_SHRINK_PAGES = 16
+SLACK_SHARE = 8  # of a step may stay free in the file, so most commits need no second sync
 
 _Columns = tuple[bytes, bytes, bytes]  # of the table of blocks: head, key and block
 
@@ -95,9 +98,13 @@ class LedgerTables:
         return self._number("PRAGMA page_size")
 
     @property
+    def free_pages(self) -> int:
+        return self._number("PRAGMA freelist_count")
+
+    @property
     def size_bytes(self) -> int:
         """Beyond that of an empty ledger."""
-        pages = self._number("PRAGMA page_count") - self._number("PRAGMA freelist_count")
+        pages = self._number("PRAGMA page_count") - self.free_pages
         return max(0, pages - _EMPTY_PAGES) * self.page_bytes
 
     def _number(self, query: str) -> int:
@@ -355,7 +362,9 @@ class LedgerFile:
         self._writing = stack.enter_context(closing(self._connection()))
         self._tables = LedgerTables(self._writing)
         if is_new:
-            self._writing.executescript("PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL")
+            self._writing.executescript(
+                "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL"
+            )
             self._tables.create()
             sync_directory(self._directory)
         self._reading = LedgerTables(stack.enter_context(closing(self._connection())))
@@ -433,12 +442,23 @@ class LedgerFile:
                 f"PRAGMA journal_size_limit = {2 * log_bytes}"
             )
             committed = self._tables.commit(commit)
+            self._shrink(min(SHRINK_BYTES, commit.max_bytes // SHRINK_SHARE))
         self.last_commit = commit.number
         if self._inodes_now() != self._inodes:
             os.stat(os.path.join(self._directory, NAME))  # else the whole disk is away
             raise Damaged("a file of the ledger was removed or replaced")
         write_all(self._counter, _COUNTER.pack(commit.number), 0)
         return committed
+
+    def _shrink(self, step_bytes: int) -> None:
+        """Give the free pages back to the file system, each step in a transaction of its own."""
+        # SQLite moves the file's last pages into the free ones, through its log. Within the commit:
+        # 1. The file system is nearly full, and a user clears half of the cache.
+        # 2. The commit needs as much room in the log as it frees, and fails.
+        # 3. So does each later commit, as it repeats the deletes. The disk stays out for good.
+        step = max(step_bytes // self._tables.page_bytes, MIN_SHRINK_PAGES)
+        for _ in range(step // SLACK_SHARE, self._tables.free_pages, step):
+            self._writing.executescript(f"PRAGMA incremental_vacuum({step})")
 
     @contextmanager
     def _translated(self) -> Iterator[None]:

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from math import inf
 from pathlib import Path
+from random import Random
 from typing import Any
 from unittest.mock import Mock
 
@@ -199,3 +200,16 @@ def test_only_a_marker_that_stays_unreadable_on_a_working_disk_is_set_aside(
         monkeypatch.undo()
     found = store.open(wipe=False)
     assert (found.ledger.commit, found.index) == (1, b"" if is_lasting else b"index")
+
+
+def test_a_large_delete_needs_little_room_for_the_log(store: ColdStore, tmp_path: Path) -> None:
+    """A user who finds the file system full clears a namespace, so this must work there."""
+    data, size_bytes = Random(0).randbytes(100_000), 4 * 2**20
+    for id in range(16, 52):
+        put = Put(id, 1, 1, 1, inf, 1, 0, 0.0, b"\0k", 1, 0, data)
+        commit(store, id, puts=[put], max_bytes=size_bytes)
+    done = commit(store, 60, expiries=dict.fromkeys(range(16, 34)), max_bytes=size_bytes)
+    assert isinstance(done, Committed)
+    assert (tmp_path / "cold" / "ledger.db-wal").stat().st_size < size_bytes / 6
+    assert (tmp_path / "cold" / "ledger.db").stat().st_size < done.size_bytes + size_bytes / 10
+    assert done.size_bytes < size_bytes / 2
