@@ -168,7 +168,8 @@ class RowState(IntEnum):
     HELD = 0
     WANTED = 1  # it has asked the owner for it
     LACKING = 2
-    TOO_LARGE = 3  # for its disk, however much room that has
+    FULL = 3  # its disk has nothing that the copy may evict
+    TOO_LARGE = 4  # for its disk, however much room that has
 
 
 class Evicts(IntEnum):

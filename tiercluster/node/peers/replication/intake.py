@@ -5,7 +5,8 @@ a backfill brings an entry --the disk admits it--> stored
 a holder offers a valuable row --the ledger takes no row of its size--> TOO_LARGE
                                |--it is here--> HELD
                                |--the disk would admit it--> WANTED from the owner
-                               '--it would not, or a backfill is to bring it--> LACKING
+                               |--it would not--> FULL
+                               '--a backfill is to bring it--> LACKING
 """
 
 from __future__ import annotations
@@ -137,7 +138,7 @@ class Intake:
         if not self._disk.admits(bytes_in(worth), band_in(worth), evicts):
             if store.directory.owned[slot]:
                 store.completeness.thin((slot,))
-            return RowState.LACKING
+            return RowState.FULL
         self._wish(key, _Wish(hits_in(worth), evicts, now))
         return RowState.WANTED
 

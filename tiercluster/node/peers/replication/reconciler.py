@@ -69,7 +69,7 @@ MAX_ASKED = 8  # members at a time; the other requests to peers are for clients 
 POLL_S = 0.05  # between two offers of rows that are on their way
 PATIENCE_S = 2.0  # for the next of those to arrive
 MIN_PAUSE_S, MAX_PAUSE_S = 0.5, 300.0  # between two passes
-PAUSE_FACTOR = 10  # times the length of a pass that has achieved nothing
+PAUSE_FACTOR = 10  # times the length of a pass that has achieved nothing, or of its futile share
 YOUNG_S = 0.5  # for which a row may be newer than the one that another holder has evicted
 
 _LACKING = bytes((RowState.LACKING,))
@@ -443,7 +443,10 @@ class _Offers:
                 self.copies = _Copies.LACKING
         self.copies = _Copies.LACKING if left else _Copies.COMPLETE
         self.too_large = left[RowState.TOO_LARGE]
-        pause_s = PAUSE_FACTOR * (self._now - began) if confirmed == self._confirmed else 0.0
+        # Under writes a full disk takes a few rows in each pass, which is no reason for the next.
+        gained, refused = self._confirmed - confirmed, left[RowState.FULL] + self.too_large
+        wasted_share = refused / (gained + left.total()) if gained else 1.0
+        pause_s = PAUSE_FACTOR * wasted_share * (self._now - began)
         self._due = self._now + min(max(pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
 
     def _batches(self, ids: Iterable[int]) -> Iterator[list[int]]:
@@ -508,8 +511,7 @@ class _Offers:
                     worths.note_copies(id, is_lacking=False)
                     self._confirmed += 1
                 elif worths.get(id):
-                    is_too_large = lacks == {RowState.TOO_LARGE}
-                    left[key] = RowState.TOO_LARGE if is_too_large else RowState.LACKING
+                    left[key] = min(lacks, default=RowState.LACKING)  # the soonest to change
             wanted = {key: rows[key] for key in left if RowState.WANTED in states[key]}
             if len(wanted) < len(rows):
                 until = self._now + PATIENCE_S

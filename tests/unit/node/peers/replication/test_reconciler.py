@@ -9,7 +9,14 @@ import pytest
 
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, noise, put
-from tiercluster.cluster.protocol.messages import Kind, OpKind, Replicate, RowsEvicted, WantRows
+from tiercluster.cluster.protocol.messages import (
+    Delete,
+    Kind,
+    OpKind,
+    Replicate,
+    RowsEvicted,
+    WantRows,
+)
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.peers.replication import backfill, intake
@@ -323,3 +330,23 @@ def test_only_so_many_reads_are_counted() -> None:
     while recent.is_due(1.0):
         counts += recent.pop(0.0, is_wanted=True)
     assert counts == {b"hot": SAMPLED_READS, b"cold": MAX_SLOW_READS}
+
+
+@pytest.mark.slow
+def test_rows_without_room_are_not_offered_again_at_once_because_a_few_found_some() -> None:
+    cluster, offers = Cluster(cold=MiB), list[ToPeer]()
+    names = [key(number) for number in range(420)]
+    for number, name in enumerate(names):
+        fields = replace(put(name, noise(number, 3000)), flags=bytes((HOUR,)))
+        cluster.send(cluster.holders(name)[0], fields, noise(number, 3000))
+        cluster.tick(0.1)
+    cluster.change("n3", state=NodeState.DOWN)
+    cluster.tick(1.0, int(SHORT_OUTAGE_S) - 1)
+    cluster.holds = lambda message: message.kind == Kind.OFFER_ROWS and bool(offers.append(message))
+    cluster.tick(0.5, 10)
+    offers.clear()
+    for name in names[:40]:
+        cluster.send(cluster.holders(name)[0], Delete((name,)))
+        cluster.tick(0.5)
+    assert total(cluster, "values_at_risk") > 50
+    assert len(offers) < 10
