@@ -48,8 +48,8 @@ LOADED_ROWS = 4096  # a load ends after the slot that reaches so many
 REMOVED_ROWS, REMOVED_BYTES = 4096, 32 * 2**20  # by one commit, beyond as many as it adds
 BULK_ROWS = 64  # in one statement; SQLite before 3.32 takes only 999 values
 ROW_BYTES = 80  # of the file for an entry, beside its block
-LOG_BYTES, LOG_SHARE = 4 * 2**20, 16  # the write-ahead log is reused from the lesser size on
-SHRINK_BYTES, SHRINK_SHARE = 16 * 2**20, 64  # the file shrinks by the lesser size in one step
+LOG_BYTES, LOG_SHARE = 4 * 2**20, 64  # the write-ahead log is reused from the lesser size on
+SHRINK_BYTES, SHRINK_SHARE = 8 * 2**20, 128  # the file shrinks by the lesser size in one step
 MIN_SHRINK_PAGES = 16
 SLACK_SHARE = 8  # of a step may stay free in the file, so most commits need no second sync
 
@@ -186,7 +186,8 @@ class LedgerTables:
         puts = [*map(Put._make, commit.puts)]
         blocks = [self._columns(Record(*put[-4:])) for put in puts]
         new_bytes = sum(map(_bytes_of, blocks))
-        self._rows_left, self._bytes_left = REMOVED_ROWS + len(puts), REMOVED_BYTES + new_bytes
+        self._rows_left = min(REMOVED_ROWS, commit.max_rows) + len(puts)
+        self._bytes_left = REMOVED_BYTES + new_bytes
         with self._connection:
             self._run("BEGIN")
             if not commit.is_retry:
@@ -205,6 +206,16 @@ class LedgerTables:
         evicted, swept = self._removed(is_evicted=True), self._removed(is_evicted=False)
         earliest = inf if first is None else first
         return Committed(evicted, swept, gaps, earliest, self.size_bytes, self._lowest, clock)
+
+    def delete_ahead(self, ids: Sequence[int], commit: Commit) -> None:
+        """Make these deletes of a commit before it, in a transaction of their own. A row that the
+        commit replaces stays, or a crash would leave its key without any value."""
+        words = {Put._make(put).word for put in commit.puts}
+        some = ", ".join(f"{id:d}" for id in ids)
+        with self._connection:
+            self._run("BEGIN")
+            rows = self._run(f"SELECT id, word FROM entries WHERE id IN ({some})").fetchall()
+            self._delete([id for id, word in rows if word not in words])
 
     def _columns(self, record: Record) -> _Columns:
         """The head is the block's front without the key, whose checksum it holds."""
@@ -242,8 +253,11 @@ class LedgerTables:
         )
         unused = "UPDATE entries SET priority = 0 WHERE stamp = 0 AND priority BETWEEN ? AND ?"
         self._run(unused, (TOKEN_PRIORITY, newest_token - commit.kept_tokens - 1))
-        newcomers = "UPDATE entries SET stamp = 0 WHERE stamp > 0 AND stamp < ?"
-        self._run(newcomers, (commit.oldest_newcomer,))
+        newcomers = """
+            UPDATE entries SET stamp = 0 WHERE id IN (
+                SELECT id FROM entries WHERE stamp > 0 AND stamp < ? ORDER BY stamp LIMIT ?
+            )"""
+        self._run(newcomers, (commit.oldest_newcomer, commit.max_rows + len(commit.puts)))
 
     def _add(self, puts: list[Put], blocks: list[_Columns], commit: Commit) -> None:
         rows = []
@@ -441,8 +455,13 @@ class LedgerFile:
                 f"PRAGMA wal_autocheckpoint = {log_bytes // self._tables.page_bytes + 1};"
                 f"PRAGMA journal_size_limit = {2 * log_bytes}"
             )
+            deleted = [id for id, expires in commit.expiries.items() if expires is None]
+            for at in range(commit.max_rows, len(deleted), commit.max_rows):
+                self._limit_log(log_bytes)
+                self._tables.delete_ahead(deleted[at : at + commit.max_rows], commit)
+            self._limit_log(log_bytes)
             committed = self._tables.commit(commit)
-            self._shrink(min(SHRINK_BYTES, commit.max_bytes // SHRINK_SHARE))
+            self._shrink(min(SHRINK_BYTES, commit.max_bytes // SHRINK_SHARE), log_bytes)
         self.last_commit = commit.number
         if self._inodes_now() != self._inodes:
             os.stat(os.path.join(self._directory, NAME))  # else the whole disk is away
@@ -450,7 +469,14 @@ class LedgerFile:
         write_all(self._counter, _COUNTER.pack(commit.number), 0)
         return committed
 
-    def _shrink(self, step_bytes: int) -> None:
+    def _limit_log(self, log_bytes: int) -> None:
+        """Have the log reused if it has grown beyond its limit. SQLite does that only after a
+        transaction that has succeeded, and only if nothing is being read at that moment."""
+        with suppress(FileNotFoundError):  # `commit` finds that out
+            if os.stat(f"{self._path}-wal").st_size > 2 * log_bytes:
+                self._writing.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
+
+    def _shrink(self, step_bytes: int, log_bytes: int) -> None:
         """Give the free pages back to the file system, each step in a transaction of its own."""
         # SQLite moves the file's last pages into the free ones, through its log. Within the commit:
         # 1. The file system is nearly full, and a user clears half of the cache.
@@ -458,6 +484,7 @@ class LedgerFile:
         # 3. So does each later commit, as it repeats the deletes. The disk stays out for good.
         step = max(step_bytes // self._tables.page_bytes, MIN_SHRINK_PAGES)
         for _ in range(step // SLACK_SHARE, self._tables.free_pages, step):
+            self._limit_log(log_bytes)
             self._writing.executescript(f"PRAGMA incremental_vacuum({step})")
 
     @contextmanager

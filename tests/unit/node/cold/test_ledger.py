@@ -32,7 +32,7 @@ FAULTS = Faults(lambda seconds: None)
 VALUE = b"an incompressible value"
 PART = Part(bytes(16), 0, 0, 100, b"\0k")
 
-ROOMY = 2**30, LAST, 0, (0.0, 0, 0.0), 100  # the fields of a commit that evicts nothing
+ROOMY = 2**30, LAST, 0, (0.0, 0, 0.0), 100, 100  # the fields of a commit that evicts nothing
 
 
 def commit(store: ColdStore, number: int, **changes: Any) -> Committed | Failure:
@@ -202,6 +202,7 @@ def test_only_a_marker_that_stays_unreadable_on_a_working_disk_is_set_aside(
     assert (found.ledger.commit, found.index) == (1, b"" if is_lasting else b"index")
 
 
+@pytest.mark.slow
 def test_a_large_delete_needs_little_room_for_the_log(store: ColdStore, tmp_path: Path) -> None:
     """A user who finds the file system full clears a namespace, so this must work there."""
     data, size_bytes = Random(0).randbytes(100_000), 4 * 2**20
@@ -213,3 +214,25 @@ def test_a_large_delete_needs_little_room_for_the_log(store: ColdStore, tmp_path
     assert (tmp_path / "cold" / "ledger.db-wal").stat().st_size < size_bytes / 6
     assert (tmp_path / "cold" / "ledger.db").stat().st_size < done.size_bytes + size_bytes / 10
     assert done.size_bytes < size_bytes / 2
+
+
+@pytest.mark.slow
+def test_many_deletes_need_little_room_for_the_log(
+    store: ColdStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def measured(tables: ledger.LedgerTables, changes: Commit) -> Committed:
+        committed = original(tables, changes)
+        sizes.append((tmp_path / "cold" / "ledger.db-wal").stat().st_size)
+        return committed
+
+    original, sizes = ledger.LedgerTables.commit, list[int]()
+    monkeypatch.setattr(ledger.LedgerTables, "commit", measured)
+    data, limits = Random(0).randbytes(1000), {"max_bytes": 2**21, "max_rows": 16}
+    for first in range(16, 1016, 50):
+        ids = range(first, first + 50)
+        puts = [Put(id, id, 1, 1, inf, 1, 0, 0.0, b"\0k", 1, 0, data) for id in ids]
+        commit(store, first, puts=puts, **limits)
+    done = commit(store, 2000, expiries=dict.fromkeys(range(16, 1016, 2)), **limits)
+    assert isinstance(done, Committed)
+    assert sizes[-1] < 2**18
+    assert done.size_bytes < 1_000_000

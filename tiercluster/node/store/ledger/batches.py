@@ -57,6 +57,7 @@ class Commit(NamedTuple):
         oldest_newcomer: The rows with a lower stamp are newcomers no longer.
         ranking: The ``clock``, ``written`` and ``newest`` of the `Ranking`.
         kept_tokens: See `ranking.kept_tokens`.
+        max_rows: The most rows to change in each way in one transaction, beyond those added.
         is_retry: The last commit was not answered, so the result must name its removals, too.
     """
 
@@ -76,6 +77,7 @@ class Commit(NamedTuple):
     oldest_newcomer: int
     ranking: tuple[float, int, float]
     kept_tokens: int
+    max_rows: int
     is_retry: bool = False
 
 

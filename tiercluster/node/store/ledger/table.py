@@ -42,6 +42,8 @@ MAX_TOO_LARGE = 8192  # keys between two ticks; the other holders do not hear of
 MAX_READ = 8192  # rows whose reads wait for the next commit; further ones keep their priorities
 PUT_BYTES = 400  # of memory for a pending entry, beside its key and value
 STAMPED_BYTES = 120  # of the disk for a row, beside its key and value
+ROW_LOG_BYTES = 6 * 4096  # of SQLite's log for a new row: its pages, and those of a row that goes
+MIN_ROWS = 16  # see `max_rows`
 KEY_BYTES = 110  # of memory for a copy, a displaced key or a version
 
 # The last bits of a row's number say how large it is at most: 512 B, 2 KiB, and so on to 8 MiB.
@@ -162,6 +164,15 @@ class LedgerTable:
     @property
     def pending_bytes(self) -> int:
         return self._disk.pending_bytes
+
+    @property
+    def max_rows(self) -> int:
+        """How many rows a commit may add, rank anew, or remove. However small a row is, it takes
+        whole pages of SQLite's log. A commit for which the file system has no room is repeated,
+        and fails for ever."""
+        if not self._disk.is_short:
+            return ROW_MASK
+        return max(self._disk.headroom_bytes // 2 // ROW_LOG_BYTES, MIN_ROWS)
 
     @property
     def row_count(self) -> int:
@@ -443,12 +454,12 @@ class LedgerTable:
             else:
                 self.retime(key, slot, expires)
 
-    def next_puts(self, max_bytes: int) -> list[Put]:
-        """The pending rows for the next commit: the oldest up to this size, at least one, and all
-        that an earlier commit may have written."""
+    def next_puts(self, max_bytes: int, max_rows: int) -> list[Put]:
+        """The pending rows for the next commit: the oldest up to these limits, at least one, and
+        all that an earlier commit may have written."""
         puts = list[Put]()
         for put in self.pending.values():
-            if max_bytes <= 0 and put.id & ROW_MASK > self.last_sent:
+            if (max_bytes <= 0 or len(puts) >= max_rows) and put.id & ROW_MASK > self.last_sent:
                 self.last_sent = max(self.last_sent, puts[-1].id & ROW_MASK if puts else 0)
                 return puts
             puts.append(put)

@@ -323,9 +323,12 @@ class LedgerWriter:
     def _release(self, now: float) -> None:
         rules = self._rules
         waiting, self._held = self._held, []
+        # The commits of a disk that is short of space are small, so one does not end the lag.
+        is_lagging = self._disk.is_short and self._table.pending_bytes > MAX_LAG_BYTES
         for held in waiting:
             may_wait = rules.is_trusted if held.is_needed else rules.takes_rows
-            if held.commit <= self._durable or not may_wait:
+            is_due = held.commit <= self._durable and (held.is_needed or not is_lagging)
+            if is_due or not may_wait:
                 self._outbox.answer(held.origin, held.answer)
             elif now > held.until:
                 self._give_up(held)
@@ -403,7 +406,8 @@ class LedgerWriter:
         table, result = self._table, self._result
         is_awaited = self._held or any(commit > self._durable for _, commit, _ in self._syncs)
         most_bytes = min(MAX_LAG_BYTES, self._max_put_bytes)
-        is_behind = table.pending_bytes > most_bytes or len(table.expiries) > PORTION
+        has_many = len(table.pending) > table.max_rows or len(table.expiries) > PORTION
+        is_behind = has_many or table.pending_bytes > most_bytes
         is_new_map = self._map_version != self._view.version and self._holds_slots
         if is_awaited or is_behind or is_new_map or self._failures or self._is_too_large(now):
             return True
@@ -457,7 +461,7 @@ class LedgerWriter:
         table, parts = self._table, self._store.parts
         if not self._exists:
             parts.begin_records(())
-        ranking, puts = self._disk.ranking, table.next_puts(self._max_put_bytes)
+        ranking, puts = self._disk.ranking, table.next_puts(self._max_put_bytes, table.max_rows)
         if len(puts) < len(table.pending):  # a SYNC must wait for a commit that has them all
             self._syncs = [
                 (origin, 0 if commit == table.commit else commit, since)
@@ -472,7 +476,7 @@ class LedgerWriter:
             puts=puts,
             expiries={id: expires for id, (_, expires) in table.expiries.items()},
             parts=parts.records(table.commit),
-            read=table.read,
+            read=dict(islice(table.read.items(), table.max_rows)),
             spared=[*self._store.packed.unchecked],
             expired_before=now - GRACE_S - table.index.shift_s,
             max_bytes=self._max_bytes(is_growing=bool(puts)),
@@ -480,10 +484,11 @@ class LedgerWriter:
             oldest_newcomer=ranking.oldest_newcomer(self._disk.limit, self._disk.wanted_bytes),
             ranking=(ranking.clock, ranking.written, ranking.newest),
             kept_tokens=kept_tokens(self._disk.limit),
+            max_rows=table.max_rows,
             is_retry=table.commit > self._durable + 1,
         )
         table.commit += 1
-        table.read = {}
+        table.read = dict(islice(table.read.items(), len(commit.read), None))
         table.is_evicting = self._disk.ledger_bytes + table.pending_bytes > commit.max_bytes
         self._sent_at = now
         self._offset_s = self._wall.offset_s

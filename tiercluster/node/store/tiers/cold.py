@@ -50,6 +50,7 @@ class ColdTier:
         self.capacity = capacity_bytes  # in force now
         self._own = capacity_bytes
         self._space_bytes = sys.maxsize  # that the file system leaves the tier
+        self.headroom_bytes = MAX_HEADROOM_BYTES
         self.has_grown = False  # by a row or a block, since that was measured
         self.ranking = Ranking()
         self._lent = self._max_lent = self._fitted = 0
@@ -100,7 +101,8 @@ class ColdTier:
     def note_space(self, size_bytes: int) -> None:
         """The tier's files and the free space are so much together. The headroom is for SQLite's
         log, for other programs, and for the Raft journal, which is often on the same disk."""
-        self._space_bytes = size_bytes - min(size_bytes // HEADROOM_SHARE, MAX_HEADROOM_BYTES)
+        self.headroom_bytes = min(size_bytes // HEADROOM_SHARE, MAX_HEADROOM_BYTES)
+        self._space_bytes = size_bytes - self.headroom_bytes
         self.has_grown = False
 
     @property

@@ -160,6 +160,18 @@ def test_a_disk_that_is_out_evicts_only_for_a_file_system_that_is_full(
     assert least <= node.count("entries") <= most
 
 
+def test_a_commit_on_a_full_file_system_has_few_rows_however_small_they_are() -> None:
+    node = filled(1)
+    node.step(ColdSpace(MiB))
+    keys, commits = tuple(map(key, range(1, 65))), node.count("ledger_commits")
+    node.call(
+        Store(int(Mode.SET), keys, (1,) * 64, bytes([PERSISTENT] * 64), (None,), ()), bytes(64)
+    )
+    node.wait(0.5)
+    assert node.count("ledger_commits") - commits >= 64 // table.MIN_ROWS
+    assert node.count("persistent_entries_waiting") == 0
+
+
 def test_the_ledger_follows_its_file_system_in_small_commits() -> None:
     node = filled(20)
     node.step(ColdSpace(MiB))
