@@ -55,7 +55,7 @@ def any_command(random: Random, tier_map: TierMap, number: int) -> Command:
         "namespace": b"team",
         "limit_bytes": 2**30,
         **dict.fromkeys(["address", "raft", "reason"], "a:1"),
-        **{flag: random.random() < 0.3 for flag in ("force", "stops", "keep")},
+        **{flag: random.random() < 0.3 for flag in ("force", "stops", "keep", "is_read_only")},
     }
     values["lost"] = 0 if hasattr(kind, "entries") else random.random() < 0.5
     command: Command = kind(**{f.name: values[f.name] for f in fields(kind) if f.name in values})

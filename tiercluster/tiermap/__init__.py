@@ -65,6 +65,7 @@ from .types import (
     check_node_id,
     evidence,
     first_member_of,
+    has_working_disk,
     listed,
     process_of,
     relied_on,
@@ -112,7 +113,6 @@ if TYPE_CHECKING:
     from .machine import (
         Guard,
         apply,
-        has_working_disk,
         outcome_of,
         refusal_of_slow,
         refusal_of_unplacing,

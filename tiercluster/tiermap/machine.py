@@ -100,6 +100,7 @@ from .types import (
     VoterChange,
     brief,
     half_of,
+    has_working_disk,
     listed,
     process_of,
 )
@@ -1964,11 +1965,6 @@ def refusal_of_unplacing(tier_map: TierMap, node: str) -> str:
     if 2 * len(missing) <= len(present) or is_one_fault(tier_map, missing):
         return ""
     return f"only {len(present) - len(missing)} of {len(present)} disks could take its copies"
-
-
-def has_working_disk(member: Member) -> bool:
-    """Whether the member's disk is in service, and the map knows of no failure of it."""
-    return is_available(member, Tier.COLD) and _is_healthy(member.tier(Tier.COLD))
 
 
 def _is_healthy(record: TierRecord) -> bool:

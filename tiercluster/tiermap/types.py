@@ -447,6 +447,13 @@ class Member:
         return self.backfilling and self.lifecycle is MemberState.BACKFILLING
 
 
+def has_working_disk(member: Member) -> bool:
+    """Whether the member's disk is in service, and the map knows of no failure of it."""
+    record = member.tier(Tier.COLD)
+    is_in_service = member.state is NodeState.UP and record.is_usable
+    return is_in_service and not (record.suspect or record.is_read_only)
+
+
 def relied_on(members: Sequence[Member]) -> Sequence[Member]:
     """Those of ``members`` that must be fully synced before planned work may count on their
     copies. An unplaced member may never be, and its stand-ins have its entries. So it is waited for

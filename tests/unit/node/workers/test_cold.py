@@ -29,6 +29,7 @@ from tiercluster.node.common.cold_messages import (
     ColdOpening,
     ColdProbe,
     ColdRead,
+    ColdSpace,
     ColdStarted,
     ColdTrim,
     ColdWrite,
@@ -58,7 +59,7 @@ class Shard:
         while not is_there():
             ready = dict(self.poller.poll(WAIT_TIMEOUT_S * 1000))
             assert self.cold.descriptor in ready, "nothing more comes"
-            self.answers += self.cold.drain()
+            self.answers += [one for one in self.cold.drain() if not isinstance(one, ColdSpace)]
 
     def next(self) -> ColdAnswer:
         self.wait(lambda: bool(self.answers))
@@ -239,7 +240,7 @@ def test_a_process_that_is_stopped_refuses_at_a_limit_and_goes_on_later(
         told += 1
     assert told <= cold_module.WAITING_LIMIT
     assert told * size <= cold_module.WAITING_BYTES_LIMIT + size
-    assert shard.cold.drain() == []
+    assert all(isinstance(one, ColdSpace) for one in shard.cold.drain())
     kill(shard, signal.SIGCONT)
     for token in range(2, told + 2):
         answer = shard.next()
