@@ -29,8 +29,10 @@ from tests.harness.promise import FOREIGN, Oracle, Verdict, number_in, value_of
 from tiercluster import Client
 from tiercluster.cli.connections import fetch_view
 from tiercluster.cli.invocation import Invocation
+from tiercluster.client.admin import Admin
 from tiercluster.errors import TierclusterError
 from tiercluster.node.monitoring.health.findings import TIER_OUT, awaited
+from tiercluster.tiermap import has_working_disk
 
 pytestmark = pytest.mark.slow
 
@@ -185,9 +187,16 @@ class Site(HeavyCluster):
         self.values.pour(len(self.ids) * DISK_BYTES / 2)
 
     def break_disk(self, node: str) -> None:
+        """The guard keeps a second disk of four from going DOWN, so that one is only suspect."""
+
+        def has_failed() -> bool:
+            with Admin(self.addresses) as admin:
+                member = admin.hello().member(node)
+            return member is not None and not has_working_disk(member)
+
         for call in Call:
             self.disks[node].set(call, errno.EIO)
-        self.wait_state(f"{node}/cold", "DOWN")
+        wait_until(has_failed, f"the map knows that {node}/cold has failed")
 
     def settle(self) -> None:
         """As `status --wait`, for an operator who knows of the dead disk."""
