@@ -107,7 +107,7 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "epochs that do not rise": Bug(
         wrapped(ReplicaState, "_begin", _same_epoch),
-        26,
+        23,
         only(OLDER),
         ("cut",),
         every_s=1.5,
