@@ -73,7 +73,7 @@ def test_a_disk_in_service_follows_its_file_system_before_a_write_fails() -> Non
     fill(world, ENTRIES)
     assert (counter(world, "reallocations"), counter(world, "tier_lost")) == (0, 0)
     assert world.shard.stats(world.now).tiers[-1].note == "shrunk"
-    leave_room(world, 2**40)
+    leave_room(world, 2 * world.cold.size_bytes)
     assert world.shard.stats(world.now).tiers[-1].note == ""
 
 

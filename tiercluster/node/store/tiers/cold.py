@@ -32,6 +32,7 @@ HEADER_BYTES = 24  # of a block in the store
 GROUP_BLOCKS = 1024  # whose versions are remembered in one array
 HEADROOM_SHARE, MAX_HEADROOM_BYTES = 16, 64 * 2**20  # of the file system is left free
 LEAST_SHARE = 16  # of the tier stays with the log, and with the ledger, however large a value is
+NEAR_SHARE = 0.75  # of the limit
 SPARE_SHARE = 4  # see `follows`
 
 
@@ -447,7 +448,9 @@ class WholeDisk:
 
     @property
     def capacity(self) -> int:
-        return self._disk.limit
+        """A small file system is no news until the tier comes near its end."""
+        disk = self._disk
+        return disk.limit if disk.used_bytes > NEAR_SHARE * disk.limit else disk.capacity
 
     @capacity.setter
     def capacity(self, capacity_bytes: int) -> None:
