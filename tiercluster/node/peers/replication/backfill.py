@@ -27,7 +27,6 @@ from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.stand_in_rate import StandInRate
-from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.key_hashes import WORD_BITS
@@ -173,8 +172,7 @@ class Backfill:
     def tick(self, now: float) -> None:
         """Take one step of each backfill. Drop those that are done, whose stream has ended, or
         whose receiver has no room."""
-        live = self._store.tier_health.live
-        if not any(self._store.count(place) for place, one in enumerate(live) if one == NOT_LIVE):
+        if not self._store.has_entries_out:
             self._no_outage_at = now
         if self._completeness.incomplete and _SELF not in self._jobs:
             self._begin_own(now)

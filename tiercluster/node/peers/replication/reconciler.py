@@ -50,6 +50,7 @@ from tiercluster.node.store.entries.store import EntryStore, Fetched, Keys, Need
 from tiercluster.node.store.ledger.batches import ROW_BITS, ROW_MASK
 from tiercluster.node.store.ledger.table import address_of
 from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, with_hits
+from tiercluster.node.store.parts.tasks import MAX_CALLS
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.node.store.tiers.ranking import Amount, is_valuable
@@ -65,7 +66,6 @@ T = TypeVar("T")
 
 TURN_ROWS = 8192  # looked at in one turn, and the rest of their slot
 OFFERED_BYTES = 16 * 2**20  # of the values in one offer
-MAX_ASKED = 8  # members at a time; the other requests to peers are for clients that wait
 POLL_S = 0.05  # between two offers of rows that are on their way
 PATIENCE_S = 2.0  # for the next of those to arrive
 MIN_PAUSE_S, MAX_PAUSE_S = 0.5, 300.0  # between two passes
@@ -538,7 +538,7 @@ class _Offers:
                 states[key].add(state)
 
         for node, keys in by_node.items():
-            while len(awaited) >= MAX_ASKED:
+            while len(awaited) >= MAX_CALLS:
                 yield
             its = tuple([worths.get(rows[key]) for key in keys])
             offer, done = OfferRows(tuple(keys), its, is_last), partial(finish, node)

@@ -19,7 +19,6 @@ from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.effects import Answer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
-from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries.lookup import NOT_NOW
 from tiercluster.node.store.entries.store import EntryStore
 
@@ -44,7 +43,7 @@ class Returns:
     def use_map(self) -> None:
         """Count the loss if such a slot has left this node: its entries here are given up now."""
         store, slots = self._store, self._completeness.passed_over
-        if not slots or not self._is_tier_out:
+        if not slots or not store.has_entries_out:
             return
         gone = slots.difference(store.directory.kept)
         slots -= gone
@@ -55,7 +54,12 @@ class Returns:
 
     def tick(self, now: float) -> None:
         slots = self._completeness.passed_over
-        if not slots or now < self._due or self._is_tier_out or not self._state.incarnation:
+        if (
+            not slots
+            or now < self._due
+            or self._store.has_entries_out
+            or not self._state.incarnation
+        ):
             return
         self._due = now + AGAIN_S
         by_node = defaultdict[str, list[int]](list)
@@ -65,11 +69,6 @@ class Returns:
         slots.clear()
         for node, its in by_node.items():
             self._tell(node, tuple(its), now)
-
-    @property
-    def _is_tier_out(self) -> bool:
-        live = self._store.tier_health.live
-        return any(self._store.count(place) for place, one in enumerate(live) if one == NOT_LIVE)
 
     def _to_tell(self, slot: int) -> tuple[str, ...]:
         holders, node = self._state.table[slot], self._view.node

@@ -343,6 +343,12 @@ class EntryStore:
         return self.directory.count if place == HOT else self.packed.count(place)
 
     @property
+    def has_entries_out(self) -> bool:
+        """Whether a tier that is out of service has entries."""
+        live = self.tier_health.live
+        return any(self.count(place) for place, one in enumerate(live) if one == NOT_LIVE)
+
+    @property
     def held(self) -> int:
         return sum(map(self.count, (HOT, WARM, COLD)))
 
