@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
 
 from tests.unit.node.shard_world import key, noise
@@ -15,6 +17,7 @@ from tiercluster.cluster.protocol.messages import (
     Sync,
 )
 from tiercluster.node.cold import ledger
+from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad, ColdSpace
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.common.messages import StopServing, StoreClosed, TierTripped
@@ -301,6 +304,17 @@ def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
     assert all(map(node.get, range(4)))
     node.wait(0.2)
     assert len(node.core.engine.store.ledger.read) == 2
+
+
+def test_only_so_many_keys_that_are_too_large_wait_to_be_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(table, "MAX_TOO_LARGE", 2)
+    node = Node(cold=MiB)
+    rows = node.core.engine.store.ledger
+    for number in range(3):
+        assert not rows.keep(Record(key(number), 1, PERSISTENT, bytes(MiB)), 0, inf, False)
+    assert ([*rows.too_large], node.count("not_persisted")) == ([key(0), key(1)], 3)
 
 
 def test_a_ledger_that_has_used_all_numbers_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
