@@ -61,6 +61,7 @@ class _Runner:
             return function(*args)
         finally:
             current_scope.reset(token)
+            self.calls.caveats.log()
 
     def _scoped(self, procedure: Procedure[T]) -> Procedure[T]:
         token = current_scope.set(Scope(self._script, {}, self._copies))
@@ -69,6 +70,7 @@ class _Runner:
         finally:
             with suppress(ValueError):  # an abandoned task is collected in another context
                 current_scope.reset(token)
+            self.calls.caveats.log()
 
 
 def _of_original(name: str) -> Any:

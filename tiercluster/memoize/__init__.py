@@ -11,6 +11,7 @@
       files, outside  the contents of paths, and the ``depends_on`` option
     catalog         a record of each result (`records`), and the counters that `hits` adds to
     explanations    why a call misses; `reports` has the types that users see
+    caveats         a function's warnings
     autoreload      following the reloads of IPython
     switches        turning cached functions off
     single_flight   computing a missing value once while other callers wait; also `get_or_set`

@@ -207,6 +207,7 @@ class CachedCalls:
         )
         self._explainer, self._hits = Explainer(api, self._keys), hits or Hits()
         self._catalog = self._explainer.catalog
+        self.caveats = self._keys.caveats
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
 

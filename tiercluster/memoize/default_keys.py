@@ -11,7 +11,6 @@ files form a *group*, which the braces put into one slot: one request can delete
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -32,6 +31,7 @@ from tiercluster.values.keys import Key
 from . import files
 from .arguments import Argument, ClassOf, Parameters
 from .bytecode import digest_of
+from .caveats import Caveat, Caveats
 from .files import Named
 from .fingerprints import Description, HashBy, Labels
 from .imports import import_ahead
@@ -47,8 +47,10 @@ MAX_GUESSING_RUNS: Final = 3  # of one function; a guess at its files lists whol
 MAX_NAMED: Final = 3  # files or variables in one message
 
 _TORCH_MODE = "no_grad or autocast of PyTorch"
-_log = logging.getLogger("tiercluster")
-_warned: Recent[tuple[object, str], bool] = Recent(MAX_WARNINGS)
+_INNER_ARGUMENTS = Caveat(
+    "calls a cached function whose depends_on= takes arguments, and will not notice what that does",
+    remedy="Give it a depends_on= of its own",
+)
 _reported: Recent[object, tuple[frozenset[str], ...]] = Recent(MAX_WARNINGS)  # files, by warning
 # For each helper under `functools.cache`, the hashes of the inputs since it was last seen empty.
 _memo_inputs: WeakKeyDictionary[Any, Recent[object, bytes]] = WeakKeyDictionary()
@@ -168,6 +170,7 @@ class DefaultKeys:
         prefix: str,
         tracking: Tracking,
         options: Mapping[str, bytes],
+        caveats: Caveats,
     ) -> None:
         self._function, self._name, self._prefix = function, name, prefix
         self._tracking, self.options = tracking, options
@@ -175,6 +178,7 @@ class DefaultKeys:
         self._checkout, inner = checkout_of(function), innermost(function)
         self._logs, code = log_parameters(inner), getattr(inner, "__code__", None)
         self._source = name, code, code and code.co_filename  # equal after each compilation
+        self._caveats = caveats
         self._runs = 0
         self._current: tuple[Reach, str] | None = None
         self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)
@@ -183,8 +187,7 @@ class DefaultKeys:
         """The function's reach as it is now, and the version that follows from it."""
         current = self._current
         if current is None or not current[0].is_current():
-            for warning in import_ahead(self._function, self._tracking.leaves_out):
-                self.warn(warning)
+            self._caveats.add(*import_ahead(self._function, self._tracking.leaves_out))
             reach = self._walk(self._function, self._tracking, is_argument=False)
             self._parameters = Parameters(self._function, self._tracking.ignored)
             self._current = current = reach, digest_of([reach.digest, self.options]).hex()[:16]
@@ -223,7 +226,7 @@ class DefaultKeys:
             for path in outside.paths():
                 paths[path] = True
                 if not os.path.exists(path):
-                    self.warn(f"depends on the file {path}, which does not exist")
+                    self._caveats.add(Caveat("depends on the file {}, which does not exist", path))
             for label, validator in outside.validators():
                 inputs[labels.of(object(), label)] = digest_of(validator)
         for path, with_directories in paths.items():
@@ -356,7 +359,7 @@ class DefaultKeys:
             if reach is not None and argument.name in reach.unseen_defaults:
                 if "<" in self._name:  # this may be all that tells a factory's functions apart
                     raise self._refusal(argument, error) from error
-                self.warn(reach.unseen_defaults[argument.name])
+                self._caveats.add(reach.unseen_defaults[argument.name])
             return b""
         finally:
             if argument.name in self._logs:
@@ -393,8 +396,7 @@ class DefaultKeys:
                 f"{self._name} cannot be cached: there is no exact key for {error}; give cached() "
                 f"hash_by= to say what identifies it{way_out if error.name else ''}"
             ) from error
-        for warning in reach.warnings:
-            self.warn(warning)
+        self._caveats.add(*reach.warnings)
         return reach
 
     def _add_definitions(
@@ -432,10 +434,7 @@ class DefaultKeys:
             if outside.arguments and outside is self._tracking.outside:
                 arguments = self._parameters.by_name(call.args, call.kwargs)
             elif outside.arguments:
-                self.warn(
-                    "calls a cached function whose depends_on= takes arguments, and will not "
-                    "notice what that does. Give it a depends_on= of its own"
-                )
+                self._caveats.add(_INNER_ARGUMENTS)
             for label, value in outside.values(arguments):
                 description = Description(labels, self._tracking.hash_by, self._checkout)
                 try:
@@ -470,11 +469,9 @@ class DefaultKeys:
                     since = "a change of the code or its inputs"
             if since:
                 name = getattr(memo, "__name__", "the helper")
-                self.warn(
-                    f"may store what {name} remembers from before {since}. If that is outdated, "
-                    f"call {name}.cache_clear() and clear() this function; or accept this with "
-                    f"untracked=[{name!r}]"
-                )
+                what = f"may store what {{}} remembers from before {since}"
+                remedy = f"If that is outdated, call {name}.cache_clear() and clear() this function"
+                self._caveats.add(Caveat(what, name, remedy, name))
 
     # --- after the function has run -------------------------------------------------------------
 
@@ -556,16 +553,11 @@ class DefaultKeys:
             labels = f"class {start}.{name}", f"function {start}.{path}"
             is_reached = any(label in reach.symbols for reach in call.reaches for label in labels)
             if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):
-                self.warn(
-                    f"finds {start}.{path} through a pickle, and will not notice changes of its "
-                    f"code. List it in depends_on=, or accept this with untracked=[{name!r}]"
-                )
+                what = "finds {} through a pickle, and will not notice changes of its code"
+                self._caveats.add(Caveat(what, f"{start}.{path}", "List it in depends_on=", name))
 
     def warn(self, text: str) -> None:
-        """Log this once for the function, however often a factory or a rerun defines it."""
-        if _warned.get(said := (self._source, text)) is None:
-            _warned.put(said, True)
-            _log.warning("%s %s", self._name, text)
+        self._caveats.add(Caveat(text))
 
 
 def _outsides(call: Call) -> Iterable[Outside]:

@@ -28,6 +28,7 @@ from tiercluster.values.serialization import checked_tags
 
 from .arguments import signature_of
 from .bytecode import analyze, digest_of
+from .caveats import Caveats
 from .default_keys import Call, DefaultKeys
 from .origins import innermost
 from .reach import Tracking, fingerprint
@@ -49,6 +50,7 @@ class FunctionKeys:
     Attributes:
         name: The function's module and qualified name.
         prefix: The start of all its default keys, in all versions. `clear` deletes by it.
+        caveats: Its warnings.
         default: Derives those keys; None if there is a ``key``.
         template: The key template, if ``key`` is one.
         own_tag: A tag added to every result if `clear` could not recognize the results by their
@@ -85,8 +87,10 @@ class FunctionKeys:
         # A result from before these were added would never expire, or be out of the tags' reach.
         options["option ttl"] = digest_of(has_ttl)
         options["option tags"] = digest_of(sorted(map(str, checked_tags(tags))))
+        code = getattr(innermost(function), "__code__", None)  # equal after each compilation
+        self.caveats = Caveats(self.name, (self.name, code, code and code.co_filename))
         self.default = (
-            DefaultKeys(function, self.name, self.prefix, tracking, options)
+            DefaultKeys(function, self.name, self.prefix, tracking, options, self.caveats)
             if key is None
             else None
         )

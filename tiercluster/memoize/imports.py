@@ -28,6 +28,7 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 from .bytecode import Access, Import, Use, analyze
+from .caveats import Caveat
 from .origins import globals_in, is_users, is_users_package
 
 MAX_CALL_DEPTH: Final = 50  # of the helpers that are searched for imports
@@ -82,7 +83,7 @@ class Workers:
         return bool(process.active_children()), repr(vars(process).get("_process_counter"))
 
 
-def import_ahead(function: Any, leaves_out: Callable[..., bool]) -> list[str]:
+def import_ahead(function: Any, leaves_out: Callable[..., bool]) -> list[Caveat]:
     """Import what every call of the function imports, also through its helpers. Returns warnings.
     ``leaves_out``: as in `Tracking`."""
     ahead = _Ahead(leaves_out)
@@ -109,7 +110,7 @@ class _Prepares(Exception):
 
 class _Ahead:
     def __init__(self, leaves_out: Callable[..., bool]) -> None:
-        self.warnings: list[str] = []
+        self.warnings: list[Caveat] = []
         self._leaves_out = leaves_out
         self._followed: set[tuple[FunctionType, bool]] = set()
 
@@ -142,7 +143,8 @@ class _Ahead:
             if is_wanted and is_users_package(package):
                 __import__(name, fromlist=one.path if one.is_from else ())
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything
-            self.warnings.append(f"will not notice changes of {one.module or '.'}: {error!r}")
+            failure = f"{one.module or '.'}: {error!r}"
+            self.warnings.append(Caveat("will not notice changes of {}", failure))
             return None
         module = sys.modules.get(name if one.is_from else package)
         return _reached(module, one.path, is_wanted)

@@ -36,6 +36,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.values.classes import SCRIPT, attributes, derives_from, module_of
 
 from .bytecode import ITEM, Access, Code, Import, Use, analyze, digest_of
+from .caveats import Caveat
 from .files import EXISTENCE_TESTS, tables_in
 from .fingerprints import (
     MEMO,
@@ -233,8 +234,8 @@ class Reach:
         self.importers: set[str] = set()
         self._functions: list[FunctionType] = []
         self.outsides: list[Outside] = []
-        self.warnings: list[str] = []
-        self.unseen_defaults: dict[str, str] = {}
+        self.warnings: list[Caveat] = []
+        self.unseen_defaults: dict[str, Caveat] = {}
         self.mentioned = set(tracking.introspected)
         # By a variable's name, the labels of the functions that may change it, and that assign it.
         self._written = defaultdict[str, set[str]](set)
@@ -351,8 +352,12 @@ class Reach:
             if visit not in self._visited:
                 if len(self._visited) >= MAX_DEFINITIONS:
                     self.warnings.append(
-                        f"reaches more than {MAX_DEFINITIONS} functions and classes, and will not "
-                        f"notice changes from the {label} on. Leave modules out with untracked="
+                        Caveat(
+                            f"reaches more than {MAX_DEFINITIONS} functions and classes, and will "
+                            "not notice changes from the {} on",
+                            label,
+                            "Leave modules out with untracked=",
+                        )
                     )
                     return
                 self._visited.add(visit)
@@ -442,10 +447,9 @@ class Reach:
             self._guards.add(reading.guards)
         self.mentioned.update(tables_in(value))
         if reading.unseen:
-            warning = (
-                f"will not notice all changes of the {label} ({reading.unseen}). Say what "
-                f"identifies it with hash_by=, or accept this with untracked=[{name!r}]"
-            )
+            subject = f"the {label} ({reading.unseen})"
+            remedy = "Say what identifies such a value with hash_by="
+            warning = Caveat("will not notice all changes of {}", subject, remedy, name)
             if place[0] == id(self._called):
                 self.unseen_defaults[name] = warning
             elif context.unknown is Unknown.WARN:
@@ -461,9 +465,9 @@ class Reach:
         self._changes.append(change)
         if variable.place not in self._reverted:
             return variable
+        remedy = "Its own changes are not in the key, and a hit does not repeat them"
         self.warnings.append(
-            f"changes the {label}, which it also reads. Its own changes are not in the key, and a "
-            f"hit does not repeat them. Accept this with untracked=[{name!r}]"
+            Caveat("changes {}, which it also reads", f"the {label}", remedy, name)
         )
         return change.before._replace(address=variable.address)
 
@@ -497,11 +501,9 @@ class Reach:
         if use.name in _MODULE_NOTES or _is_untracked(context, name, getter()):
             return None
         if _is_lookup(getter(), use):
-            self.warnings.append(
-                f"will not notice changes of what {module_name(known)} finds with "
-                f"{'.'.join((use.name, *use.path[:1]))}. List that in depends_on=, and accept "
-                f"this with untracked=[{use.name!r}]"
-            )
+            lookup = f"what {module_name(known)} finds with {'.'.join((use.name, *use.path[:1]))}"
+            remedy = "List that in depends_on="
+            self.warnings.append(Caveat("will not notice changes of {}", lookup, remedy, use.name))
         if use.name not in known and use.name not in self._assigned:  # mostly a built-in
             self._guards.expect(getter, MISSING)
             return None
@@ -654,10 +656,8 @@ class Reach:
         context = _Context(context.unknown, own._replace(untracked=untracked, hash_by=hash_by))
         if function._has_custom_key():
             name = getattr(function, "__name__", label)
-            self.warnings.append(
-                f"may store what {name} has cached before an edit, as that has a key=. Clear both "
-                f"after an edit, and accept this with untracked=[{name!r}]"
-            )
+            what = "may store what {} has cached before an edit, as that has a key="
+            self.warnings.append(Caveat(what, name, "Clear both after an edit", name))
         self._options(function, label, context)
         self._attributes(label, function, context)
         return self._variable(function, "", f"the version in {label}", lambda: held, context)
@@ -710,10 +710,8 @@ class Reach:
 
     def _warn_of_fields(self, framework: str, context: _Context) -> None:
         if framework not in context.tracking.untracked:
-            self.warnings.append(
-                f"will not notice changes of the fields of its {framework} classes. Raise version= "
-                f"after one, and accept this with untracked=[{framework!r}]"
-            )
+            what = "will not notice changes of the fields of its {} classes"
+            self.warnings.append(Caveat(what, framework, "Raise version= after one", framework))
 
     def _if_introspected(self, label: str, definition: Any, context: _Context) -> None:
         """Docstrings and annotations count for code that reads them, as to build a prompt."""
