@@ -2,6 +2,7 @@
 
     cached_calls    what a call of a decorated function does; start here
     batches, rows   the same for a function of a list, whose items are cached one by one
+    results, claims storing a result, unless an invalidation has come since the function began
     function_keys   the key and the tags of a call
     default_keys    the key that covers all that a call is seen to depend on, which is built from:
       arguments       the arguments by parameter, without the ignored ones

@@ -3,7 +3,7 @@
     derive each item's key --> read all in bulk --> split the missing ones into batches; for each:
         claim the keys --> call the function once --> store each row if its claim is intact
 
-Each item has a loader like that of a cached call, and `Lockstep` merges their requests.
+Each item is stored like the result of a cached call, and `Lockstep` merges their requests.
 See docs/decisions/0067-batches.md.
 """
 
@@ -20,25 +20,26 @@ from importlib.util import find_spec
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
-from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.lockstep import BARRIER, Lockstep
-from tiercluster.cluster.session.operations import OnceStoreOp
 from tiercluster.cluster.session.steps import Compute, FileWork, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import DEFAULT, ENVELOPE, Metadata
+from tiercluster.values.serialization import DEFAULT, Metadata
 
 from . import rows, switches
 from .arguments import signature_of
-from .cached_calls import CachedCalls, Caching, CallLoader, Freshness, Run
+from .cached_calls import CachedCalls, Caching, Freshness, Run, objection
+from .claims import Claim
 from .default_keys import MAX_WARNINGS, Call
 from .files import note_inputs
 from .hits import Hits
 from .models import torch_mode
 from .outside import NoValidator
 from .reports import Explanation
+from .results import Computed
 from .rows import Row
+from .single_flight import Fate, Outcome, Turn
 
 MAX_BATCH_SIZE: Final = 10_000
 FIRST_READ: Final = 32  # items that are read within one timeout, while their sizes are unknown
@@ -75,6 +76,15 @@ class _Given(NamedTuple):
     def applied_to(self, function: Callable[..., Any]) -> Callable[[], Any]:
         args, kwargs = self.with_items(list(self.items))  # the function may change its list
         return partial(function, *args, **kwargs)
+
+
+class _Done(NamedTuple):
+    """What a batch has computed for one item. ``is_unchanged``: its key describes its inputs."""
+
+    row: Row
+    cost_s: float
+    persist: bool | None
+    is_unchanged: bool
 
 
 def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str, Any]) -> Caching:
@@ -282,46 +292,56 @@ class BatchedCalls(CachedCalls):
         self, batch: _Given, shared: Call, calls: list[Call], mode: str, total: int
     ) -> Procedure[list[Row]]:
         """Compute and store the items of these ``calls``."""
-        same = self._api, self._function, self._caching, self._keys, self._catalog
-        loaders = [_ItemLoader(*same, call, self._ttl_s) for call in calls]
-        steps = Lockstep(map(self._overwrite if mode == switches.REFRESH else self._fill, loaders))
+        done: list[_Done] = []
+        steps = Lockstep(self._load_item(call, at, done, mode) for at, call in enumerate(calls))
         try:
             yield from steps.advance()
-            yield from self._compute(batch, shared.including(calls), loaders, total)
+            done += yield from self._compute(batch, shared.including(calls), calls, total)
             yield from steps.advance()
         except GeneratorExit:  # no further steps will be run
             raise
         except BaseException as error:
             traceback = error.__traceback__
             yield from steps.advance(error)
-            error.__traceback__ = traceback  # without the frames of all the loaders
+            error.__traceback__ = traceback  # without the frames of all the items
             raise
-        return [loader.row for loader in loaders]
+        return [one.row for one in done]
 
-    def _fill(self, loader: CallLoader) -> Procedure[Any]:
-        return self._recorded(loader, loader.value())
+    def _load_item(self, call: Call, at: int, done: list[_Done], mode: str) -> Procedure[Outcome]:
+        """Claim an item's key, wait for its batch, and store what ``done`` then has ``at``."""
+
+        def wait(metadata: Metadata | None) -> Procedure[Computed | Outcome]:
+            yield BARRIER
+            row, cost_s, persist, is_unchanged = done[at]
+            if metadata is None:
+                return Outcome(row, Fate.UNPREPARED)
+            if why := objection(self._parts, rows.element(row), is_unchanged):
+                return Outcome(row, Fate.UNSTORED, why)
+            return Computed(row, call, metadata._replace(cost_s=cost_s, persist=persist))
+
+        claim = Claim(self._api, call.key, is_in_bulk=True)
+        load = self._parts.results.load(call, claim, Turn(), self._ttl_s, wait)
+        return self._overwrite(call.key, load) if mode == switches.REFRESH else load
 
     def _compute(
-        self, batch: _Given, whole: Call, loaders: list[_ItemLoader], total: int
-    ) -> Procedure[None]:
-        """Call the function, and hand each loader its row."""
+        self, batch: _Given, whole: Call, calls: list[Call], total: int
+    ) -> Procedure[list[_Done]]:
+        """Call the function, and split its result among the ``calls``."""
         api, name = self._api, self._keys.name
         # Another thread or task may have mutated an argument while the keys were being claimed.
         if self._keys.default is None:
-            is_unchanged = all(self._keys.is_unchanged(one.call) for one in loaders)
+            is_unchanged = all(self._keys.is_unchanged(one) for one in calls)
         else:
-            is_unchanged = self._groups(batch) == [one.call.group for one in loaders]
+            is_unchanged = self._groups(batch) == [one.group for one in calls]
         run, began = Run(self._keys, whole), monotonic()
         result = yield Compute(batch.applied_to(self._function), run.watching)
-        cost_s = (monotonic() - began) / len(loaders)
-        computed = rows.split(result, len(loaders), name)
+        cost_s = (monotonic() - began) / len(calls)
+        computed = rows.split(result, len(calls), name)
         is_unchanged &= yield from api.best_effort(_check_inputs(run, whole), False, subject=name)
-        yield from run.note_imports(self._catalog, [one.call for one in loaders], self._ttl_s)
+        yield from run.note_imports(self._catalog, calls, self._ttl_s)
         # An embedding takes milliseconds; what is costly to lose is the call as a whole.
         persist = api.persists(self._caching.persist, cost_s * total) or self._caching.persist
-        for loader, row in zip(loaders, computed, strict=True):
-            loader.row, loader.cost_s, loader.persist = row, cost_s, persist
-            loader.is_unchanged = is_unchanged
+        return [_Done(row, cost_s, persist, is_unchanged) for row in computed]
 
     @contextmanager
     def _progress(self, total: int, cached: int) -> Iterator[Callable[[int], object]]:
@@ -331,32 +351,6 @@ class BatchedCalls(CachedCalls):
         name = self._keys.name.rpartition(".")[2]
         with import_module("tqdm.auto").tqdm(desc=name, total=total, initial=cached) as bar:
             yield bar.update
-
-
-class _ItemLoader(CallLoader):
-    """Waits for its batch instead of calling the function. The attributes are set meanwhile."""
-
-    row: Row
-    cost_s: float
-    persist: bool | None
-
-    def _computed(self) -> Procedure[Any]:
-        self.has_computed = True
-        yield BARRIER
-        return self.row
-
-    def _removal(self, placeholder: bytes) -> OnceStoreOp:
-        """Make the claim expire at once. Deletes cannot be merged, as a request names only one
-        version, so a cancelled call would wait a round trip for each item."""
-        keys, flags = (self.encoded_key,), bytes((ENVELOPE,))
-        return OnceStoreOp(Mode.CAS, keys, (placeholder,), flags, 0.0, self._version)
-
-    def _allows(self, value: Any) -> bool:
-        return super()._allows(rows.element(value))
-
-    def _store_with_retries(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
-        metadata = metadata._replace(cost_s=self.cost_s, persist=self.persist)
-        return self._store_result(value, metadata, self.cost_s)
 
 
 @lru_cache(MAX_WARNINGS)  # once for each function

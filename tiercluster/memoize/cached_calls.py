@@ -3,7 +3,7 @@
     hit, fresh ------------> return the result
     hit, due for renewal --> ask for the lock --granted--> recompute, store, return the new result
                                     '--another caller holds it--> return the cached result
-    miss ------------------> claim the key, compute, store if the claim is intact (`ClaimedLoader`)
+    miss ------------------> claim the key, compute, store if the claim is intact (`results`)
 
 With ``lock``, a miss first goes through `single_flight`, so that only one caller computes.
 """
@@ -13,9 +13,7 @@ from __future__ import annotations
 import inspect
 import logging
 import math
-import os
 import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -25,34 +23,29 @@ from typing import Any, NamedTuple, TypeVar
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.cluster.near_cache.copies import FOREVER
-from tiercluster.cluster.protocol.messages import UNSTORED, Mode
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, OnceStoreOp, PeekOp
-from tiercluster.cluster.session.steps import Compute, FileWork, Procedure, with_one_timeout
+from tiercluster.cluster.session.operations import GetOp
+from tiercluster.cluster.session.steps import Compute, FileWork, Just, Procedure, with_one_timeout
 from tiercluster.common.chance import chance
+from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_TTL_S
 from tiercluster.values.numbers import number
 from tiercluster.values.serialization import (
     DEFAULT,
-    ENVELOPE,
     NO_METADATA,
-    TOKEN_BYTES,
     TTL,
     Default,
-    Large,
     Metadata,
     Serializer,
     checked_persist,
-    claim_placeholder,
-    is_claim,
-    is_manifest,
 )
 
 from . import switches
 from .catalog import Catalog
+from .claims import Claim
 from .default_keys import Call, ImportedLate, listed, tracking_of
-from .explanations import Explainer, Stored, preview
+from .explanations import Explainer
 from .files import Opened, note_inputs
 from .fingerprints import HashBy
 from .function_keys import FunctionKeys, KeyMaker, Version
@@ -61,10 +54,12 @@ from .imports import Workers
 from .origins import globals_in, is_users
 from .outside import Dependency, NoValidator
 from .reports import RESULT_HEADINGS, CachedResult, Explanation, Table
+from .results import Computed, Results
 from .single_flight import (
-    MAX_SINGLE_FLIGHT_LOCK_S,
     RENEWED_LOCK,
-    Loader,
+    Fate,
+    Outcome,
+    Turn,
     failure_marker_name,
     first_read_deadline,
     load_missing,
@@ -75,8 +70,6 @@ from .single_flight import (
 T = TypeVar("T")
 
 MAX_EARLY = 100.0  # the largest value of the ``early`` option
-CLAIM_S = MAX_SINGLE_FLIGHT_LOCK_S  # a claim's TTL; a result that takes longer is not stored
-CLAIM_TRIES = 3  # to claim a key while others delete it
 
 _misses = logging.getLogger("tiercluster.misses")
 
@@ -208,6 +201,12 @@ class CachedCalls:
         self._explainer, self._hits = Explainer(api, self._keys), hits or Hits()
         self._catalog = self._explainer.catalog
         self.caveats = self._keys.caveats
+        given = Metadata(
+            keeps_cost=caching.fresh.early > 0, is_optional=True, persist=caching.persist
+        )
+        hashed = tuple(self.tracking.hash_by) if caching.previews else None
+        results = Results(api, self._keys, self._explainer, given, hashed)
+        self._parts = Parts(api, function, caching, self._keys, self._catalog, results)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
 
@@ -250,7 +249,7 @@ class CachedCalls:
             aged = yield from api.or_recompute(self._read_with_age(encoded_key))
             if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - chance.random()):
                 loader = self._loader(call)
-                return (yield from self._recorded(loader, self._renew(aged, loader)))
+                return self._counted(loader, (yield from self._renew(aged, loader)))
             if aged is not None:
                 self._hits.note(self._catalog.start, call.key)
                 return aged.value
@@ -260,7 +259,7 @@ class CachedCalls:
             return (yield from self._cached(fuller))
         yield from self._log_miss(call)
         loader = self._loader(call)
-        return (yield from self._recorded(loader, load_missing(loader, self._lock, deadline)))
+        return self._counted(loader, (yield from load_missing(loader, self._lock, deadline)))
 
     def _with_imports(self, call: Call) -> Procedure[Call]:
         return _with_imports(self._keys, self._catalog, call)
@@ -271,18 +270,11 @@ class CachedCalls:
             with suppress(TierclusterError):
                 _misses.info("%s", (yield from with_one_timeout(self._explainer.miss(call))))
 
-    def _recorded(self, loader: CallLoader, load: Procedure[T]) -> Procedure[T]:
-        """Run ``load``, and tell the catalog about the result, or that another caller had one."""
-        hashed = tuple(self.tracking.hash_by)  # the preview comes first: the arguments may change
-        arguments = preview(loader.call, hashed) if self._caching.previews else ""
-        value = yield from load
-        if loader.stored is not None:
-            yield from self._explainer.record(loader.stored, arguments)
-        elif not loader.has_computed:
+    def _counted(self, loader: CallLoader, outcome: Outcome) -> Any:
+        """The outcome's value, which counts as a hit if another caller has computed it."""
+        if outcome.fate is Fate.FOUND:
             self._hits.note(self._catalog.start, loader.call.key)
-        elif not loader.is_superseded:
-            self._explainer.note_unstored(loader.call, loader.why_unstored)
-        return value
+        return outcome.value
 
     def _read_with_age(self, encoded_key: bytes) -> Procedure[AgedResult | None]:
         """Read a result with the remaining TTL and the cost that decide about its renewal; None on
@@ -296,24 +288,26 @@ class CachedCalls:
         left_s = FOREVER if found.ttl is None else found.ttl
         return AgedResult(value, left_s, metadata.get(0, NO_METADATA).cost_s)
 
-    def _renew(self, aged: AgedResult, loader: Loader) -> Procedure[Any]:
+    def _renew(self, aged: AgedResult, loader: CallLoader) -> Procedure[Outcome]:
         """Recompute a result that is due, unless another caller is doing so or has just done so.
         Never waits for the lock: without it, the cached result is returned.
 
         If the function raises, the lock is left to expire. Other callers keep getting the cached
         result until then, instead of each running a function that is failing."""
         lock = self._lock or RENEWED_LOCK
-        hold = lock.hold(loader)
+        hold, turn = lock.attempt(self._api, loader.encoded_key)
         try:
             asked = hold.acquire(lock.ttl_s)
             if not (yield from self._api.best_effort(asked, 0, "the cached value was returned")):
-                return aged.value
+                return Outcome(aged.value, Fate.FOUND)
             now = yield from self._api.or_recompute(self._read_with_age(loader.encoded_key))
-            is_renewed = now is not None and now.left_s > aged.left_s
-            value = now.value if now is not None and is_renewed else (yield from loader.value())
+            if now is not None and now.left_s > aged.left_s:
+                outcome = Outcome(now.value, Fate.FOUND)
+            else:
+                outcome = yield from loader.load(turn)
             with suppress(TierclusterError):  # the background thread retries the release
                 yield from hold.release()
-            return value
+            return outcome
         except Exception:
             hold.let_expire()
             # Without a failure marker, callers that miss after the result has expired would wait
@@ -329,22 +323,19 @@ class CachedCalls:
 
     def _loader(self, call: Call) -> CallLoader:
         ttl_s = self._caching.fresh.lifetime_s(self._ttl_s, chance.random())
-        return CallLoader(
-            self._api, self._function, self._caching, self._keys, self._catalog, call, ttl_s
-        )
+        return CallLoader(self._parts, call, ttl_s)
 
     def _recompute(self, call: Call) -> Procedure[Any]:
-        fuller = yield from self._if_checkable(self._with_imports(call))
-        return (yield from self._overwrite(self._loader(fuller or call)))
+        call = (yield from self._if_checkable(self._with_imports(call))) or call
+        return (yield from self._overwrite(call.key, self._loader(call).load(Turn()))).value
 
-    def _overwrite(self, loader: CallLoader) -> Procedure[Any]:
-        """Call the function and cache its result. If the result is not stored, delete the key: what
-        it holds may come from a call that began before this one, and so be older."""
-        call = loader.call
-        value = yield from self._recorded(loader, loader.value())
-        if not loader.is_stored:
-            yield from self._delete(call.key)
-        return value
+    def _overwrite(self, key: Key, load: Procedure[Outcome]) -> Procedure[Outcome]:
+        """Run ``load``. If its result is not stored, delete the key: what it holds may come from a
+        call that began before this one, and so be older."""
+        outcome = yield from load
+        if outcome.fate is not Fate.STORED:
+            yield from self._delete(key)
+        return outcome
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         """Replace the result for these arguments, and delete those of other versions."""
@@ -404,160 +395,6 @@ class CachedCalls:
         if keys.template is not None:
             return scans.delete_matching(api, keys.template.head, keys.pattern(keys.template))
         return scans.delete_prefix(api, keys.prefix + "{")
-
-
-class ClaimedLoader(Loader):
-    """A loader that stores its result only if the key has not changed since the computation began.
-
-    Before computing, it *claims* the key: it notes the version of the key's entry, and if there is
-    no entry, adds a placeholder that reads as a miss. The result is stored by compare-and-set on
-    that version. Without a claim, an invalidation could be undone:
-
-    1. A caller misses, and its function reads the old price.
-    2. Another caller changes the price and invalidates the key, which holds nothing yet.
-    3. The first caller stores the old price, for a whole TTL.
-
-    With a claim, step 2 deletes the placeholder and step 3 fails, as it does if the placeholder is
-    lost in any other way. Callers that miss at the same time share one claim. Claims are the leases
-    of R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
-
-    Nodes pin a placeholder against eviction, and also the entry that makes its ADD fail."""
-
-    _version = 0  # of the claimed entry; 0: none yet
-    _entry = 0, 0  # the size of the result's value, and the flags of its entry
-    _owns_claim = False  # that entry is a placeholder that we stored, so we must remove it
-
-    def value(self) -> Procedure[Any]:
-        """Claim the key, compute the result, and store it if the claim is intact."""
-        return self._claiming(super().value(), self._unclaimed_value())
-
-    def can_prepare(self) -> Procedure[bool]:
-        """Whether the key can be claimed, and the tags read, now. A placeholder that this stores is
-        withdrawn again."""
-        self.holds_lock = False  # or the claim would replace a result stored since our miss
-        return self._claiming(super().can_prepare(), _false())
-
-    def _unclaimed_value(self) -> Procedure[Any]:
-        """Compute the result without caching it, because the key could not be claimed."""
-        self.is_unprepared = True
-        return (yield from self._computed())
-
-    def _claiming(self, then: Procedure[T], otherwise: Procedure[T]) -> Procedure[T]:
-        """Claim the key and run ``then``; if the key cannot be claimed, run ``otherwise``.
-
-        Our placeholder is withdrawn unless something has replaced it, also after an exception.
-        Otherwise it would stay for CLAIM_S."""
-        api = self.api
-        placeholder, flags = claim_placeholder(os.urandom(TOKEN_BYTES)), ENVELOPE
-        self._version, self._owns_claim = 0, False
-        try:
-            claim = with_one_timeout(self._claim(placeholder, flags))
-            if not (yield from api.best_effort(claim, False)):
-                return (yield from otherwise)
-            value = yield from then
-        except GeneratorExit:  # no further steps will be run
-            raise
-        except BaseException:
-            yield from self._withdraw(placeholder)
-            raise
-        if self._owns_claim and not (self.is_stored or self.is_superseded):
-            yield from self._withdraw(placeholder)
-        return value
-
-    def _claim(self, placeholder: bytes, flags: int) -> Procedure[bool]:
-        """Claim the key, so that any later invalidation makes `_store` fail. ``_version`` becomes
-        the version that the result must replace: that of a new placeholder, or of the entry that is
-        already there.
-
-        False if no tier can store a placeholder, or if the key keeps changing between two
-        requests."""
-        for _ in range(CLAIM_TRIES):
-            version = yield from self._put_claim(Mode.ADD, placeholder, flags)
-            if not version:
-                claim = self._claim_dead_entry if self.holds_lock else self._claim_entry
-                version = yield from claim(placeholder, flags)
-            if version == UNSTORED:
-                return False
-            if version:
-                self._version = version
-                if self._owns_claim or self.holds_lock:
-                    self.relies_on.append(self.encoded_key)
-                return True
-        return False
-
-    def _put_claim(
-        self, mode: Mode, placeholder: bytes, flags: int, expected: int = 0
-    ) -> Procedure[int]:
-        """Store the placeholder by ADD or CAS. Returns its version, 0 if the condition did not
-        hold, or UNSTORED if no tier took it."""
-        store = OnceStoreOp(
-            mode, (self.encoded_key,), (placeholder,), bytes((flags,)), CLAIM_S, expected
-        )
-        yield store
-        self._owns_claim = store.versions[0] not in (0, UNSTORED)
-        return store.versions[0]
-
-    def _claim_entry(self, placeholder: bytes, flags: int) -> Procedure[int]:
-        """The version of the key's existing entry, which then serves as the claim, even if the
-        entry reads as a miss; 0 if there is no entry. Only the manifest of an evicted result is
-        replaced, if it may expire during the computation: its node has given it a day."""
-        peek = PeekOp((self.encoded_key,), with_heads=True)
-        yield peek
-        may_expire = is_manifest(peek.heads[0], peek.flags[0]) and not _is_lasting(peek.ttls[0])
-        if may_expire and not (yield from self.api.exists(self._key)):
-            return (yield from self._claim_dead_entry(placeholder, flags))
-        return peek.versions[0]
-
-    def _claim_dead_entry(self, placeholder: bytes, flags: int) -> Procedure[int]:
-        """Claim a key whose entry has just read as a miss, such as a result with an
-        invalidated tag or an earlier placeholder. Returns a version as `_put_claim` does.
-
-        That entry could expire during a long computation and make our compare-and-set fail, so our
-        placeholder replaces it. A recent placeholder is shared instead: its caller may have lost
-        only the lock and still be computing, and would then finish before us. A lasting entry of a
-        local cache stays, too: it may be a sound result that missed because the disk was out."""
-        read = GetOp((self.encoded_key,), meta=True)
-        yield read
-        if (found := read.found(0)) is None:
-            return 0
-        may_be_sound = found.is_persistent and self.api.access.local is not None
-        if _is_lasting(found.ttl) and (may_be_sound or is_claim(found.data, found.flags)):
-            return found.version
-        return (yield from self._put_claim(Mode.CAS, placeholder, flags, found.version))
-
-    def _store(self, value: Any, metadata: Metadata, *, is_retry: bool) -> Procedure[bool]:
-        """Store the result by compare-and-set on the claimed version. A retry needs no special
-        care, because it cannot overwrite a newer value."""
-        data, flags = self.api.values.encode(value, self.encoded_key)
-        size_bytes = data.size_bytes if isinstance(data, Large) else len(data)
-        data, flags = yield from self.api.prepare(data, flags, metadata)
-        self._entry = size_bytes, flags
-        version = yield from self.api.store_encoded_once(
-            Mode.CAS, self.encoded_key, data, flags, self._ttl, self._version
-        )
-        self.is_superseded = version == 0
-        return bool(version)
-
-    def _withdraw(self, placeholder: bytes) -> Procedure[None]:
-        """Remove our placeholder when no result will replace it. Cluster errors are ignored, so
-        that they cannot hide the function's result or exception."""
-        with suppress(TierclusterError):  # the claim will expire
-            yield from with_one_timeout(self._delete(placeholder))
-
-    def _delete(self, placeholder: bytes) -> Procedure[None]:
-        """Delete the claimed entry if it is our placeholder. The delete names its version, so a
-        result that another caller has stored meanwhile stays."""
-        if not self._version:  # the claim was interrupted, but may have been stored
-            read = GetOp((self.encoded_key,), meta=True)
-            yield read
-            found = read.found(0)
-            if found is not None and found.data == placeholder:
-                self._version, self._owns_claim = found.version, True
-        if self._owns_claim:
-            yield self._removal(placeholder)
-
-    def _removal(self, placeholder: bytes) -> DeleteOp | OnceStoreOp:
-        return DeleteOp((self.encoded_key,), self._version)
 
 
 class Run:
@@ -620,113 +457,106 @@ class Run:
         return fuller
 
 
-class CallLoader(ClaimedLoader):
-    """Runs the function for one call, and stores the result if the key still describes what the
-    function has read. Otherwise later calls would get a result of other inputs."""
+class Parts(NamedTuple):
+    """What all calls of one function share."""
 
-    has_computed = is_unchanged = False
-    _run: Run
-    why_unstored = "it ran, but its result could not be stored; see the logger tiercluster"
-    stored: Stored | None = None
+    api: Api
+    function: Callable[..., Any]
+    caching: Caching
+    keys: FunctionKeys
+    catalog: Catalog
+    results: Results
 
-    def __init__(
-        self,
-        api: Api,
-        function: Callable[..., Any],
-        caching: Caching,
-        keys: FunctionKeys,
-        catalog: Catalog,
-        call: Call,
-        ttl_s: float | None,
-    ) -> None:
-        tags, records_cost = keys.tags(call.args, call.kwargs), caching.fresh.early > 0
-        super().__init__(api, call.key, function, ttl_s, tags, records_cost, caching.persist)
-        self._caching, self._keys, self.call, self.subject = caching, keys, call, keys.name
-        self._catalog = catalog
 
-    def value(self) -> Procedure[Any]:
+class CallLoader:
+    """The `Loader` for one call. It runs the function, and has the result stored if the key still
+    describes what the function has read. Otherwise later calls would get a result of other inputs.
+    """
+
+    def __init__(self, parts: Parts, call: Call, ttl_s: float | None) -> None:
+        self.api = parts.api
+        self.encoded_key = parts.api.space.encode_key(call.key)
+        self.call = call
+        self._parts = parts
+        self._ttl_s = ttl_s
+
+    def read(self) -> Procedure[Just | None]:
+        return self.api.cached(self.encoded_key)
+
+    def load(self, turn: Turn) -> Procedure[Outcome]:
+        has_moved = turn.hold is not None and (yield from self._follow_key())
+        if has_moved and (found := (yield from self.read())) is not None:
+            return Outcome(found.value, Fate.FOUND)
+        claim = Claim(self.api, self.call.key, is_exclusive=turn.is_exclusive)
+        compute = partial(self._compute, turn)
+        return (yield from self._parts.results.load(self.call, claim, turn, self._ttl_s, compute))
+
+    def can_prepare(self) -> Procedure[bool]:
+        return self._parts.results.can_prepare(self.call)
+
+    def _follow_key(self) -> Procedure[bool]:
         """After a wait for the lock, look at the files again: if its holder has written any, or has
-        imported a module, the result is under another key."""
-        if self.hold is not None and (self.call.looks_outside or self.call.awaited_modules):
-            with suppress(NoValidator):
-                call = self._keys.call(self.call.args, self.call.kwargs)
-                call = yield from _completed(self._keys, call)
-                call = yield from _with_imports(self._keys, self._catalog, call)
-                if call.key != self._key:
-                    self._move_to(call)
-                    if (found := (yield from self.api.cached(self.encoded_key))) is not None:
-                        self.is_superseded = True
-                        return found.value
-        return (yield from super().value())
+        imported a module, the result is under another key. True if so."""
+        keys, old = self._parts.keys, self.call
+        if not (old.looks_outside or old.awaited_modules):
+            return False
+        try:
+            call = yield from _completed(keys, keys.call(old.args, old.kwargs))
+            call = yield from _with_imports(keys, self._parts.catalog, call)
+        except NoValidator:
+            return False
+        if call.key == old.key:
+            return False
+        self.call = call
+        self.encoded_key = self.api.space.encode_key(call.key)
+        return True
 
-    def _computed(self) -> Procedure[Any]:
-        self.has_computed = True
+    def _compute(self, turn: Turn, metadata: Metadata | None) -> Procedure[Computed | Outcome]:
+        parts, call = self._parts, self.call
         # Another thread or task may have mutated an argument since the key was derived, especially
         # during a wait for the lock.
-        self.is_unchanged = self._keys.is_unchanged(call := self.call)
-        self._run = Run(self._keys, call)
-        return (yield Compute(partial(self._compute, *call.args, **call.kwargs), self._watching))
-
-    @contextmanager
-    def _watching(self) -> Iterator[None]:
-        with self._tracking_hold(), self._run.watching():
-            yield
-
-    def _allows(self, value: Any) -> bool:
-        """SerializationError for a coroutine, which the blocking client cannot await."""
-        if inspect.iscoroutine(value):
-            value.close()
-            raise SerializationError(f"{self.subject} returns a coroutine: use AsyncClient.cached")
-        if not self.is_unchanged:
-            self.why_unstored = "its inputs changed after its key was derived"
-        elif not self._caching.allows(value):
-            self.why_unstored = "unless= or cache_none= has left its result out"
-        else:
-            return True
-        return False
-
-    def _store_with_retries(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
+        is_unchanged = parts.keys.is_unchanged(call)
+        run = Run(parts.keys, call)
+        function = partial(parts.function, *call.args, **call.kwargs)
+        began = monotonic()
+        value = yield Compute(function, partial(_watching, turn, run))
+        cost_s = monotonic() - began
+        if metadata is None:
+            return Outcome(value, Fate.UNPREPARED)
+        if why := objection(parts, value, is_unchanged):
+            return Outcome(value, Fate.UNSTORED, why)
         try:
-            after = yield from self._after_run()
-            if after.key != self._key and not (yield from self._move_claim(after)):
-                return False
-            return (yield from self._store_result(value, metadata, cost_s))
+            after = yield from self._after(run)
         except TierclusterError as error:
-            self.why_unstored = str(error)  # the log has only the first error of a burst
-            raise
+            return parts.results.failed(value, error)
+        return Computed(value, after, metadata._replace(cost_s=cost_s))
 
-    def _after_run(self) -> Procedure[Call]:
+    def _after(self, run: Run) -> Procedure[Call]:
         try:
-            return (yield from self._run.after())
+            return (yield from run.after())
         except ImportedLate as late:
-            yield from self._run.note_imports(
-                self._catalog, [self.call], self.api.ttl_of(self._ttl)
-            )
-            return (yield from self._run.after_imports(late))
+            yield from run.note_imports(self._parts.catalog, [self.call], self._ttl_s)
+            return (yield from run.after_imports(late))
 
-    def _store_result(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
-        began_at = time.time()
-        if (yield from super()._store_with_retries(value, metadata, cost_s)):
-            self.stored = Stored(
-                self.call, *self._entry, metadata, self.api.ttl_of(self._ttl), began_at
-            )
-        return self.stored is not None
 
-    def _move_claim(self, after: Call) -> Procedure[bool]:
-        """The function has written files that are in its key. Its result goes under the key that
-        they give now, so that it hits for as long as they stay as it has left them.
+@contextmanager
+def _watching(turn: Turn, run: Run) -> Iterator[None]:
+    with turn.running(), run.watching():
+        yield
 
-        The new claim is made before the old one is checked, so no invalidation falls between."""
-        old = DeleteOp((self.encoded_key,), self._version)
-        self._move_to(after)
-        self._version, self._owns_claim = 0, False
-        is_claimed = yield from self._claim(claim_placeholder(os.urandom(TOKEN_BYTES)), ENVELOPE)
-        yield old
-        return is_claimed and old.found[0]
 
-    def _move_to(self, call: Call) -> None:
-        self.call, self._key = call, call.key
-        self.encoded_key = self.api.space.encode_key(call.key)
+def objection(parts: Parts, value: Any, is_unchanged: bool) -> str:
+    """Why a result is not to be stored; empty if it is. ``is_unchanged``: its key still described
+    the inputs when the function began. SerializationError for a coroutine, which the blocking
+    client cannot await."""
+    if inspect.iscoroutine(value):
+        value.close()
+        raise SerializationError(f"{parts.keys.name} returns a coroutine: use AsyncClient.cached")
+    if not is_unchanged:
+        return "its inputs changed after its key was derived"
+    if not parts.caching.allows(value):
+        return "unless= or cache_none= has left its result out"
+    return ""
 
 
 def _completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:
@@ -742,14 +572,3 @@ def _with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure
         return call
     noted = yield from catalog.imports(keys.default.imports_id([call]))
     return (yield from _completed(keys, keys.default.with_imports(call, noted)))
-
-
-def _is_lasting(ttl_s: float | None) -> bool:
-    """Whether an entry with so much time left can serve as a claim."""
-    return ttl_s is None or ttl_s > CLAIM_S / 2
-
-
-def _false() -> Procedure[bool]:
-    """A procedure that does nothing and returns False."""
-    yield from ()
-    return False

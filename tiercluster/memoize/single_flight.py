@@ -19,12 +19,14 @@ would take the lock one after another, and the last would wait for all the other
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from functools import partial
 from math import inf
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from xxhash import xxh3_128_digest
 
@@ -73,6 +75,102 @@ LAPSED = (
 _enclosing_holds: ContextVar[tuple[Hold, ...]] = ContextVar("enclosing holds", default=())
 
 
+class Fate(Enum):
+    """What has become of a value after a miss."""
+
+    FOUND = auto()  # another caller has stored one, so ours was not computed
+    STORED = auto()
+    SUPERSEDED = auto()  # not stored, only because its key has changed during the computation
+    UNPREPARED = auto()  # not stored, because the claim or the tokens of the tags were lacking
+    UNSTORED = auto()  # for any other reason
+
+
+class Outcome(NamedTuple):
+    """``why``: the reason for `Fate.UNSTORED`, if `explain` can give one."""
+
+    value: Any
+    fate: Fate
+    why: str = ""
+
+
+class Loader(Protocol):
+    """Reads and computes the value of one key, for `load_missing`."""
+
+    api: Api
+    encoded_key: bytes
+
+    def read(self) -> Procedure[Just | None]:
+        """The cached value, if there is one by now."""
+
+    def load(self, turn: Turn) -> Procedure[Outcome]:
+        """Compute the value, and try to cache it. A failing cluster only leaves it uncached."""
+
+    def can_prepare(self) -> Procedure[bool]:
+        """After `Fate.UNPREPARED`: whether the next caller would fare better."""
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """A caller's turn to compute a value, with or without the single-flight lock.
+
+    Attributes:
+        hold: Its latest attempt to get the lock, if any.
+        is_exclusive: It holds the lock, and a second read under the lock still missed.
+        relies_on: The encoded keys of the tokens and the claim without which the value cannot be
+            cached. A `RollingHold` keeps reading them, in case their node has not pinned them.
+    """
+
+    hold: Hold | None = None
+    is_exclusive: bool = False
+    relies_on: list[bytes] = field(default_factory=list)
+
+    def read_tokens(
+        self, api: Api, tags: Sequence[Key], given: Metadata
+    ) -> Procedure[Metadata | None]:
+        """``given`` with the tokens of the tags. None if that fails: the value cannot be cached."""
+        # The tokens are read before the value is computed. Otherwise:
+        # 1. We read the old price from the database.
+        # 2. Another client changes the price, and invalidates its tag.
+        # 3. We read the tag's new token, and store the old price with it, as valid.
+        metadata = (yield from api.best_effort(api.metadata(tags, given), None)) if tags else given
+        if metadata is not None:
+            self.relies_on.extend(api.tags.encode_keys(tag for tag, _ in metadata.tokens))
+        return metadata
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Record our lock in `_enclosing_holds` while the function runs. If the function asks for
+        the same key again, the inner call can then see that it would be waiting for itself."""
+        token = _enclosing_holds.set(
+            (*_enclosing_holds.get(), self.hold) if self.hold else _enclosing_holds.get()
+        )
+        try:
+            yield
+        finally:
+            with suppress(ValueError):  # an abandoned task is closed in another context
+                _enclosing_holds.reset(token)
+
+    def retrying(
+        self, api: Api, store: Callable[[bool], Procedure[bool]], cost_s: float
+    ) -> Procedure[bool]:
+        """Run ``store``, which is told whether this is a retry. If callers may be waiting for the
+        value, retry the write through a failover; otherwise each of them would recompute.
+
+        The retries last no longer than the computation took (``cost_s``), since recomputing would
+        then be quicker, and at most RETRY_TIMEOUT_S. A lock of fixed duration gets no retries."""
+        is_awaited = self.is_exclusive and isinstance(self.hold, RollingHold)
+        timeout_s = min(cost_s, RETRY_TIMEOUT_S) if is_awaited else 0.0
+        until = inf
+        while True:
+            try:
+                return (yield from store(until < inf))
+            except (Unavailable, DeadlineExceeded):
+                until = min(until, monotonic() + timeout_s)
+                if monotonic() + STORE_RETRY_S > until or api.is_closed:
+                    raise
+            yield Pause(STORE_RETRY_S)
+
+
 @dataclass(frozen=True, slots=True)
 class SingleFlightLock:
     """The ``lock`` argument of a call, after checking.
@@ -85,17 +183,15 @@ class SingleFlightLock:
     ttl_s: float
     longest_s: float
 
-    def hold(self, loader: Loader) -> Hold:
-        """Create the `Hold` for one attempt to lock the loader's key. Nothing is sent yet.
-
-        The hold is also saved in ``loader.hold``. The loader needs the hold to keep a recursive
-        call from waiting for its own lock, and to decide whether to retry a failed store."""
-        holds, name = loader.api.holds, lock_name(loader.api, loader.encoded_key)
+    def attempt(self, api: Api, encoded_key: bytes) -> tuple[Hold, Turn]:
+        """The `Hold` for one attempt to lock a key, and the turn with it. Nothing is sent yet."""
+        name = lock_name(api, encoded_key)
+        relies_on: list[bytes] = []
         if self.longest_s > self.ttl_s:
-            loader.hold = RollingHold(holds, name, self.longest_s, loader.relies_on)
+            hold: Hold = RollingHold(api.holds, name, self.longest_s, relies_on)
         else:
-            loader.hold = Hold(holds, name)
-        return loader.hold
+            hold = Hold(api.holds, name)
+        return hold, Turn(hold, relies_on=relies_on)
 
 
 RENEWED_LOCK = SingleFlightLock(SINGLE_FLIGHT_LOCK_S, MAX_SINGLE_FLIGHT_LOCK_S)
@@ -112,15 +208,12 @@ def get_or_set(
 ) -> Procedure[Any]:
     """Return the value of a key; on a miss, compute and store it. This implements
     `Client.get_or_set`. ValueError for an invalid ``lock``."""
-    encoded_key, flight_lock = api.space.encode_key(key), single_flight_lock(lock)
-    api.ttl_of(ttl)  # raises for an invalid TTL before the value is computed
-    checked_persist(persist)
-    tags, deadline = checked_tags(tags), first_read_deadline(api)
-    found = yield from api.cached(encoded_key)
-    if found is not None:
+    loader = ValueLoader(api, key, compute, ttl, checked_tags(tags), checked_persist(persist))
+    flight_lock = single_flight_lock(lock)
+    deadline = first_read_deadline(api)
+    if (found := (yield from loader.read())) is not None:
         return found.value
-    loader = Loader(api, key, compute, ttl, tags, persist=persist)
-    return (yield from load_missing(loader, flight_lock, deadline))
+    return (yield from load_missing(loader, flight_lock, deadline)).value
 
 
 def first_read_deadline(api: Api) -> float:
@@ -132,25 +225,8 @@ def first_read_deadline(api: Api) -> float:
     return api.end_of_call() if api.options.swallows else FOREVER
 
 
-class Loader:
-    """Computes one missing value and stores it. A cluster failure only leaves the value uncached.
-
-    Attributes:
-        is_stored: The value was cached.
-        is_superseded: The value was not cached, only because its key changed during the
-            computation. Only a `ClaimedLoader` detects this.
-        is_unprepared: The value was not cached, because what must precede the computation failed:
-            reading the tags' tokens, or claiming the key.
-        hold: The latest attempt to get the single-flight lock, if any.
-        holds_lock: We hold the single-flight lock, and a second read under it still missed.
-        subject: The name of the cached function, for the log.
-        relies_on: The encoded keys of the tokens and the claim without which the value cannot be
-            cached. A `RollingHold` keeps reading them, in case their node has not pinned them.
-    """
-
-    is_superseded = is_unprepared = holds_lock = False
-    hold: Hold | None = None
-    subject = ""
+class ValueLoader:
+    """The `Loader` of `get_or_set`. ``compute``: a function without arguments, or the value."""
 
     def __init__(
         self,
@@ -158,102 +234,54 @@ class Loader:
         key: Key,
         compute: Any,
         ttl: TTL | Default,
-        tags: Sequence[Key] = (),
-        records_cost: bool = False,
-        persist: bool | None = None,
+        tags: Sequence[Key],
+        persist: bool | None,
     ) -> None:
-        """``compute``: a function without arguments, or the value itself. ``records_cost``:
-        store the duration of the computation with the value, for early renewal."""
-        self.api, self.encoded_key, self.is_stored = api, api.space.encode_key(key), False
-        self._key, self._compute, self._ttl, self._tags = key, compute, ttl, tags
-        self._given = Metadata(keeps_cost=records_cost, is_optional=True, persist=persist)
-        self.relies_on: list[bytes] = []
+        self.api = api
+        self.encoded_key = api.space.encode_key(key)
+        self._key = key
+        self._compute = compute
+        self._ttl_s = api.ttl_of(ttl)
+        self._tags = tags
+        self._given = Metadata(keeps_cost=False, is_optional=True, persist=persist)
 
-    def value(self) -> Procedure[Any]:
-        """Compute the value, try to cache it, and return it whether or not that worked."""
-        # The tokens of the tags are read before the value is computed. Otherwise:
-        # 1. We read the old price from the database.
-        # 2. Another client changes the price, and invalidates its tag.
-        # 3. We read the tag's new token, and store the old price with it, as valid.
-        metadata = (yield from self._metadata()) if self._tags else self._given
-        self.is_unprepared = metadata is None
-        if metadata is not None:
-            self.relies_on += self.api.tags.encode_keys(tag for tag, _ in metadata.tokens)
+    def read(self) -> Procedure[Just | None]:
+        return self.api.cached(self.encoded_key)
+
+    def load(self, turn: Turn) -> Procedure[Outcome]:
+        metadata = yield from turn.read_tokens(self.api, self._tags, self._given)
         began = monotonic()
-        value = yield from self._computed()
+        value = self._compute
+        if callable(value):
+            value = yield Compute(value, turn.running)
+        if metadata is None:
+            return Outcome(value, Fate.UNPREPARED)
         cost_s = monotonic() - began
-        if metadata is not None and self._allows(value):
-            metadata = metadata._replace(cost_s=cost_s)
-            self.is_stored = yield from self.api.best_effort(
-                self._store_with_retries(value, metadata, cost_s), False, subject=self.subject
-            )
-        return value
-
-    def _computed(self) -> Procedure[Any]:
-        if not callable(self._compute):
-            return self._compute
-        return (yield Compute(self._compute, self._tracking_hold))
-
-    def _allows(self, value: Any) -> bool:
-        """Whether this value is to be cached."""
-        return True
+        store = partial(self._store, value, metadata._replace(cost_s=cost_s))
+        is_stored = yield from self.api.best_effort(turn.retrying(self.api, store, cost_s), False)
+        return Outcome(value, Fate.STORED if is_stored else Fate.UNSTORED)
 
     def can_prepare(self) -> Procedure[bool]:
-        """Repeat the preparation that failed (see ``is_unprepared``), to find out whether it would
-        succeed for the next caller."""
-        return not self._tags or (yield from self._metadata()) is not None
+        return (yield from Turn().read_tokens(self.api, self._tags, self._given)) is not None
 
-    @contextmanager
-    def _tracking_hold(self) -> Iterator[None]:
-        """Record our lock in `_enclosing_holds` while the function runs. If the function asks for
-        the same key again, the inner call can then see that it would be waiting for itself."""
-        token = _enclosing_holds.set(
-            (*_enclosing_holds.get(), self.hold) if self.hold else _enclosing_holds.get()
-        )
-        try:
-            yield
-        finally:
-            with suppress(ValueError):  # an abandoned task is closed in another context
-                _enclosing_holds.reset(token)
-
-    def _store_with_retries(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
-        """Store the value. If callers may be waiting for it, retry the write through a failover;
-        otherwise each of them would recompute.
-
-        The retries last no longer than the computation took (``cost_s``), since recomputing would
-        then be quicker, and at most RETRY_TIMEOUT_S. A lock of fixed duration gets no retries."""
-        is_awaited = self.holds_lock and isinstance(self.hold, RollingHold)
-        timeout_s, until = min(cost_s, RETRY_TIMEOUT_S) if is_awaited else 0.0, inf
-        while True:
-            try:
-                return (yield from self._store(value, metadata, is_retry=until < inf))
-            except (Unavailable, DeadlineExceeded):
-                until = min(until, monotonic() + timeout_s)
-                if monotonic() + STORE_RETRY_S > until or self.api.is_closed:
-                    raise
-            yield Pause(STORE_RETRY_S)
-
-    def _store(self, value: Any, metadata: Metadata, *, is_retry: bool) -> Procedure[bool]:
+    def _store(self, value: Any, metadata: Metadata, is_retry: bool) -> Procedure[bool]:
         """Try once to store the value; True if the key now has one. A retry does not overwrite an
         existing value, which is either our earlier write or a newer one."""
         if is_retry and (yield from self.api.exists(self._key)):
             return True
-        return (yield from self.api.put(self._key, value, self._ttl, metadata, is_fill=True))
-
-    def _metadata(self) -> Procedure[Metadata | None]:
-        """Fetch the current tokens of the tags. None if that fails: the value cannot be cached."""
-        metadata = self.api.metadata(self._tags, self._given)
-        return (yield from self.api.best_effort(metadata, None))
+        return (yield from self.api.put(self._key, value, self._ttl_s, metadata, is_fill=True))
 
 
-def load_missing(loader: Loader, lock: SingleFlightLock | None, deadline: float) -> Procedure[Any]:
+def load_missing(
+    loader: Loader, lock: SingleFlightLock | None, deadline: float
+) -> Procedure[Outcome]:
     """Compute and store a value after a miss, with single flight if there is a ``lock``.
 
     ``deadline`` comes from `first_read_deadline`; once it has passed, the lock is skipped. A caller
     waits for others until that deadline plus the longest time that the lock may be held."""
     if lock is not None and monotonic() < deadline:
-        return (yield from SingleFlight(loader, lock, deadline + lock.longest_s).value())
-    return (yield from loader.value())
+        return SingleFlight(loader, lock, deadline + lock.longest_s).load()
+    return loader.load(Turn())
 
 
 def lock_name(api: Api, encoded_key: bytes) -> bytes:
@@ -280,19 +308,22 @@ class SingleFlight:
         self._lock_version = 0  # at the last poll; 0: the lock was free
         self._retry_until = -inf  # see `_tolerating_outage`; inf while the cluster answers
 
-    def value(self) -> Procedure[Any]:
-        """Return the value, whoever computes it: try the lock whenever it looks free, and poll in
+    def load(self) -> Procedure[Outcome]:
+        """Get the value, whoever computes it: try the lock whenever it looks free, and poll in
         between."""
         pause = PAUSE_S
+        turn = Turn()
         while monotonic() < self._wait_until:
-            found = None if self._lock_version else (yield from self._try_under_lock())
-            if found is None and (left := self._wait_until - monotonic()) > 0:
+            if not self._lock_version:
+                hold, turn = self._lock.attempt(self._api, self._encoded_key)
+                if (outcome := (yield from self._try_under_lock(hold, turn))) is not None:
+                    return outcome
+            if (left := self._wait_until - monotonic()) > 0:
                 yield Pause(min(pause, left))
                 pause = min(pause * 1.5, MAX_PAUSE_S)
-                found = yield from self._tolerating_outage(self._poll())
-            if found is not None:
-                return found.value
-        return (yield from self._loader.value())
+                if (found := (yield from self._tolerating_outage(self._poll()))) is not None:
+                    return Outcome(found.value, Fate.FOUND)
+        return (yield from self._loader.load(turn))
 
     def _tolerating_outage(self, procedure: Procedure[T]) -> Procedure[T | None]:
         """Run one step of the wait, and return None if the cluster fails.
@@ -320,7 +351,7 @@ class SingleFlight:
 
         The wait ends if the holder has left a failure marker. It also ends if the holder is a
         function that has called us, directly or not, because waiting for it would be a deadlock."""
-        if (found := (yield from self._api.cached(self._encoded_key))) is not None:
+        if (found := (yield from self._loader.read())) is not None:
             return found
         api, encoded_key = self._api, self._encoded_key
         peek = PeekOp(
@@ -339,49 +370,47 @@ class SingleFlight:
             self._wait_until = -inf
         return None
 
-    def _try_under_lock(self) -> Procedure[Just | None]:
+    def _try_under_lock(self, hold: Hold, turn: Turn) -> Procedure[Outcome | None]:
         """Ask for the lock once, and load the value if it is granted. None means to go on waiting:
         the lock was not granted, or expired before the computation began."""
-        hold = self._lock.hold(self._loader)
         try:
             is_ours = yield from self._tolerating_outage(hold.acquire(self._lock.ttl_s))
-            return (yield from self._load_under(hold)) if is_ours else None
+            return (yield from self._load_under(hold, turn)) if is_ours else None
         finally:
             hold.give_up()
 
-    def _load_under(self, hold: Hold) -> Procedure[Just | None]:
+    def _load_under(self, hold: Hold, turn: Turn) -> Procedure[Outcome | None]:
         """Read the key again and, if it is still missing, compute the value. Then release the lock,
         with a failure marker if the function raised or its value is not cacheable.
 
         Without the second read, a value that the previous holder stored after our miss would be
         computed again. None if the lock expired during that read."""
         try:
-            found = yield from self._api.cached(self._encoded_key)
+            found = yield from self._loader.read()
             if found is not None or monotonic() >= hold.ends:
                 yield from self._release(hold)
-                return found
-            self._loader.holds_lock = True
-            value = yield from self._loader.value()
-            is_cacheable = yield from self._is_cacheable()
+                return None if found is None else Outcome(found.value, Fate.FOUND)
+            turn = replace(turn, is_exclusive=True)
+            outcome = yield from self._loader.load(turn)
+            is_cacheable = yield from self._is_cacheable(outcome.fate)
         except GeneratorExit:  # no further steps will be run
             raise
         except BaseException as error:
-            has_failed = isinstance(error, Exception) and self._loader.holds_lock
+            has_failed = isinstance(error, Exception) and turn.is_exclusive
             yield from self._release(hold, has_failed=has_failed)
             raise
         yield from self._release(hold, has_failed=not is_cacheable)
-        return Just(value)
+        return outcome
 
-    def _is_cacheable(self) -> Procedure[bool]:
+    def _is_cacheable(self, fate: Fate) -> Procedure[bool]:
         """Whether the value was cached, or the next holder's value would be. If not, the waiting
         callers gain nothing from the lock, and are told so by a failure marker.
 
         A failover at the start of a long function leaves this value uncached, but is probably over
         by now. Then only one of the waiting callers should compute next, not all of them."""
-        loader = self._loader
-        if loader.is_unprepared:
-            return (yield from loader.can_prepare())
-        return loader.is_stored or loader.is_superseded
+        if fate is Fate.UNPREPARED:
+            return (yield from self._loader.can_prepare())
+        return fate is not Fate.UNSTORED
 
     def _release(self, hold: Hold, *, has_failed: bool = False) -> Procedure[None]:
         """Release the lock, after leaving a failure marker if ``has_failed``. Log a warning if a

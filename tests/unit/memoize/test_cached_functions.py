@@ -17,7 +17,8 @@ from tiercluster.cluster.protocol.messages import Store
 from tiercluster.cluster.session.operations import GetOp, LockOp, OnceStoreOp, StoreOp
 from tiercluster.cluster.session.steps import Compute
 from tiercluster.errors import SerializationError, Unavailable
-from tiercluster.memoize.cached_calls import CLAIM_S, CachedCalls, Caching, Freshness
+from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
+from tiercluster.memoize.claims import CLAIM_S
 from tiercluster.memoize.function_keys import FunctionKeys
 from tiercluster.memoize.single_flight import SINGLE_FLIGHT_LOCK_S, get_or_set
 from tiercluster.values.keys import encode_key

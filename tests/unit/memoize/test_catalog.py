@@ -23,7 +23,7 @@ from tiercluster import AsyncClient, Client, cached_off
 from tiercluster.client import background
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.session import steps
-from tiercluster.memoize import catalog, hits, reports, single_flight
+from tiercluster.memoize import cached_calls, catalog, hits, reports
 from tiercluster.node.workers import functions_page
 from tiercluster.values.keys import CATALOG, Space
 from tiercluster.values.limits import MAX_VALUE_BYTES
@@ -145,7 +145,7 @@ def test_hits_and_time_saved_add_up_over_clients(
         return [(one.hits, one.saved_s) for one in cache.functions()]
 
     monkeypatch.setattr(hits, "MAX_PRICED", 2)
-    monkeypatch.setattr(single_flight, "monotonic", itertools.count(0.0, 0.5).__next__)
+    monkeypatch.setattr(cached_calls, "monotonic", itertools.count(0.0, 0.5).__next__)
     list(map(cache.cached(same), [1, 2, 3] * 2))
     assert figures() == [(3, 1.5)]
     with Client(served.address, namespace=cache.namespace, timeout=30) as closed:

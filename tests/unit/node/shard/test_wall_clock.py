@@ -42,7 +42,7 @@ WALL_CLOCK = {
     "client/local/node.py",
     "common/file_stamps.py",
     "memoize/records.py",
-    "memoize/cached_calls.py",
+    "memoize/results.py",
 }
 
 

@@ -11,10 +11,9 @@ from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, make, three, 
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Retire
 from tiercluster.cluster.session.operations import PeekOp
-from tiercluster.cluster.session.steps import Compute, Procedure
 from tiercluster.large.parts import ID_BYTES, Manifest
 from tiercluster.memoize import catalog
-from tiercluster.memoize.cached_calls import CLAIM_S, ClaimedLoader
+from tiercluster.memoize.claims import CLAIM_S, Claim
 from tiercluster.memoize.records import Record
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.ledger import orphans
@@ -65,18 +64,10 @@ def lose_all(nodes: Nodes) -> None:
 
 def load(nodes: Nodes, meanwhile: Callable[[], object]) -> bool:
     """Whether the result of a function for "k" is stored."""
-    loader = ClaimedLoader(nodes.api, "k", lambda: None, None)
-
-    def loading() -> Procedure[None]:
-        steps, answer = loader.value(), None
-        try:
-            while step := steps.send(answer):
-                answer = (meanwhile(), SMALL)[1] if isinstance(step, Compute) else (yield step)
-        except StopIteration:
-            return
-
-    nodes.run(loading())
-    return loader.is_stored
+    claim = Claim(nodes.api, "k")
+    assert nodes.run(claim.take())
+    meanwhile()
+    return bool(nodes.run(claim.store(*nodes.api.values.encode(SMALL), None)))
 
 
 def test_evicted_results_leave_the_listing_and_the_ledger(make: Make) -> None:

@@ -1,0 +1,137 @@
+"""Storing one result of a cached function, whether a call or a batch computes it.
+
+    claim the key --> read the tags' tokens --> compute --> store --> tell the catalog
+                                                              '--not stored--> withdraw the claim
+
+A failure of the cluster, at any of these steps, only leaves the result uncached.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from tiercluster.calls.api import NOT_CACHED, Api
+from tiercluster.cluster.session.steps import Procedure
+from tiercluster.errors import TierclusterError
+from tiercluster.values.serialization import Large, Metadata
+
+from .claims import Claim
+from .default_keys import Call
+from .explanations import Explainer, Stored, preview
+from .function_keys import FunctionKeys
+from .single_flight import Fate, Outcome, Turn
+
+SEE_THE_LOG: Final = "it ran, but its result could not be stored; see the logger tiercluster"
+
+
+class Computed(NamedTuple):
+    """A result that may be stored. ``call``: with the inputs as the function has left them."""
+
+    value: Any
+    call: Call
+    metadata: Metadata
+
+
+# Runs the function, or waits for the batch. It gets the metadata with the tokens of the tags, or
+# None if the result cannot be stored. It returns an `Outcome` for a result that is not to be.
+Computation = Callable[[Metadata | None], Procedure[Computed | Outcome]]
+
+
+class Results:
+    """Stores the results of one function. ``given``: the metadata that they have in common.
+    ``hashed``: as for `preview`; None if the arguments are not to be shown."""
+
+    def __init__(
+        self,
+        api: Api,
+        keys: FunctionKeys,
+        explainer: Explainer,
+        given: Metadata,
+        hashed: tuple[type, ...] | None,
+    ) -> None:
+        self._api = api
+        self._keys = keys
+        self._explainer = explainer
+        self._given = given
+        self._hashed = hashed
+
+    def load(
+        self, call: Call, claim: Claim, turn: Turn, ttl_s: float | None, compute: Computation
+    ) -> Procedure[Outcome]:
+        """Take the claim, compute the result, and store it if the claim is intact."""
+        # This comes first, because the function may change its arguments.
+        arguments = "" if self._hashed is None else preview(call, self._hashed)
+        try:
+            result = yield from compute((yield from self._prepare(call, claim, turn)))
+            if isinstance(result, Computed):
+                result = yield from self._try_to_store(result, claim, turn, ttl_s, arguments)
+        except GeneratorExit:  # no further steps will be run
+            raise
+        except BaseException:
+            yield from claim.withdraw()
+            raise
+        yield from claim.withdraw()
+        if result.fate in (Fate.UNPREPARED, Fate.UNSTORED):
+            self._explainer.note_unstored(call, result.why or SEE_THE_LOG)
+        return result
+
+    def can_prepare(self, call: Call) -> Procedure[bool]:
+        """Whether the key can be claimed, and the tags read, now."""
+        claim = Claim(self._api, call.key)  # an exclusive one would replace a newer result
+        try:
+            metadata = yield from self._prepare(call, claim, Turn())
+        except GeneratorExit:  # no further steps will be run
+            raise
+        except BaseException:
+            yield from claim.withdraw()
+            raise
+        yield from claim.withdraw()
+        return metadata is not None
+
+    def _prepare(self, call: Call, claim: Claim, turn: Turn) -> Procedure[Metadata | None]:
+        tags = self._keys.tags(call.args, call.kwargs)
+        if not (yield from claim.take()):
+            return None
+        if claim.is_own or turn.is_exclusive:
+            turn.relies_on.append(claim.encoded_key)
+        return (yield from turn.read_tokens(self._api, tags, self._given))
+
+    def _try_to_store(
+        self, result: Computed, claim: Claim, turn: Turn, ttl_s: float | None, arguments: str
+    ) -> Procedure[Outcome]:
+        try:
+            fate = yield from self._store(result, claim, turn, ttl_s, arguments)
+        except TierclusterError as error:
+            return self.failed(result.value, error)
+        return Outcome(result.value, fate)
+
+    def failed(self, value: Any, error: TierclusterError) -> Outcome:
+        """Report the error that keeps a result from being stored."""
+        self._api.swallowed.note(error, NOT_CACHED, self._keys.name)
+        return Outcome(value, Fate.UNSTORED, str(error))  # the log has only the first of a burst
+
+    def _store(
+        self, result: Computed, claim: Claim, turn: Turn, ttl_s: float | None, arguments: str
+    ) -> Procedure[Fate]:
+        api = self._api
+        value, call, metadata = result
+        # If the function has written files that are in its key, the result goes under the key that
+        # they give now. So it hits for as long as they stay as the function has left them.
+        if call.key != claim.key and not (yield from claim.move_to(call.key)):
+            return Fate.UNSTORED
+        began_at = time.time()
+        data, flags = api.values.encode(value, claim.encoded_key)
+        size_bytes = data.size_bytes if isinstance(data, Large) else len(data)
+        data, flags = api.entry(data, flags, metadata)
+
+        def store(_: bool) -> Procedure[bool]:
+            yield from api.persist_tokens(flags, metadata)
+            return (yield from claim.store(data, flags, ttl_s))
+
+        if not (yield from turn.retrying(api, store, metadata.cost_s)):
+            return Fate.SUPERSEDED
+        stored = Stored(call, size_bytes, flags, metadata, ttl_s, began_at)
+        yield from self._explainer.record(stored, arguments)
+        return Fate.STORED
