@@ -707,9 +707,10 @@ class Client(Handle[Pool]):
         """Return a decorator for a function of a list, which caches the result of each item.
 
         The function's first argument (after ``self``) is a list of items. It returns a list, a
-        tuple, a numpy array or a tensor, with one element or row for each. A call passes it only
-        the items that are missing, each once, and returns the results of all in their order. Each
-        batch is stored when it is done, so an interrupted call keeps its finished batches.
+        tuple, an array, a tensor, a table or a sparse matrix, with one element or row for each. A
+        call passes it only the items that are missing, each once, and returns the results of all in
+        their order. Each batch is stored when it is done, so an interrupted call keeps its finished
+        batches.
 
         Args:
             function: The function to cache, when there are no parentheses.
@@ -717,11 +718,14 @@ class Client(Handle[Pool]):
             progress: Whether to show a progress bar while items are computed. It needs ``tqdm``.
             **options: Those of `cached`, except ``lock``, ``jitter``, ``stale`` and ``early``.
                 They apply to each item: in ``key`` and ``tags``, the name of the list stands for
-                one item.
+                one item. Two more take lists of names: ``split``, of the arguments that have one
+                row for each item, and ``shared``, of those that every item needs whole. If another
+                argument is as long as the items, the call runs whole and is not cached.
 
         Raises:
             TypeError: An unknown option; in a call, items or a result of another type.
-            ValueError: In a call, a result whose length differs from the number of items.
+            ValueError: In a call, a result or a split argument whose length differs from the
+                number of items.
         """
         caching = batch_caching(function, batch_size, progress, options)
 

@@ -3,20 +3,21 @@
     derive each item's key --> read all in bulk --> split the missing ones into batches; for each:
         claim the keys --> call the function once --> store each row if its claim is intact
 
+A call that cannot be split safely runs whole, and neither reads nor stores anything.
 Each item is stored like the result of a cached call, and `Lockstep` merges their requests.
 See docs/decisions/0067-batches.md.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
+from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
@@ -28,54 +29,34 @@ from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, Metadata
 
 from . import rows, switches
-from .arguments import signature_of
-from .cached_calls import CachedCalls, Caching, Freshness, Run, objection
+from .batch_arguments import BatchParameters, Given
+from .bytecode import analyze
+from .cached_calls import Batching, CachedCalls, Caching, Freshness, Run, objection
+from .caveats import Caveat
 from .claims import Claim
-from .default_keys import MAX_WARNINGS, Call
+from .default_keys import Call
 from .files import note_inputs
 from .hits import Hits
 from .models import torch_mode
+from .origins import innermost
 from .outside import NoValidator
 from .reports import Explanation
 from .results import Computed
-from .rows import Row
+from .rows import Row, Unsplittable
 from .single_flight import Fate, Outcome, Turn
 
 MAX_BATCH_SIZE: Final = 10_000
 FIRST_READ: Final = 32  # items that are read within one timeout, while their sizes are unknown
 MAX_READ: Final = 1024
 QUICK_SHARE: Final = 0.1  # of the timeout; after a quicker read, the next has twice the items
-MIN_PARALLEL: Final = 4  # items; with fewer, another argument often has their length by chance
 
-_log = logging.getLogger("tiercluster")
 _OPTIONS = (
     *("ttl", "key", "ignore", "hash_by", "depends_on", "untracked", "version", "serializer"),
-    *("previews", "cache_none", "unless", "tags", "persist"),
+    *("previews", "cache_none", "unless", "tags", "persist", "split", "shared"),
 )
-_Arguments = tuple[tuple[Any, ...], dict[str, Any]]
-
-
-class _Given(NamedTuple):
-    """The arguments of one call. ``slot``: the position or the keyword of its ``items``."""
-
-    args: tuple[Any, ...]
-    kwargs: dict[str, Any]
-    slot: int | str
-    items: list[Any]
-
-    def with_items(self, items: Any) -> _Arguments:
-        if isinstance(self.slot, str):
-            return self.args, {**self.kwargs, self.slot: items}
-        return (*self.args[: self.slot], items, *self.args[self.slot + 1 :]), self.kwargs
-
-    def has_parallel_list(self) -> bool:
-        """Whether another argument seems to hold one element for each item."""
-        (args, kwargs), count = self.with_items(None), len(self.items)
-        return count >= MIN_PARALLEL and count in map(rows.length, (*args, *kwargs.values()))
-
-    def applied_to(self, function: Callable[..., Any]) -> Callable[[], Any]:
-        args, kwargs = self.with_items(list(self.items))  # the function may change its list
-        return partial(function, *args, **kwargs)
+# The names by which code gets numbers that no seed determines.
+_CHANCE = frozenset(("urandom", "uuid4", "secrets", "SystemRandom"))
+_WHOLE = "so the call ran whole and without the cache"
 
 
 class _Done(NamedTuple):
@@ -98,7 +79,18 @@ def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str
     if progress and not find_spec("tqdm"):
         raise ValueError("progress=True needs tqdm: pip install tqdm")
     plain = Caching(DEFAULT, None, True, None, Freshness(), (), None)
-    return replace(plain, batching=(batch_size, progress), **options)
+    batching = Batching(batch_size, progress, _names(options, "split"), _names(options, "shared"))
+    if both := set(batching.split) & set(batching.shared):
+        raise ValueError(f"{min(both)!r} cannot be both split and shared")
+    others = {name: one for name, one in options.items() if name not in Batching._fields}
+    return replace(plain, batching=batching, **others)
+
+
+def _names(options: Mapping[str, Any], option: str) -> tuple[str, ...]:
+    names = options.get(option, ())
+    if not isinstance(names, list | tuple | set) or any(type(one) is not str for one in names):
+        raise TypeError(f"{option} must be a list of names, not {names!r}")
+    return tuple(names)
 
 
 def calls_of(api: Api, function: Callable[..., Any], caching: Caching, hits: Hits) -> CachedCalls:
@@ -114,29 +106,27 @@ class BatchedCalls(CachedCalls):
     ) -> None:
         super().__init__(api, function, caching, hits)
         assert caching.batching is not None
-        self._batch_size, self._shows_progress = caching.batching
-        names = list(signature_of(function, follow_wrapped=True).parameters)
-        self._position = int(names[:1] in (["self"], ["cls"]))
-        if len(names) <= self._position:
-            raise TypeError(f"{self._keys.name} must take a list of items as its first argument")
-        self._name, outside = names[self._position], self.tracking.outside
-        if self._name in self.tracking.ignored or (outside and self._name in outside.arguments):
+        self._batch_size, self._shows_progress, split, shared = caching.batching
+        self._parameters = BatchParameters(function, self._keys.name, split, shared)
+        self._name = self._parameters.name
+        probed = self.tracking.outside.arguments if self.tracking.outside else set()
+        if unusable := probed.intersection(split) | {self._name} & {*probed, *caching.ignore}:
             raise ValueError(
-                f"ignore= and depends_on= cannot use {self._name!r}, the list of items; "
+                f"ignore= and depends_on= cannot use {min(unusable)!r}, which holds the items; "
                 "say what identifies an item with hash_by="
             )
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
-        return self._results(self._given(args, kwargs), switches.mode())
+        return self._results(self._parameters.given(args, kwargs), switches.mode())
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
-        given = self._given(args, kwargs)
-        yield from self.invalidate(*given.with_items(given.items))
+        given = self._parameters.given(args, kwargs)
+        yield from self.invalidate(*given.whole())
         mode = switches.OFF if switches.mode() == switches.OFF else switches.REFRESH
         return (yield from self._results(given, mode))
 
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
-        given, was_there = self._given(args, kwargs), False
+        given, was_there = self._parameters.given(args, kwargs), False
         if self._keys.default is None:
             for call in self._calls(given, self._shared(given), torch_mode()):
                 was_there |= yield from self._delete(call.key)
@@ -145,16 +135,18 @@ class BatchedCalls(CachedCalls):
         return was_there
 
     def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
-        given = self._given(args, kwargs)
+        given = self._parameters.given(args, kwargs)
         if len(given.items) != 1:
             raise ValueError("each item has a key of its own: pass key_for() a list of one")
         return self._calls(given, self._shared(given), torch_mode())[0].key
 
     def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
         """Count the items that would miss, and explain the first of them."""
-        given = self._given(args, kwargs)
+        given = self._parameters.given(args, kwargs)
         if (mode := switches.mode()) != switches.ON:
             return self._explainer.said("bypassed", f"caching is switched to {mode}")
+        if names := self._parameters.doubtful(given):
+            return self._explainer.said("bypassed", f"{names[0]} is in neither split= nor shared=")
         try:
             calls = yield from self._derived(given, shared := self._shared(given))
         except NoValidator as error:
@@ -167,59 +159,59 @@ class BatchedCalls(CachedCalls):
         if (
             yield from self._import_noted(shared, [calls[at] for at in missing[: self._batch_size]])
         ):
-            return (yield from self.explain(*given.with_items(given.items)))
+            return (yield from self.explain(*given.whole()))
         first = yield from self._explainer.miss(calls[missing[0]])
         count = f"{len(missing)} of {len(calls)} items miss, the first at index {missing[0]}"
         return replace(first, detail=f"{first.detail}; {count}" if first.detail else count)
 
     # --- keys -----------------------------------------------------------------------------------
 
-    def _given(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Given:
-        is_positional = len(args) > self._position
-        items: Any = args[self._position] if is_positional else kwargs.get(self._name)
-        # Iterating over these would give characters, keys or column names.
-        is_misleading = isinstance(items, str | bytes | Mapping) or hasattr(type(items), "columns")
-        if is_misleading or not isinstance(items, Iterable):
-            raise TypeError(
-                f"{self._keys.name} takes a list of items as {self._name!r}, "
-                f"not a {type(items).__name__}"
-            )
-        return _Given(args, kwargs, self._position if is_positional else self._name, list(items))
-
-    def _shared(self, given: _Given) -> Call:
+    def _shared(self, given: Given) -> Call:
         """The call without any items. It has no key if the items have custom ones."""
-        default, arguments = self._keys.default, given.with_items([])
+        default, arguments = self._keys.default, given.shared()
         return Call(*arguments) if default is None else default.call(*arguments)
 
-    def _calls(self, given: _Given, shared: Call, mode: object) -> list[Call]:
+    def _calls(self, given: Given, shared: Call, mode: object) -> list[Call]:
         """A call for each item, which stands in the place of the list. This reads files.
         ``mode``: the `torch_mode` of the caller's thread, which may not be this one."""
         if (default := self._keys.default) is None:
-            return [self._keys.call(*given.with_items(one)) for one in given.items]
-        calls = [Call(*given.with_items(one)) for one in given.items]
-        default.complete_items(shared, self._name, zip(calls, given.items, strict=True), mode)
+            return [self._keys.call(*one) for one in given.each()]
+        calls = [Call(*one) for one in given.each()]
+        items = given.identities(self.tracking.ignored)
+        default.complete_items(shared, self._name, zip(calls, items, strict=True), mode)
         return calls
 
-    def _derived(self, given: _Given, shared: Call) -> Procedure[list[Call]]:
+    def _derived(self, given: Given, shared: Call) -> Procedure[list[Call]]:
         """`_calls`, without blocking an event loop."""
         derive = partial(self._calls, given, shared, torch_mode())
         calls: list[Call] = (yield FileWork(derive)) if self._keys.default else derive()
         return calls
 
-    def _groups(self, given: _Given) -> list[str]:
+    def _groups(self, given: Given) -> list[str]:
         """The group of each item's key; none if the keys are custom ones."""
         if (default := self._keys.default) is None:
             return []
-        shared = default.group(*given.with_items([]))
-        return [default.item_group(shared, self._name, one) for one in given.items]
+        shared = default.group(*given.shared())
+        items = given.identities(self.tracking.ignored)
+        return [default.item_group(shared, self._name, one) for one in items]
 
     # --- a call ---------------------------------------------------------------------------------
 
-    def _results(self, given: _Given, mode: str) -> Procedure[Any]:
-        if not given.items:  # only the function knows the type of its empty result
-            return (yield Compute(given.applied_to(self._function)))
-        if given.has_parallel_list():
-            _warn_of_parallel_list(self._keys.name, self._name)
+    def _results(self, given: Given, mode: str) -> Procedure[Any]:
+        """Run the call item by item if that gives what the function would return, or else whole."""
+        if names := self._parameters.doubtful(given):
+            self.caveats.add(*map(_doubt_about, names))
+        elif given.items:  # otherwise only the function knows the type of its empty result
+            try:
+                return (yield from self._by_item(given, mode))
+            except Unsplittable as error:
+                remedy = "An item's result must not depend on the other items"
+                self.caveats.add(Caveat(f"{error}, {_WHOLE}", remedy=remedy))
+                if error.result is not None and rows.count_of(error.result) == len(given.items):
+                    return error.result  # its one batch was the whole call
+        return (yield Compute(given.applied_to(self._function)))
+
+    def _by_item(self, given: Given, mode: str) -> Procedure[Any]:
         calls: list[Call] = []
         if mode != switches.OFF:
             shared = self._shared(given)
@@ -227,7 +219,10 @@ class BatchedCalls(CachedCalls):
             for call in (shared, *calls):
                 note_inputs(call.files, call.absent)
         keys: Sequence[Any] = [call.key for call in calls] or range(len(given.items))
-        items, found = dict(zip(keys, given.items, strict=True)), dict[Any, Row]()
+        items = {key: at for at, key in enumerate(keys)}
+        if len(items) < len(keys):
+            self.caveats.add(*self._of_repeated_items(calls[0]))
+        found = dict[Any, Row]()
         if calls and mode == switches.ON:
             found = yield from self._read(list(items))
             if len(found) < len(items):
@@ -236,11 +231,27 @@ class BatchedCalls(CachedCalls):
         with self._progress(len(items), len(found)) as count:
             for at in range(0, len(missing), self._batch_size):
                 some = missing[at : at + self._batch_size]
-                batch = given._replace(items=[items[key] for key in some])
+                batch = given.at([items[key] for key in some])
                 load = self._rows(batch, some, mode if calls else switches.OFF, len(missing))
                 found.update(zip(some, (yield from load), strict=True))
                 count(len(some))
-        return rows.join(list(_in_order(found, keys)), self._keys.name)
+        return rows.join(list(_in_order(found, keys)))
+
+    def _of_repeated_items(self, call: Call) -> Iterator[Caveat]:
+        """Whoever repeats a prompt for a function that draws by chance wants several samples."""
+        functions = (one for reach in call.reaches for one in reach.functions)
+        for name in sorted(_CHANCE.intersection(name for one in functions for name in _words(one))):
+            if not self.tracking.leaves_out(name):
+                what = "gives equal items one result, although it uses {}"
+                yield Caveat(what, name, "For several samples, pair each item with a number", name)
+
+    def _split(self, result: Any, batch: Given) -> list[Row]:
+        beside = [one.value for one in batch.columns]
+        found = rows.split(result, batch.items, beside, self._keys.name)
+        may_count = len(found) > 1 and "enumerate" in _words(innermost(self._function))
+        if may_count and rows.has_positions(found, batch.items):
+            raise Unsplittable("returns the position of each item in its batch", result)
+        return found
 
     def _read(self, keys: list[Key]) -> Procedure[dict[Key, Row]]:
         api, found, at, count = self._api, dict[Key, Any](), 0, FIRST_READ
@@ -256,9 +267,7 @@ class BatchedCalls(CachedCalls):
             self._hits.note(self._catalog.start, *found)
         return found
 
-    def _rows(
-        self, batch: _Given, missed: list[Key], mode: str, total: int
-    ) -> Procedure[list[Row]]:
+    def _rows(self, batch: Given, missed: list[Key], mode: str, total: int) -> Procedure[list[Row]]:
         """The rows of one batch, out of ``total`` items that the call is missing. The keys are
         derived anew, as earlier batches may have taken hours."""
         calls = None
@@ -267,7 +276,7 @@ class BatchedCalls(CachedCalls):
             calls = yield from self._if_checkable(self._derived(batch, shared))
         if calls is None:
             result = yield Compute(batch.applied_to(self._function))
-            return rows.split(result, len(batch.items), self._keys.name)
+            return self._split(result, batch)
         if (yield from self._import_noted(shared, calls)):
             return (yield from self._rows(batch, missed, mode, total))
         keys, found = [call.key for call in calls], dict[Key, Row]()
@@ -276,7 +285,7 @@ class BatchedCalls(CachedCalls):
         if mode == switches.ON and keys != missed:
             found = yield from self._read(keys)
         if left := [at for at, key in enumerate(keys) if key not in found]:
-            rest = batch._replace(items=[batch.items[at] for at in left])
+            rest = batch.at(left)
             loaded = yield from self._load(rest, shared, [calls[at] for at in left], mode, total)
             found.update(zip((keys[at] for at in left), loaded, strict=True))
         return [found[key] for key in keys]
@@ -289,7 +298,7 @@ class BatchedCalls(CachedCalls):
         return default.with_imports(shared, noted).version != shared.version
 
     def _load(
-        self, batch: _Given, shared: Call, calls: list[Call], mode: str, total: int
+        self, batch: Given, shared: Call, calls: list[Call], mode: str, total: int
     ) -> Procedure[list[Row]]:
         """Compute and store the items of these ``calls``."""
         done: list[_Done] = []
@@ -324,7 +333,7 @@ class BatchedCalls(CachedCalls):
         return self._overwrite(call.key, load) if mode == switches.REFRESH else load
 
     def _compute(
-        self, batch: _Given, whole: Call, calls: list[Call], total: int
+        self, batch: Given, whole: Call, calls: list[Call], total: int
     ) -> Procedure[list[_Done]]:
         """Call the function, and split its result among the ``calls``."""
         api, name = self._api, self._keys.name
@@ -336,7 +345,7 @@ class BatchedCalls(CachedCalls):
         run, began = Run(self._keys, whole), monotonic()
         result = yield Compute(batch.applied_to(self._function), run.watching)
         cost_s = (monotonic() - began) / len(calls)
-        computed = rows.split(result, len(calls), name)
+        computed = self._split(result, batch)
         is_unchanged &= yield from api.best_effort(_check_inputs(run, whole), False, subject=name)
         yield from run.note_imports(self._catalog, calls, self._ttl_s)
         # An embedding takes milliseconds; what is costly to lose is the call as a whole.
@@ -353,14 +362,19 @@ class BatchedCalls(CachedCalls):
             yield bar.update
 
 
-@lru_cache(MAX_WARNINGS)  # once for each function
-def _warn_of_parallel_list(function: str, name: str) -> None:
-    _log.warning(
-        "%s has another argument of the same length as %r, but only that list is split into "
-        "batches. If their elements belong together, the results are wrong: pass one list of pairs",
-        function,
-        name,
+def _doubt_about(name: str) -> Caveat:
+    return Caveat(
+        f"got {{}}, which may have one row for each item, {_WHOLE}",
+        f"the argument {name}",
+        f"If its rows belong to the items, pass split=[{name!r}] to batched(); if every item needs "
+        f"all of it, pass shared=[{name!r}]",
     )
+
+
+def _words(function: Any) -> set[str]:
+    """The globals that a function names, and their attributes."""
+    uses = analyze(function.__code__).uses if type(function) is FunctionType else ()
+    return {word for use in uses if use.is_global for word in (use.name, *use.path)}
 
 
 def _check_inputs(run: Run, whole: Call) -> Procedure[bool]:

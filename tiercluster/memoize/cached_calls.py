@@ -84,6 +84,15 @@ def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default
     return None, ttl if first is DEFAULT else first
 
 
+class Batching(NamedTuple):
+    """The options that only `Client.batched` has."""
+
+    batch_size: int
+    progress: bool
+    split: Sequence[str]
+    shared: Sequence[str]
+
+
 @dataclass(frozen=True, slots=True)
 class Caching:
     """The options of one `Client.cached` decorator, which documents them. Pickled cached functions
@@ -105,7 +114,7 @@ class Caching:
     serializer: str | Serializer | None = None
     previews: bool = True
     home: str = ""  # `home_of` the function where it was decorated; a worker's directory may differ
-    batching: tuple[int, bool] | None = None  # ``batch_size`` and ``progress`` of `Client.batched`
+    batching: Batching | None = None
 
     def allows(self, value: Any) -> bool:
         """Whether the ``cache_none`` and ``unless`` options allow this result to be cached."""

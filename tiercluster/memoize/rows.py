@@ -1,71 +1,242 @@
 """Splits the result of a batched function into one row for each item, and joins rows again.
 
-A row is the name of the result's type and the item's share of it, because a call whose items all
-hit must return the type that the function would. The share of an array keeps its first axis.
+A row is the kind of the result and the item's share of it, because a call whose items all hit must
+return the type that the function would. The share of an array or a table keeps its first axis.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Sized
+from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+
+from tiercluster.values.classes import module_of
 
 Row = list[Any]
 
 SEQUENCES: Final = {"builtins.list": list, "builtins.tuple": tuple}
-ARRAY: Final = "numpy.ndarray"
-TENSOR: Final = "torch.Tensor"
-KINDS: Final = (*SEQUENCES, ARRAY, TENSOR)
+_LABELLED = " with labels"  # ends the kind of a pandas result whose index belongs to its items
+# The dtypes that pandas gives to a column of Python's values, depending on which are among them.
+_INFERRED = frozenset(("bool", "int64", "float64", "str", "object"))
 
 
-def _kind_of(value: Any) -> str:
-    return f"{type(value).__module__}.{type(value).__qualname__}"
+class Unsplittable(Exception):
+    """The result for some items is not made of what each would get in another batch. The message
+    follows the function's name. ``result``: that of the batch, if one batch has shown this."""
+
+    def __init__(self, why: str, result: Any = None) -> None:
+        super().__init__(why)
+        self.result = result
 
 
-def length(value: Any) -> int | None:
-    """That of a sequence, an array or a column; None for anything else."""
-    has_rows = _kind_of(value) in KINDS or type(value).__name__ in ("Series", "Index")
-    is_sized = has_rows and isinstance(value, Sized) and getattr(value, "ndim", 1) != 0
-    return len(value) if is_sized else None
+class _Form(NamedTuple):
+    """How to get one item's share of a result, and how to join shares. A share is a copy, because
+    the function may fill the same array again for the next batch."""
+
+    share: Callable[[Any, int], Any]
+    join: Callable[[list[Any]], Any]
 
 
-def split(result: Any, count: int, function: str) -> list[Row]:
-    """TypeError or ValueError unless the result has ``count`` rows."""
-    kind = _kind_of(result)
-    if kind not in KINDS or not getattr(result, "ndim", 1):
+def library_of(value: Any) -> str:
+    return str(module_of(type(value))).partition(".")[0]
+
+
+def split(result: Any, items: Sequence[Any], beside: Sequence[Any], function: str) -> list[Row]:
+    """TypeError or ValueError unless the result has a row for each item. `Unsplittable` if it is
+    not clear which. ``beside``: the arguments that were split with the items."""
+    kind = f"{library_of(result)}.{type(result).__name__}"
+    if kind not in _FORMS or not getattr(result, "ndim", 1):
         raise TypeError(
             f"{function} returned a {type(result).__name__}; a batched function must return a "
-            "list, a tuple, a numpy array or a tensor, with one element or row for each item"
+            "list, a tuple, an array, a tensor, a table or a sparse matrix, with one element or "
+            "row for each item"
         )
-    if len(result) != count:
-        raise ValueError(f"{function} returned {len(result)} results for {count} items")
-    if kind in SEQUENCES:
-        return [[kind, one] for one in result]
-    # Copies, because the function may fill the same array again for the next batch.
-    shares = (result[at : at + 1] for at in range(count))
-    return [[kind, one.copy() if kind == ARRAY else one.clone()] for one in shares]
+    count = count_of(result)
+    if count != len(items):
+        raise ValueError(f"{function} returned {count} results for {len(items)} items")
+    if type(result) is tuple and count > 1 and all(_is_column(one, count) for one in result):
+        raise Unsplittable("returns a tuple that may hold columns instead of rows", result)
+    if library_of(result) == "pandas" and _has_labels(result, items, beside):
+        kind += _LABELLED
+    if library_of(result) == "scipy":
+        result = result.tocsr()  # not all formats can be sliced
+    return [[kind, _FORMS[kind].share(result, at)] for at in range(count)]
+
+
+def count_of(result: Any) -> int:
+    """The number of its rows. A sparse matrix has no `len`."""
+    return len(result) if isinstance(result, list | tuple) else int(result.shape[0])
+
+
+def _is_column(value: Any, count: int) -> bool:
+    shape = (len(value),) if type(value) is list else getattr(value, "shape", ())
+    return tuple(shape[:1]) == (count,)
+
+
+def is_default_index(index: Any) -> bool:
+    """Whether this index of pandas only numbers the rows."""
+    is_range = type(index).__name__ == "RangeIndex" and index.name is None
+    return is_range and (index.start, index.stop) == (0, len(index))
+
+
+def _has_labels(result: Any, items: Sequence[Any], beside: Sequence[Any]) -> bool:
+    """Whether the index of a pandas result belongs to the items, or only numbers the rows."""
+    index = result.index
+    if is_default_index(index):
+        return False
+    labels = index.tolist()
+    inherited = [one.index for one in beside if hasattr(type(one), "iloc")]
+    keys = [one for one in items if type(one) in (str, int)]
+    for known in (keys, *(one.tolist() for one in inherited if not is_default_index(one))):
+        if labels == known:
+            return True
+        if len(known) == len(labels) and set(known) == set(labels):
+            raise Unsplittable("returns its rows in another order than its items", result)
+    if index.dtype.kind not in "iu":
+        return True
+    is_counting = labels == list(range(len(items)))
+    if index.name is None and is_counting:
+        return False
+    if index.name is not None and (not is_counting or _counts([[one] for one in items])):
+        return True
+    raise Unsplittable("returns an index of numbers that may depend on the batch", result)
+
+
+def has_positions(rows: Sequence[Row], items: Sequence[Any]) -> bool:
+    """Whether some field of the rows counts them from 0 or 1, and the items do not."""
+    return _counts([element(row) for row in rows]) and not _counts([[one] for one in items])
+
+
+def _counts(records: Sequence[Any]) -> bool:
+    fields = zip(*(list(_fields(one)) for one in records), strict=False)
+    numbers = [list(one) for one in fields if {*map(type, one)} == {int}]
+    return any(one == [*range(start, start + len(records))] for one in numbers for start in (0, 1))
+
+
+def _fields(record: Any, levels: int = 2) -> Iterator[Any]:
+    if type(record).__name__ == "DataFrame":
+        yield from (record[name].to_numpy().tolist()[0] for name in record.columns)
+    elif isinstance(record, dict | list | tuple) and levels:
+        for one in record.values() if isinstance(record, dict) else record:
+            yield from _fields(one, levels - 1)
+    elif levels < 2:
+        yield record
 
 
 def is_row(value: Any) -> bool:
     """False for what something else has stored under a custom key."""
-    return type(value) is list and len(value) == 2 and type(value[0]) is str and value[0] in KINDS
+    return type(value) is list and len(value) == 2 and type(value[0]) is str and value[0] in _FORMS
 
 
 def element(row: Row) -> Any:
-    """What indexing the result would give."""
-    return row[1] if row[0] in SEQUENCES else row[1][0]
+    """What indexing the result would give; for a table or a sparse matrix, one with one row."""
+    kind, share = row
+    if kind in SEQUENCES or library_of(share) == "scipy" or hasattr(type(share), "columns"):
+        return share
+    return share.iloc[0] if library_of(share) == "pandas" else share[0]
 
 
-def join(rows: Sequence[Row], function: str) -> Any:
-    """ValueError if the rows, which may come from different batches, do not fit together."""
-    kind, shares = rows[0][0], [row[1] for row in rows]
-    if len(kinds := {row[0] for row in rows}) > 1:
-        raise ValueError(f"{function} must return one type for all batches, not {sorted(kinds)}")
-    if kind in SEQUENCES:
-        return SEQUENCES[kind](shares)
-    if len({one.shape for one in shares}) > 1:
-        raise ValueError(
-            f"{function} returned rows of different shapes for different batches. An item's result "
-            "must not depend on the other items: pad to a fixed length, or return a list"
-        )
-    return import_module(kind.partition(".")[0]).concatenate(shares)
+def join(rows: Sequence[Row]) -> Any:
+    """`Unsplittable` if the rows, which may come from different batches, do not fit together."""
+    kind = rows[0][0]
+    shares = [row[1] for row in rows]
+    if any(row[0] != kind for row in rows):
+        raise Unsplittable("returns different types for different batches")
+    if kind not in SEQUENCES and len({one.shape for one in shares}) > 1:
+        raise Unsplittable("returns rows of different shapes for different batches")
+    if hasattr(type(shares[0]), "columns") and len({_column_names(one) for one in shares}) > 1:
+        raise Unsplittable("returns different columns for different batches")
+    return _FORMS[kind].join(shares)
+
+
+def _column_names(table: Any) -> tuple[Any, ...]:
+    return tuple(table.column_names if library_of(table) == "pyarrow" else table.columns)
+
+
+def _pandas_share(result: Any, at: int) -> Any:
+    return result.iloc[[at]]
+
+
+def _numbered_pandas(shares: list[Any]) -> Any:
+    return _labelled_pandas(shares).reset_index(drop=True)
+
+
+def _labelled_pandas(shares: list[Any]) -> Any:
+    pandas = import_module("pandas")
+    is_frame = shares[0].ndim == 2
+    dtypes = {tuple(one.dtypes) if is_frame else (one.dtype,) for one in shares}
+    if len(dtypes) == 1:
+        return pandas.concat(shares)
+    if not is_frame:
+        return _pandas_column(shares)
+    joined = pandas.concat([one.iloc[:, :0] for one in shares])
+    for at, name in enumerate(shares[0].columns):
+        column = _pandas_column([one.iloc[:, at] for one in shares])
+        joined.insert(at, name, column.array, allow_duplicates=True)
+    return joined.set_axis(shares[0].columns, axis="columns")
+
+
+def _pandas_column(parts: list[Any]) -> Any:
+    """A batch without a missing value has integers where another has floats, and a batch with
+    nothing but None has objects. So infer the dtype again, from the values of all."""
+    pandas = import_module("pandas")
+    dtypes = {one.dtype for one in parts}
+    if len(dtypes) == 1:
+        return pandas.concat(parts)
+    if not _INFERRED.issuperset(map(str, dtypes)):
+        raise Unsplittable("returns different dtypes for different batches")
+    index = parts[0].index.append([one.index for one in parts[1:]])
+    return pandas.Series([one.tolist()[0] for one in parts], index, name=parts[0].name)
+
+
+def _polars(shares: list[Any]) -> Any:
+    polars = import_module("polars")
+    is_frame = hasattr(type(shares[0]), "columns")
+    frames = shares if is_frame else [one.to_frame() for one in shares]
+    try:
+        joined = polars.concat(frames, how="vertical_relaxed", rechunk=True)
+    except polars.exceptions.PolarsError as error:
+        raise Unsplittable("returns different dtypes for different batches") from error
+    return joined if is_frame else joined.to_series()
+
+
+def _arrow(shares: list[Any]) -> Any:
+    pyarrow = import_module("pyarrow")
+    try:
+        return pyarrow.concat_tables(shares, promote_options="permissive").combine_chunks()
+    except pyarrow.ArrowException as error:
+        raise Unsplittable("returns different dtypes for different batches") from error
+
+
+def _sparse_form(name: str) -> _Form:
+    def joined(shares: list[Any]) -> Any:
+        sparse = import_module("scipy.sparse")
+        stack = sparse.vstack(shares, format="csr")
+        return getattr(sparse, name)(stack)
+
+    return _Form(lambda result, at: result[[at]], joined)
+
+
+def _concatenated(shares: list[Any]) -> Any:
+    return import_module(library_of(shares[0])).concatenate(shares)
+
+
+_SPARSE = [
+    f"{layout}_{interface}"
+    for layout in ("csr", "csc", "coo", "bsr", "dia", "dok", "lil")
+    for interface in ("array", "matrix")
+]
+_FORMS: Final = {
+    "builtins.list": _Form(list.__getitem__, list),
+    "builtins.tuple": _Form(tuple.__getitem__, tuple),
+    "numpy.ndarray": _Form(lambda result, at: result[at : at + 1].copy(), _concatenated),
+    "torch.Tensor": _Form(lambda result, at: result[at : at + 1].clone(), _concatenated),
+    "pandas.DataFrame": _Form(_pandas_share, _numbered_pandas),
+    "pandas.Series": _Form(_pandas_share, _numbered_pandas),
+    f"pandas.DataFrame{_LABELLED}": _Form(_pandas_share, _labelled_pandas),
+    f"pandas.Series{_LABELLED}": _Form(_pandas_share, _labelled_pandas),
+    "polars.DataFrame": _Form(lambda result, at: result[[at]], _polars),
+    "polars.Series": _Form(lambda result, at: result[[at]], _polars),
+    "pyarrow.Table": _Form(lambda result, at: result.take([at]), _arrow),
+    **{f"scipy.{name}": _sparse_form(name) for name in _SPARSE},
+}

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy
+import pandas
+import polars
+import pyarrow
 import pytest
+from scipy import sparse
 
 from tests.harness.memory_node import Going, Memory
 from tiercluster import cached_off, cached_refresh
@@ -16,8 +21,10 @@ from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session import lockstep
 from tiercluster.cluster.session.operations import DeleteOp, GetOp, OnceStoreOp, Operation
 from tiercluster.cluster.session.steps import Compute, run
+from tiercluster.common.recent import Recent
 from tiercluster.errors import Unavailable
-from tiercluster.memoize import batches
+from tiercluster.memoize import batches, caveats
+from tiercluster.memoize.batch_arguments import MAX_COLUMNS
 from tiercluster.values.serialization import PERSISTENT
 
 FACTOR = [2]
@@ -48,7 +55,9 @@ class Batched:
     def __call__(self, *args: Any, verb: str = "call", **kwargs: Any) -> Any:
         self.batches: list[Any] = []
         self.memory.steps.clear()
-        return run(getattr(self.calls, verb)(args, kwargs), self._carry_out)
+        result = run(getattr(self.calls, verb)(args, kwargs), self._carry_out)
+        self.calls.caveats.log()
+        return result
 
     def _carry_out(self, step: Any) -> Any:
         if type(step) is Compute:
@@ -63,6 +72,7 @@ class Batched:
 @pytest.fixture(autouse=True)
 def clock(memory: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "monotonic", lambda: memory.now)
+    monkeypatch.setattr(caveats, "_logged", Recent(caveats.MAX_REMEMBERED))
 
 
 def test_only_missing_items_are_computed_once_each_and_the_order_stays(memory: Memory) -> None:
@@ -261,10 +271,13 @@ def test_progress_is_shown_only_while_computing(
         ({"lock": True}, [1], "no option 'lock'"),
         ({"ignore": ["items"]}, [1], "hash_by"),
         ({"depends_on": [lambda items: 1]}, [1], "hash_by"),
+        ({"split": "more"}, [1], "list of names"),
+        ({"split": ["less"]}, [1], "not one of the other arguments"),
+        ({"split": ["more"], "shared": ["more"]}, [1], "both split and shared"),
+        ({"split": ["more"], "depends_on": [lambda more: 1]}, [1], "hash_by"),
         ({"function": lambda: None}, [1], "first argument"),
         ({"function": lambda items: []}, [1], "0 results for 1 items"),
         ({"function": lambda items: {1: 1}}, [1], "returned a dict"),
-        ({"function": lambda items: numpy.eye(len(items))}, range(4), "different shapes"),
     ],
 )
 def test_mistakes_are_named(memory: Memory, options: Any, items: Any, said: str) -> None:
@@ -283,17 +296,140 @@ def test_a_rerun_finds_the_batches_that_followed_a_change_of_an_argument(memory:
     assert f.batches == [[3, 4, 5], [11]]
 
 
-def test_a_second_list_of_the_same_length_is_warned_of_once(
+# How to make an argument of some numbers, and how to read them from it.
+COLUMNS: dict[str, tuple[Callable[[list[int]], Any], Callable[[Any], Any]]] = {
+    "list": (list, list),
+    "tuple": (tuple, list),
+    "iterator": (iter, list),
+    "array": (numpy.array, list),
+    "dict": (lambda ns: {"n": ns}, lambda one: one["n"]),
+    "frame": (lambda ns: pandas.DataFrame({"n": ns}), lambda one: one.n[range(len(one))]),
+    "series": (lambda ns: pandas.Series(ns, list(map(str, ns))), lambda one: map(int, one.index)),
+    "polars": (lambda ns: polars.DataFrame({"n": ns}), lambda one: one["n"]),
+    "arrow": (pyarrow.array, lambda one: one.to_pylist()),
+    "sparse": (lambda ns: sparse.coo_array(numpy.c_[ns]), lambda one: one.toarray()[:, 0]),
+}
+
+
+def pairs(items: list[str], other: Any, kind: str = "list") -> list[str]:
+    return [f"{item}{n}" for item, n in zip(items, COLUMNS[kind][1](other), strict=True)]
+
+
+@pytest.mark.parametrize("kind", COLUMNS)
+def test_a_call_with_an_argument_as_long_as_its_items_runs_whole(
+    memory: Memory, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    f, make = Batched(memory, pairs, size=1), COLUMNS[kind][0]
+    for last in "bc":
+        assert (f(["a", last], make([1, 2]), kind), f.sent()) == (["a1", f"{last}2"], [])
+    with cached_off():
+        assert f(["a", "b"], other=make([1, 2]), kind=kind) == ["a1", "b2"]
+    assert f(["a", "b"], make([1, 2]), kind, verb="explain").reason == "bypassed"
+    (warning,) = caplog.messages
+    assert "split=['other']" in warning
+    assert "shared=['other']" in warning
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("kind", COLUMNS)
+def test_a_split_argument_counts_row_by_row(memory: Memory, kind: str) -> None:
+    f, make = Batched(memory, pairs, split=["other"]), COLUMNS[kind][0]
+    assert f(["a", "b"], make([1, 2]), kind) == ["a1", "b2"]
+    assert f(list("bcaac"), make([2, 3, 4, 1, 3]), kind) == ["b2", "c3", "a4", "a1", "c3"]
+    assert f.batches == [["c", "a"]]
+    assert f(["a"], make([4]), kind, verb="invalidate")
+    assert (f(["a", "a"], make([1, 4]), kind), f.batches) == (["a1", "a4"], [["a"]])
+    with pytest.raises(ValueError, match="must have 1 rows"):
+        f(["a"], make([1, 2]), kind)
+
+
+def test_the_name_of_a_split_argument_stands_for_its_row_in_a_key(memory: Memory) -> None:
+    f = Batched(memory, pairs, split=["other"], key="pair:{items}:{other}")
+    assert f.calls.key_for((["a"], [1]), {}) == "pair:a:1"
+
+
+def test_other_arguments_are_shared_without_a_warning(
     memory: Memory, caplog: pytest.LogCaptureFixture
 ) -> None:
-    f, count = Batched(memory, lambda queries, other: queries), batches.MIN_PARALLEL
-    for other in ("x" * count, numpy.array(1), [0] * (count + 1)):
-        f([*range(count)], other)
-    f(range(count - 1), [0] * (count - 1))
-    assert not caplog.text
-    for _ in range(2):
-        f(range(count), other=numpy.ones(count))
-    assert caplog.text.count("one list of pairs") == 1
+    f = Batched(memory, lambda items, other=0, words=0: items, shared=["words"])
+    wide = dict.fromkeys(range(MAX_COLUMNS + 1), (0, 0))
+    for other in ("xy", numpy.array(1), [0] * 3, {"a": 1, "b": 2}, {1, 2}, wide):
+        f([1, 2], other, ["a", "b"])
+        assert (f([2, 1], other, ["a", "b"]), f.batches) == ([2, 1], [])
+    f([1], [1])
+    assert (f([1], [1]), f.batches, caplog.messages) == ([1], [], [])
+
+
+def columns(items: list[int]) -> dict[str, list[Any]]:
+    """Whether an item has company decides the dtypes that its batch gets."""
+    return {
+        "n": [None if one == 3 else one for one in items],
+        "text": [None if one == 1 else str(one) for one in items],
+    }
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda items: pandas.DataFrame({"n": items}, dtype="int8"),
+        lambda items: pandas.DataFrame(columns(items)),
+        lambda items: pandas.DataFrame(columns(items), index=items),
+        lambda items: pandas.DataFrame({"id": [2**one for one in items], "n": 1}).set_index("id"),
+        lambda items: pandas.Series(columns(items)["n"], map(str, items), name="n"),
+        lambda items: polars.DataFrame(columns(items)),
+        lambda items: polars.Series("text", columns(items)["text"]),
+        lambda items: pyarrow.table(columns(items)),
+        lambda items: sparse.csr_matrix([[one, 0] for one in items], dtype="float32"),
+        lambda items: sparse.coo_array([[0, one] for one in items]),
+    ],
+)
+def test_tables_and_sparse_matrices_come_out_as_from_the_function(
+    memory: Memory, caplog: pytest.LogCaptureFixture, function: Any
+) -> None:
+    def shown(result: Any) -> Any:
+        details = result.toarray() if sparse.issparse(result) else getattr(result, "dtypes", None)
+        return repr(result), repr(details), type(getattr(result, "index", None))
+
+    f = Batched(memory, function)
+    for items in ([1], [2], [4, 1, 3, 0, 5, 2, 1], [3, 2, 1]):
+        assert shown(f(items)) == shown(function(items))
+    assert (f.batches, caplog.messages) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("function", "said"),
+    [
+        (lambda items: numpy.eye(len(items)), "different shapes"),
+        (lambda items: [{"id": at} for at, _ in enumerate(items)], "position of each item"),
+        (lambda items: pandas.DataFrame({items[0]: items}), "different columns"),
+        (lambda items: pandas.Series(items, dtype="category"), "different dtypes"),
+        (lambda items: pandas.Series(items, items).sort_index(), "another order"),
+        (lambda items: pandas.Series(items, range(1, len(items) + 1)), "index of numbers"),
+    ],
+)
+def test_a_call_runs_whole_if_its_results_show_that_they_depend_on_the_batch(
+    memory: Memory, caplog: pytest.LogCaptureFixture, function: Any, said: str
+) -> None:
+    items = list("dcba")
+    assert repr(Batched(memory, function)(items)) == repr(function(items))
+    assert said in caplog.text
+
+
+def test_a_tuple_of_columns_is_not_taken_for_rows(memory: Memory) -> None:
+    f = Batched(memory, lambda items: (items, [-one for one in items]))
+    for items in ([1, 2], [2, 1]):
+        assert (f(items), f.batches) == ((items, [-one for one in items]), [items])
+
+
+def test_repeated_items_are_named_if_the_function_draws_by_chance(
+    memory: Memory, caplog: pytest.LogCaptureFixture
+) -> None:
+    f = Batched(memory, lambda items: [os.urandom(8) for _ in items])
+    f([1, 2])
+    assert not caplog.messages
+    f([1, 1])
+    assert "gives equal items one result" in caplog.text
 
 
 @pytest.mark.parametrize("mode", [Mode.ADD, Mode.CAS])
