@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import tempfile
 import uuid
 from functools import cache
 from pathlib import Path
@@ -47,6 +48,9 @@ settings.register_profile(
     derandomize=seeds.VARIABLE not in os.environ,
 )
 settings.load_profile("tests")
+# The tests must neither use the developer's secret, nor create one in the home directory.
+os.environ.pop("TIERCLUSTER_HMAC_KEY", None)
+os.environ["XDG_STATE_HOME"] = f"{tempfile.gettempdir()}/tiercluster-tests-state-{os.geteuid()}"
 gc.set_threshold(50_000, 20, 100)  # collecting the tests makes many long-lived objects
 
 

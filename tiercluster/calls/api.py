@@ -68,6 +68,7 @@ from tiercluster.values.serialization import (
     Metadata,
     Serializer,
     Tokens,
+    ValueCodec,
     checked_persist,
     cost_flags,
     seal,
@@ -141,11 +142,13 @@ class Api:
 
     def with_serializer(self, serializer: str | Serializer) -> Api:
         """The same calls for other values. They bypass the near cache, which decodes by itself."""
+        return self.with_codec(self.values.with_serializer(serializer), None)
+
+    def with_codec(self, values: ValueCodec, near: NearCache | None) -> Api:
+        """The same calls with another codec, which takes over the limit on an entry's size."""
         other = copy(self)
-        other.values = self.values.with_serializer(serializer).with_limit(
-            self.values.max_entry_bytes
-        )
-        other.near = None
+        other.values = values.with_limit(self.values.max_entry_bytes)
+        other.near = near
         return other
 
     def ttl_of(self, ttl: TTL | Default) -> float | None:
@@ -1000,6 +1003,10 @@ def _opened(sealed: bytes) -> Envelope:
         return Envelope(Metadata(), sealed, ENVELOPE)
 
 
+class Unlogged(SerializationError):
+    """`Swallowed` only counts this: it is no fault, or the user is told in another way."""
+
+
 class Swallowed:
     """Counts the errors hidden from the caller, and logs the first of each kind in a burst. Shared
     by all threads of a client; only failing calls use it. ``unconfirmed``: the invalidations that
@@ -1019,6 +1026,8 @@ class Swallowed:
         what = f"{subject}: {name}" if subject else name
         with fork_lock():
             self._counts[name] += 1
+            if isinstance(error, Unlogged):
+                return
             is_first = now - self._last.get(what, -QUIET_S) >= QUIET_S
             self._last[what] = now
         if is_first:

@@ -79,6 +79,9 @@ class Client(Handle[Pool]):
             function says otherwise. With None, large values do, and those that took a second or
             more to compute.
         credentials: A credentials directory created by ``tiercluster keygen``.
+        hmac_key: A secret of at least 16 bytes; by default that in ``TIERCLUSTER_HMAC_KEY``. With
+            it, cached functions store as signed pickles the results that ``"cbor"`` cannot. Whoever
+            has it can run code in their callers. Of a list, the first signs and all are accepted.
 
     Raises:
         ValueError: An argument has an invalid value.

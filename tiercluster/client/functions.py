@@ -56,7 +56,7 @@ class _Runner:
 
     def at_once(self, function: Callable[..., T], *args: Any) -> T:
         """For work that needs no client."""
-        token = current_scope.set(Scope(self._script, {}, self._copies))
+        token = current_scope.set(Scope.of_new_call(self._script, self._copies))
         try:
             return function(*args)
         finally:
@@ -64,7 +64,7 @@ class _Runner:
             self.calls.caveats.log()
 
     def _scoped(self, procedure: Procedure[T]) -> Procedure[T]:
-        token = current_scope.set(Scope(self._script, {}, self._copies))
+        token = current_scope.set(Scope.of_new_call(self._script, self._copies))
         try:
             return (yield from procedure)
         finally:

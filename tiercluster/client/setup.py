@@ -34,6 +34,7 @@ from tiercluster.memoize.fingerprints import StandsFor
 from tiercluster.memoize.reports import FUNCTION_HEADINGS, FunctionStats, Table, summary_html
 from tiercluster.values.keys import Space, encode_namespace
 from tiercluster.values.serialization import TTL, Serializer
+from tiercluster.values.signed import HmacKey, secret_of
 
 from .background import (
     LAST_REPORT_S,
@@ -70,6 +71,7 @@ class Handle(StandsFor, Generic[C]):
         disk_cache_size: int | str = DEFAULT_DISK_CACHE_SIZE,
         persist: bool | None = None,
         credentials: str | os.PathLike[str] | None = None,
+        hmac_key: HmacKey | None = None,
     ) -> None:
         on_disk = disk_cache_options(disk_cache, disk_cache_size)
         options = make_options(
@@ -83,7 +85,7 @@ class Handle(StandsFor, Generic[C]):
             on_disk,
             persist,
         )
-        options = self._adapted(options)
+        options = self._adapted(replace(options, secret=secret_of(hmac_key, os.environ)))
         curve = None if credentials is None else self._load_keys(os.fspath(credentials))
         near = (
             NearCache(options.near_cache, options.seeds, curve, options.values)

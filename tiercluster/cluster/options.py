@@ -17,6 +17,7 @@ from tiercluster.common.units import size_argument
 from tiercluster.values.keys import encode_namespace
 from tiercluster.values.numbers import integer
 from tiercluster.values.serialization import TTL, Serializer, ValueCodec, checked_persist, seconds
+from tiercluster.values.signed import Secret
 
 DEFAULT_NODES = "127.0.0.1:7701"
 DEFAULT_PORT = 7701
@@ -61,6 +62,7 @@ class Options:
     serializer: str | Serializer = field(default="cbor", repr=False)  # as it was given
     disk_cache: DiskCacheOptions | None = None
     persist: bool | None = None
+    secret: Secret | None = None  # for the pickles of cached functions
 
 
 def make_options(

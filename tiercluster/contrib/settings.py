@@ -12,7 +12,7 @@ from tiercluster.values.serialization import Serializer
 
 from .signing import SignedCodec
 
-OURS = frozenset((*inspect.signature(Client).parameters, "url", "hmac_key"))
+OURS = frozenset((*inspect.signature(Client).parameters, "url"))
 BULK_TIMEOUT_S = 10.0  # the default of adapters that move megabytes in one call
 
 

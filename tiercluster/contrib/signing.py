@@ -27,10 +27,10 @@ from tiercluster.values.serialization import (
     ValueCodec,
     as_entry,
 )
+from tiercluster.values.signed import checked_secrets
 
 K = TypeVar("K")
 SIGNATURE_BYTES = 32
-MIN_KEY_BYTES = 16
 ALGORITHM = "sha256"
 
 
@@ -43,14 +43,8 @@ class SignedCodec(ValueCodec):
     signs = True
 
     def __init__(self, secrets: Any, serializer: str | Serializer) -> None:
-        """ValueError unless ``secrets`` is a str or bytes of `MIN_KEY_BYTES`, or a list of them."""
-        given = secrets if isinstance(secrets, list | tuple) else [secrets]
-        self._secrets = [one.encode() if isinstance(one, str) else one for one in given]
-        if not given or not all(map(_is_secret, self._secrets)):
-            raise ValueError(
-                f"hmac_key must be a str or bytes of at least {MIN_KEY_BYTES} bytes, "
-                "or a list of them"
-            )
+        """ValueError unless ``secrets`` is a valid ``hmac_key``."""
+        self._secrets = checked_secrets(secrets)
         self._serializer, self._plain = serializer, ValueCodec(serializer)
         self.max_entry_bytes = self._plain.max_entry_bytes
         self.name = f"signed {self._plain.name}"
@@ -100,10 +94,6 @@ class SignedCodec(ValueCodec):
         encoded_keys: Sequence[bytes],
     ) -> Iterable[tuple[K, Any]]:
         return self._decode_each(keys, datas, flags, encoded_keys)
-
-
-def _is_secret(secret: object) -> bool:
-    return isinstance(secret, bytes) and len(secret) >= MIN_KEY_BYTES
 
 
 def _start_of_value(flags: int) -> int:

@@ -153,7 +153,7 @@ class BatchedCalls(CachedCalls):
             return self._explainer.said("bypassed", str(error))
         missing = []
         for at, call in enumerate(calls):
-            missing += [] if (yield from self._api.exists(call.key)) else [at]
+            missing += [] if (yield from self._explainer.would_hit(call)) else [at]
         if not missing:
             return self._explainer.said("hit", f"{len(calls)} of {len(calls)} items")
         if (

@@ -54,6 +54,7 @@ from .imports import Workers
 from .origins import globals_in, is_users
 from .outside import Dependency, NoValidator
 from .reports import RESULT_HEADINGS, CachedResult, Explanation, Table
+from .result_codec import api_for_results
 from .results import Computed, Results
 from .single_flight import (
     RENEWED_LOCK,
@@ -189,7 +190,7 @@ class CachedCalls:
     ) -> None:
         """Check the options, so that a mistake raises at decoration and not in the first call."""
         api = api if caching.serializer is None else api.with_serializer(caching.serializer)
-        self._api, self._function, self._caching = api, function, caching
+        self._function, self._caching = function, caching
         self._ttl_s = api.ttl_of(caching.ttl)
         self._lock = single_flight_lock(caching.lock)
         checked_persist(caching.persist)
@@ -207,6 +208,8 @@ class CachedCalls:
             serializer,
             has_ttl=caching.ttl is not DEFAULT and self._ttl_s is not None,
         )
+        api = api_for_results(api, self._keys.caveats)
+        self._api = api
         self._explainer, self._hits = Explainer(api, self._keys), hits or Hits()
         self._catalog = self._explainer.catalog
         self.caveats = self._keys.caveats

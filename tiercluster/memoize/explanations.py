@@ -11,12 +11,15 @@ from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
+from tiercluster.cluster.session.operations import GetOp
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
+from tiercluster.errors import SerializationError
+from tiercluster.large.parts import read_manifest
 from tiercluster.values.classes import module_of
 from tiercluster.values.keys import Key, decode_text, encode_key
-from tiercluster.values.serialization import RAW, Metadata, in_envelope
+from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, Metadata, in_envelope
 from tiercluster.values.shapes import LIBRARIES
 
 from .arguments import Argument, ClassOf
@@ -26,6 +29,7 @@ from .fingerprints import SCALARS
 from .function_keys import FunctionKeys
 from .records import Digests, Record
 from .reports import Explanation, Reason, visible
+from .result_codec import ResultCodec
 
 MAX_COMPARED: Final = 100  # records among which the most similar call is sought
 MAX_COMPARED_VERSIONS: Final = 8
@@ -94,13 +98,30 @@ class Explainer:
         return self.catalog.add(record, self._symbols(call), stored.flags)
 
     def explain(self, call: Call) -> Procedure[Explanation]:
-        if not (yield from self._api.exists(call.key)):
+        if not (yield from self.would_hit(call)):
             return (yield from self.miss(call))
         record = yield from self.catalog.record(call.key)
         return self.said("hit", f"computed {short_time(record.age_s)} ago" if record else "")
 
+    def would_hit(self, call: Call) -> Procedure[bool]:
+        """Reads the result, because only that shows whether this process can. A large one is
+        downloaded only if it is a pickle."""
+        encoded_key = self._api.space.encode_key(call.key)
+        entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
+        if entry is None or not isinstance(self._api.values, ResultCodec):
+            return entry is not None
+        try:
+            if entry.flags == MANIFEST and read_manifest(entry.data).flags != SIGNED:
+                return True
+            return (yield from self._api.lookup(encoded_key)) is not None
+        except SerializationError:
+            return False
+
     def miss(self, call: Call) -> Procedure[Explanation]:
         """Explain a call that has no result."""
+        values, encoded_key = self._api.values, self._api.space.encode_key(call.key)
+        if isinstance(values, ResultCodec) and (failure := values.take_failure(encoded_key)):
+            return self.said("unreadable", failure)
         if why := self._unstored.get(call.key):
             return self.said("not stored", why)
         records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)

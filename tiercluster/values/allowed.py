@@ -142,13 +142,13 @@ def _assigned_names(kind: type) -> Iterator[str]:
     """The names in ``self.name = ...``, and strings: a frozen class assigns with ``setattr``."""
     for base in kind.__mro__:
         if not module_of(base).startswith("pydantic."):
-            for code in chain.from_iterable(map(_code_of, vars(base).values())):
+            for code in chain.from_iterable(map(code_of, vars(base).values())):
                 steps = dis.get_instructions(code)
                 yield from (step.argval for step in steps if step.opname == "STORE_ATTR")
                 yield from (constant for constant in code.co_consts if type(constant) is str)
 
 
-def _code_of(definition: Any) -> Iterator[CodeType]:
+def code_of(definition: Any) -> Iterator[CodeType]:
     """The code of a method, also within a decorator or a property."""
     left, seen = [definition], set()
     while left:
@@ -256,7 +256,7 @@ def _role(kind: type) -> _Role:
         return _Role.IDENTITY if by_identity else _Role.OBJECT
     raise TypeError(
         f"{kind.__qualname__} is not allowed within a key, a member of a set or a label; use plain "
-        "values there, or pass serializer='pickle' to cached() or the client"
+        "values there, or pass serializer='pickle' to the client"
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 import sys
+import time
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from functools import lru_cache
@@ -22,6 +23,10 @@ _LABEL = "__tiercluster_class__"  # see `set_label`
 _labeled_here = WeakValueDictionary[int, type]()  # by id
 
 
+class WouldBeLost(TypeError):
+    """A part of an object would not come back, not even from a pickle."""
+
+
 class Scope(NamedTuple):
     """Where one call of a cached function finds the classes of its script. ``__main__`` is another
     program in a worker, and in Streamlit the run that began last. A worker may also hold the copies
@@ -31,11 +36,21 @@ class Scope(NamedTuple):
         script: The function's globals; empty unless a script defines it.
         of_call: The copies that this call has come across, by name.
         of_function: The latest that any call of the function has. Its globals are read only once.
+        began_at: The Unix time at which the call began.
+        modules_before: How many modules were loaded then.
+        stored_classes: Those of the application and its libraries that the safe codec has named.
     """
 
     script: Mapping[str, Any]
     of_call: dict[str, type]
     of_function: dict[str, type]
+    began_at: float
+    modules_before: int
+    stored_classes: set[type]
+
+    @classmethod
+    def of_new_call(cls, script: Mapping[str, Any], of_function: dict[str, type]) -> Scope:
+        return cls(script, {}, of_function, time.time(), len(sys.modules), set())
 
 
 current_scope = ContextVar[Scope | None]("tiercluster_scope", default=None)
@@ -155,11 +170,11 @@ def attributes(item: Any) -> dict[str, Any]:
 
 
 def check_no_added_attributes(item: Any, is_own: Callable[[str], bool], advice: str) -> None:
-    """TypeError if the application has set an attribute on this object of a library. ``is_own``:
-    whether the library itself uses a name."""
+    """`WouldBeLost` if the application has set an attribute on this object of a library.
+    ``is_own``: whether the library itself uses a name."""
     for name, held in list(vars(item).items()):
         if not is_own(name) and not _is_accessor(item, name, held):
-            raise TypeError(f"its attribute {name!r} would be lost; {advice}")
+            raise WouldBeLost(f"its attribute {name!r} would be lost; {advice}")
 
 
 def _is_accessor(item: Any, name: str, held: Any) -> bool:

@@ -98,6 +98,7 @@ class Encoding(IntEnum):
     MANIFEST = 7  # of a large value; only inside an envelope
     CBOR_SECTIONS = 9
     PICKLE_SECTIONS = 10
+    SIGNED = 11  # a pickle that only a cached function loads: see `signed`
 
 
 # As plain integers, for the fast path.
@@ -105,7 +106,8 @@ INT: Final = int(Encoding.INT)
 RAW: Final = int(Encoding.RAW)
 ENVELOPE: Final = int(Encoding.ENVELOPE)
 MANIFEST: Final = int(Encoding.MANIFEST)
-IN_SECTIONS: Final = frozenset(map(int, (Encoding.CBOR_SECTIONS, Encoding.PICKLE_SECTIONS)))
+SIGNED: Final = int(Encoding.SIGNED)
+IN_SECTIONS: Final = frozenset((int(Encoding.CBOR_SECTIONS), int(Encoding.PICKLE_SECTIONS), SIGNED))
 RAW_FLAGS: Final = bytes((RAW,))  # for one value
 
 PERSISTENT: Final = 0x80  # in the flags of an entry that must survive a crash
@@ -269,7 +271,7 @@ def _load_cbor_sections(data: Buffer) -> Any:
 class _Pickle:
     def dumps(self, value: Any) -> bytes | _InSections:
         arrays: list[list[Buffer]] = []
-        data = pickle.dumps(value, protocol=5, buffer_callback=partial(_stays_in_band, arrays))
+        data = pickle.dumps(value, protocol=5, buffer_callback=partial(stays_in_band, arrays))
         if not arrays:
             return data
         return _InSections(sections.join([[data], *arrays]), int(Encoding.PICKLE_SECTIONS))
@@ -278,7 +280,8 @@ class _Pickle:
         return pickle.loads(data)  # noqa: S301 - only for clients that asked for pickle
 
 
-def _stays_in_band(arrays: list[list[Buffer]], buffer: pickle.PickleBuffer) -> bool:
+def stays_in_band(arrays: list[list[Buffer]], buffer: pickle.PickleBuffer) -> bool:
+    """The ``buffer_callback`` of a pickler, which adds the large buffers to ``arrays``."""
     raw = buffer.raw()
     if len(raw) < MIN_PICKLE_SECTION_BYTES:
         return True
@@ -342,6 +345,11 @@ class ValueCodec:
         self._readers = {int(flags): readers[flags] for flags in _READABLE[self._encoding]}
         self.max_entry_bytes = MAX_VALUE_BYTES
         self._takes_bytes = self._encoding in (Encoding.RAW, Encoding.CBOR, Encoding.PICKLE)
+
+    @property
+    def is_built_in(self) -> bool:
+        """Whether ``name`` is that of one of our own serializers."""
+        return not self.signs and self._encoding is not Encoding.CUSTOM
 
     def with_limit(self, max_entry_bytes: int) -> ValueCodec:
         """A codec with this ``max_entry_bytes``. Other clients may share this one."""
@@ -414,6 +422,7 @@ class ValueCodec:
         if reader is None:
             name = Encoding(flags).name.lower() if flags in list(Encoding) else f"flags {flags}"
             name = "bytes" if flags == RAW else name.removesuffix("_sections")
+            name = "pickle, which only its cached function loads" if flags == SIGNED else name
             raise SerializationError(
                 f"the value was written with {name}; this client reads {self.name}"
             )

@@ -55,8 +55,10 @@ from .allowed import (
 from .classes import (
     MAX_CLASSES,
     SCRIPT,
+    WouldBeLost,
     attributes,
     class_named,
+    current_scope,
     definitions,
     derives_from,
     module_of,
@@ -91,11 +93,13 @@ _TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself
 class Shape(NamedTuple):
     """``components`` takes an object apart, and ``make`` makes it of its class and those
     components. ``key`` replaces ``components`` for an argument, which need not be fit to be
-    stored."""
+    stored. ``pickled`` gets an object that is about to be pickled, also of a subclass. It raises
+    `WouldBeLost`, or returns a reduction, or NotImplemented for the object's own."""
 
     components: Callable[[Any], Collection[Any]]
     make: Callable[..., Any]
     key: Callable[[Any], Collection[Any]] | None = None
+    pickled: Callable[[Any], Any] | None = None
 
 
 def dumps(value: Any, sections: list[Section]) -> bytes:
@@ -130,7 +134,11 @@ def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:
 
 
 def _stored_name(kind: type) -> str:
-    return _REGISTERED[kind][0] if kind in _REGISTERED else library_name(kind) or name_of(kind)
+    if name := _REGISTERED[kind][0] if kind in _REGISTERED else library_name(kind):
+        return name
+    if (scope := current_scope.get()) is not None:
+        scope.stored_classes.add(kind)
+    return name_of(kind)
 
 
 def _stored_class(name: str) -> type | None:
@@ -465,6 +473,37 @@ def library_shape(kind: type) -> Shape:
     return _shapes_in(_library_of(kind))[kind]
 
 
+def for_pickle(item: Any) -> Any:
+    """What `Shape.pickled` makes of an object; NotImplemented if its class has none."""
+    kind: type = type(item)
+    hook = _pickling_of(kind)
+    return NotImplemented if hook is None else hook(item)
+
+
+@lru_cache(MAX_CLASSES)
+def _pickling_of(kind: type) -> Callable[[Any], Any] | None:
+    return next((library_shape(one).pickled for one in kind.__mro__ if _has_shape(one)), None)
+
+
+def check_no_known_loss(item: Any) -> None:
+    """`WouldBeLost` if an object's shape refuses it for that reason, and leaves pickling to it."""
+    kind: type = type(item)
+    if not _has_shape(kind) or library_shape(kind).pickled is not None:
+        return
+    try:
+        library_shape(kind).components(item)
+    except (TypeError, ValueError) as error:
+        if isinstance(error, WouldBeLost):
+            raise
+
+
+@lru_cache(MAX_CLASSES)
+def _has_shape(kind: type) -> bool:
+    with suppress(TypeError):  # what its shape needs is not installed
+        return library_name(kind) is not None
+    return False
+
+
 def _library_of(kind: type) -> str:
     path = module_of(kind).split(".")
     return inner if (inner := ".".join(path[:2])) in LIBRARIES else path[0]
@@ -522,7 +561,7 @@ def _shape(kind: type) -> Shape:
     advice = next(advice for base, advice in _ADVICE.items() if derives_from(kind, base))
     raise TypeError(
         f"{kind.__qualname__} cannot be serialized without changing its type; {advice}, call "
-        "tiercluster.register_type() for it, or pass serializer='pickle' to cached() or the client"
+        "tiercluster.register_type() for it, or pass serializer='pickle' to the client"
     )
 
 

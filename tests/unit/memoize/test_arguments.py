@@ -207,7 +207,7 @@ def test_each_function_that_cannot_be_stored_says_so_and_can_have_its_own_serial
 
     for function in (train, split, train):
         cache.cached(function)()
-    assert [line.split(":")[0].split(".")[-1] for line in caplog.messages] == ["train", "split"]
+    assert [line.split()[0].split(".")[-1] for line in caplog.messages] == ["train", "split"]
     pickled = cache.cached(serializer="pickle")(train)
     assert pickled().alpha == pickled().alpha == 2
     with pytest.raises(SerializationError, match="written with pickle"):

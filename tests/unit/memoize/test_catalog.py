@@ -296,21 +296,12 @@ def response_of_an_sdk() -> Response:
     return response
 
 
-@pytest.mark.parametrize(
-    ("make", "advice"),
-    [
-        (object, "pass serializer='pickle' to cached()"),
-        (Text, "convert it with str()"),
-        (UserDict, "convert it with dict()"),
-        (response_of_an_sdk, "store its model_dump()"),
-    ],
-)
-def test_an_unsupported_result_is_explained_with_its_remedy(
-    cache: Client, make: Any, advice: str
-) -> None:
+@pytest.mark.parametrize("make", [object, Text, UserDict, response_of_an_sdk])
+def test_an_unsupported_result_is_explained_with_its_remedy(cache: Client, make: Any) -> None:
     f = cache.cached(lambda: [make()])
     f()
-    assert advice in f.explain().detail
+    assert type(make()).__name__ in f.explain().detail
+    assert "set TIERCLUSTER_HMAC_KEY" in f.explain().detail
 
 
 def forge(cache: Client, **changes: Any) -> None:

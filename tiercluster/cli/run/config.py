@@ -47,6 +47,7 @@ OTHER_ENV = frozenset(
         "CONFIG",
         "DEBUG",
         "DEFAULT_TTL",
+        "HMAC_KEY",
         "NAMESPACE",
         "NEAR_CACHE",
         "DISK_CACHE",

@@ -20,8 +20,10 @@ from tiercluster.common.clock import monotonic
 from tiercluster.errors import Unavailable
 from tiercluster.large.transfer import Access
 from tiercluster.values.serialization import TTL, Serializer
+from tiercluster.values.signed import HmacKey
 
 from .node import LINGER_S, LocalNode, Size, sleep
+from .secret import LocalSecret
 
 TIMEOUT_S = 10.0  # a call may have to start the node, on a machine that is busy computing
 MAX_ENTRY_BYTES = 2**20  # a larger value is quicker as a file: benchmarks/file_threshold.py
@@ -37,6 +39,7 @@ class ClientOptions(TypedDict, total=False):
     on_error: str
     near_cache: int
     persist: bool | None
+    hmac_key: HmacKey | None
 
 
 def local(
@@ -69,8 +72,8 @@ def local(
             client blocks in `Client.close`, or at exit, until the node has saved the cache and
             stopped. Use 0 before you copy or move the directory.
         **options: ``namespace``, ``default_ttl``, ``serializer``, ``timeout``, ``on_error``,
-            ``near_cache`` and ``persist``, as for `Client`. ``timeout`` defaults to 10 s, and
-            ``persist`` to True.
+            ``near_cache``, ``persist`` and ``hmac_key``, as for `Client`. ``timeout`` defaults to
+            10 s, ``persist`` to True, and the secret to one in ``~/.local/state/tiercluster``.
 
     Raises:
         ValueError: An argument has an invalid value.
@@ -117,7 +120,9 @@ class LocalHandle(Handle[Any]):
         return self._node.settings
 
     def _adapted(self, options: Options) -> Options:
-        return replace(options, values=options.values.with_limit(MAX_ENTRY_BYTES))
+        assert isinstance(options.seeds, LocalNode)
+        secret = options.secret or LocalSecret(options.seeds.directory)
+        return replace(options, values=options.values.with_limit(MAX_ENTRY_BYTES), secret=secret)
 
     def _access_to_parts(self, options: Options) -> Access:
         assert isinstance(options.seeds, LocalNode)

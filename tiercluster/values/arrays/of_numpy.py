@@ -117,7 +117,7 @@ def _described(dtype: Any) -> str:
         pass
     raise TypeError(
         f"the dtype {dtype!s:.100} cannot be serialized without changing it; convert it with "
-        "astype(), or pass serializer='pickle' to cached() or the client"
+        "astype(), or pass serializer='pickle' to the client"
     )
 
 

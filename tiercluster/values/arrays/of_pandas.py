@@ -23,6 +23,7 @@ from pandas.tseries.frequencies import to_offset
 
 from tiercluster.values.allowed import checked_keys, checked_text, exactly
 from tiercluster.values.classes import (
+    WouldBeLost,
     calendar_of,
     check_no_added_attributes,
     class_named,
@@ -388,7 +389,8 @@ def _times_components(index: Any) -> list[Any]:
     except ValueError:
         freq = None
     if freq != index.freq or calendar_of(freq) != calendar_of(index.freq):
-        raise TypeError(f"the frequency {index.freq} would be lost; set the index's freq to None")
+        kind = WouldBeLost if calendar_of(index.freq) else TypeError  # a pickle keeps the others
+        raise kind(f"the frequency {index.freq} would be lost; set the index's freq to None")
     return [moments, _zone_component(zone), index.freqstr, *_names(index)]
 
 

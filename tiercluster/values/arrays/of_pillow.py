@@ -13,7 +13,7 @@ from PIL.PngImagePlugin import iTXt
 from PIL.TiffImagePlugin import IFDRational
 
 from tiercluster.values.allowed import exactly
-from tiercluster.values.classes import check_no_added_attributes
+from tiercluster.values.classes import WouldBeLost, check_no_added_attributes
 from tiercluster.values.shapes import Shape, checked_shape
 
 _INDEXED = ("P", "PA")
@@ -32,13 +32,23 @@ def _encode(image: Any) -> list[Any]:
     return [image.mode, *size, pixels, *_palettes(image), image.info, image.format]
 
 
+def _pickled(image: Any) -> Any:
+    """Pillow's own pickle, which has only the current frame of a file."""
+    if getattr(image, "is_animated", False):
+        raise WouldBeLost("all but the current frame of the image would be lost; store its copy()")
+    if type(image) is Image.Image:
+        check_no_added_attributes(image, _OWN.__contains__, "put it in the image's info")
+    _check_exif(image)
+    return NotImplemented
+
+
 def _check_exif(image: Any) -> None:
     """``getexif`` parses ``info`` once, and returns an object that the caller may edit."""
     if image._exif is not None:
         fresh = Image.Image()
         fresh.info = image.info
         if fresh.getexif().tobytes() != image._exif.tobytes():
-            raise TypeError(
+            raise WouldBeLost(
                 "the changes to its EXIF data would be lost; set "
                 "image.info['exif'] = image.getexif().tobytes(), and use image.copy()"
             )
@@ -103,7 +113,7 @@ def _palette_modes() -> tuple[str, ...]:
 
 _COMPONENTS = (str, int, int, numpy.ndarray, tuple | None, tuple | None, dict, str | None)
 SHAPES: Final[dict[type, Shape]] = {
-    Image.Image: checked_shape(_COMPONENTS, _encode, _decode),
+    Image.Image: checked_shape(_COMPONENTS, _encode, _decode)._replace(pickled=_pickled),
     iTXt: checked_shape(  # a text in the ``info`` of a PNG, such as the XMP of a screenshot
         (str, str | None, str | None), lambda one: (str(one), one.lang, one.tkey), iTXt
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -10,7 +11,7 @@ import numpy
 import torch
 
 from tiercluster.values.allowed import checked_text, exactly
-from tiercluster.values.classes import check_no_added_attributes
+from tiercluster.values.classes import WouldBeLost, check_no_added_attributes
 from tiercluster.values.shapes import Shape, checked_shape
 
 MAX_DIMENSIONS: Final = 64
@@ -36,12 +37,16 @@ def _state(tensor: Any) -> list[Any]:
     return [tensor.dtype, dense.shape, order, data, *flags, tensor.grad]
 
 
-def _check_plain(tensor: Any) -> None:
+def _check_no_graph(tensor: Any) -> None:
     if tensor.grad_fn is not None or tensor._backward_hooks or tensor._post_accumulate_grad_hooks:
-        raise TypeError(
+        raise WouldBeLost(
             "the tensor has an autograd graph or hooks, and gradients cannot flow through a "
             "cache; if none are needed, detach() it or compute it under torch.no_grad()"
         )
+
+
+def _check_plain(tensor: Any) -> None:
+    _check_no_graph(tensor)
     if tensor.is_nested or tensor.layout is not torch.strided:
         raise TypeError("the tensor is sparse or nested; use to_dense() or unbind()")
     if tensor.is_meta:
@@ -69,9 +74,29 @@ def _key(tensor: Any) -> list[Any]:
     return [*_state(tensor), tensor.device, vars(tensor)]
 
 
-def _encode(tensor: Any) -> list[Any]:
+def _check_device(tensor: Any) -> None:
     if tensor.device.type != "cpu":
-        raise TypeError(f"the tensor is on {tensor.device}, which a reader may lack; use cpu()")
+        raise WouldBeLost(f"the tensor is on {tensor.device}, which a reader may lack; use cpu()")
+
+
+def _pickled(tensor: Any) -> Any:
+    """PyTorch's own pickle drops the graph and the gradient, and its data cannot be mapped."""
+    _check_no_graph(tensor)
+    _check_device(tensor)
+    if type(tensor) in (torch.Tensor, torch.nn.Parameter):
+        with suppress(TypeError):  # it is sparse, quantized or the like
+            return _unpickled, (type(tensor), _state(tensor), vars(tensor))
+    return NotImplemented
+
+
+def _unpickled(kind: type, state: list[Any], added: dict[str, Any]) -> Any:
+    tensor = _decode(kind, *state)
+    vars(tensor).update(added)
+    return tensor
+
+
+def _encode(tensor: Any) -> list[Any]:
+    _check_device(tensor)
     check_no_added_attributes(tensor, lambda name: False, "store its detach()")
     _check_layout(*(components := _state(tensor))[:4])  # as the reader will
     return components
@@ -111,7 +136,9 @@ def _integers(items: Any) -> list[int]:
 _COMPONENTS = (torch.dtype, torch.Size, list, numpy.ndarray, bool, bool, bool, torch.Tensor | None)
 SHAPES: Final[dict[type, Shape]] = {
     **{
-        kind: checked_shape(_COMPONENTS, _encode, partial(_decode, kind), _key)
+        kind: checked_shape(_COMPONENTS, _encode, partial(_decode, kind), _key)._replace(
+            pickled=_pickled
+        )
         for kind in (torch.Tensor, torch.nn.Parameter)
     },
     torch.Size: checked_shape(

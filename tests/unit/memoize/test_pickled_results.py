@@ -1,0 +1,486 @@
+"""A result that the safe codec does not know is a signed pickle: the same again, or not stored."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+import sqlite3
+import threading
+import uuid
+from collections.abc import Callable, Iterator
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+import numpy
+import pandas
+import polars
+import pytest
+from PIL import Image
+
+from tests.harness.process import WAIT_TIMEOUT_S
+from tests.harness.projects import Project
+from tests.harness.served_cluster import ServedCluster
+from tiercluster import AsyncClient, Client, register_type
+from tiercluster.client.setup import api_of, runner_of
+from tiercluster.cluster.session.operations import GetOp
+from tiercluster.errors import SerializationError
+from tiercluster.memoize import pickle_notes
+from tiercluster.values import signed
+from tiercluster.values.serialization import SIGNED, Encoding
+
+Patch = pytest.MonkeyPatch
+Log = pytest.LogCaptureFixture
+SECRET = "what only the team knows"
+MISSING = object()
+LOADED: list[str] = []
+
+
+class Box:
+    def __init__(self, held: Any = None) -> None:
+        self.held = held
+
+
+NOT_FOUND = Box("not found")
+ordinary = Box("a variable")
+
+
+def note_load() -> str:
+    LOADED.append("loaded")
+    return "planted"
+
+
+class Canary:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return note_load, ()
+
+
+@pytest.fixture(scope="module")
+def shared_client(served: ServedCluster) -> Iterator[Client]:
+    with Client(served.address, timeout=WAIT_TIMEOUT_S, hmac_key=SECRET) as client:
+        yield client
+
+
+@pytest.fixture(autouse=True)
+def _nothing_loaded() -> None:
+    LOADED.clear()
+
+
+class Counted:
+    """A cached function under the key ``k``, which counts its runs."""
+
+    def __init__(self, cache: Client, make: Callable[[], Any], **options: Any) -> None:
+        self.runs = 0
+
+        def counted() -> Any:
+            self.runs += 1
+            return make()
+
+        counted.__qualname__ = f"f{uuid.uuid4().hex}"  # a function warns only once
+        self.call = cache.cached(key="k", **options)(counted)
+
+    def hit(self) -> Any:
+        self.call()
+        found = self.call()
+        assert self.runs == 1
+        return found
+
+
+def other_client(served: ServedCluster, cache: Client, **options: Any) -> Client:
+    return Client(served.address, namespace=cache.namespace, timeout=WAIT_TIMEOUT_S, **options)
+
+
+def stored(cache: Client, key: str = "k") -> bytes:
+    read = GetOp((api_of(cache).space.encode_key(key),), meta=True)
+    entry = runner_of(cache)(api_of(cache).head(read))
+    assert entry.flags == SIGNED
+    return bytes(entry.data)
+
+
+def plant(cache: Client, data: bytes, flags: int = SIGNED) -> None:
+    api = api_of(cache)
+    assert runner_of(cache)(api.put_entry(api.space.encode_key("k"), None, flags, data))
+
+
+# --- what is stored -------------------------------------------------------------------------------
+
+
+def test_an_instance_of_a_plain_class_hits_without_a_warning(cache: Client, caplog: Log) -> None:
+    found = Counted(cache, lambda: Box(numpy.arange(20_000))).hit()
+    found.held += 1
+    assert (type(found), found.held[-1], caplog.text) == (Box, 20_000, "")
+
+
+def test_what_the_safe_codec_knows_needs_no_secret_to_be_read(
+    served: ServedCluster, cache: Client
+) -> None:
+    Counted(cache, lambda: {"a": (1, 2)}).call()
+    with other_client(served, cache) as stranger:
+        assert stranger.get("k") == {"a": (1, 2)}
+
+
+def test_batched_and_async_functions_pickle_too(served: ServedCluster, cache: Client) -> None:
+    asked: list[int] = []
+
+    @cache.batched(key="box:{items}")
+    def boxes(items: list[int]) -> list[Box]:
+        asked.extend(items)
+        return [*map(Box, items)]
+
+    boxes([1, 2])
+    assert ([one.held for one in boxes([2, 3])], asked) == ([2, 3], [1, 2, 3])
+
+    async def twice() -> list[Box]:
+        options: Any = {"namespace": cache.namespace, "timeout": WAIT_TIMEOUT_S}
+        async with AsyncClient(served.address, hmac_key=SECRET, **options) as client:
+
+            @client.cached(key="k")
+            async def box() -> Box:
+                return Box(os.urandom(8))
+
+            return [await box(), await box()]
+
+    first, second = asyncio.run(twice())
+    assert first.held == second.held
+
+
+def test_without_a_secret_one_warning_names_the_step(
+    served: ServedCluster, cache: Client, caplog: Log
+) -> None:
+    with other_client(served, cache) as plain:
+        function = Counted(plain, Box)
+        assert [type(function.call()) for _ in range(2)] == [Box, Box]
+        assert "set TIERCLUSTER_HMAC_KEY" in function.call.explain().detail
+    [warning] = caplog.messages
+    assert "set TIERCLUSTER_HMAC_KEY" in warning
+
+
+def test_the_secret_is_not_pickled_and_a_copy_takes_that_of_its_environment(
+    cache: Client, monkeypatch: Patch
+) -> None:
+    @cache.cached(key="k")
+    def box() -> Box:
+        return Box(os.urandom(8))
+
+    first, sent = box(), cloudpickle.dumps(box)
+    assert SECRET.encode() not in sent + repr(api_of(cache).options).encode()
+    assert pickle.loads(sent)().held != first.held
+    monkeypatch.setenv(signed.VARIABLE, SECRET)
+    assert pickle.loads(sent)().held == first.held
+
+
+def test_a_short_secret_is_refused_without_being_shown(monkeypatch: Patch) -> None:
+    monkeypatch.setenv(signed.VARIABLE, "hunter2")
+    with pytest.raises(ValueError, match=r"^TIERCLUSTER_HMAC_KEY must be [^2]*$"):
+        Client()
+
+
+def test_an_earlier_secret_in_the_list_is_accepted(served: ServedCluster, cache: Client) -> None:
+    Counted(cache, lambda: Box(numpy.ones(20_000))).call()
+    with other_client(served, cache, hmac_key=["the secret of next year", SECRET]) as rotated:
+        assert Counted(rotated, Box).call().held.sum() == 20_000
+
+
+# --- attacks --------------------------------------------------------------------------------------
+
+
+def assert_not_loaded(cache: Client, **options: Any) -> None:
+    function = Counted(cache, lambda: Box("honest"), **options)
+    assert function.call.explain().reason == "unreadable"
+    assert (function.hit().held, LOADED) == ("honest", [])
+
+
+def test_a_pickle_of_another_secret_is_replaced(served: ServedCluster, cache: Client) -> None:
+    with other_client(served, cache, hmac_key="the secret of a stranger") as stranger:
+        Counted(stranger, Canary).call()
+    assert_not_loaded(cache)
+
+
+@pytest.mark.parametrize("options", [{}, {"serializer": "pickle"}, {"lock": True}, {"stale": 9}])
+@pytest.mark.parametrize("flags", [Encoding.PICKLE, Encoding.PICKLE_SECTIONS, SIGNED])
+def test_an_unsigned_pickle_is_replaced(cache: Client, flags: int, options: dict[str, Any]) -> None:
+    plant(cache, pickle.dumps(Canary()), flags)
+    assert_not_loaded(cache, **options)
+
+
+def test_a_pickle_of_another_key_is_replaced(cache: Client) -> None:
+    cache.cached(key="other")(lambda: Canary())()
+    plant(cache, stored(cache, "other"))
+    assert_not_loaded(cache)
+
+
+def test_a_pickle_of_another_namespace_is_replaced(cache: Client) -> None:
+    other = cache.namespaced(f"{cache.namespace}2")
+    Counted(other, Canary).call()
+    plant(cache, stored(other))
+    assert_not_loaded(cache)
+
+
+def test_a_near_cache_that_reads_pickles_is_bypassed(served: ServedCluster, cache: Client) -> None:
+    options = {"serializer": "pickle", "near_cache": 9, "hmac_key": SECRET}
+    plant(cache, pickle.dumps(Canary()), Encoding.PICKLE)
+    with other_client(served, cache, **options) as client:
+        assert api_of(client).near is not None
+        client.get("k")
+        LOADED.clear()
+        assert_not_loaded(client)
+
+
+def test_only_the_function_loads_its_pickle(served: ServedCluster, cache: Client) -> None:
+    Counted(cache, Canary).call()
+    with other_client(served, cache, serializer="pickle", hmac_key=SECRET) as trusting:
+        for read in (cache.get, cache.gets, trusting.get):
+            with pytest.raises(SerializationError, match="only its cached function"):
+                read("k")
+    assert len(cache.functions()) == 1
+    assert (cache.get_or_set("k", 7), LOADED) == (7, [])
+
+
+def test_each_byte_of_a_pickle_and_its_arrays_is_signed(monkeypatch: Patch) -> None:
+    monkeypatch.setattr(signed, "STEP_BYTES", 2)
+    secret = signed.Secret((SECRET.encode(),))
+    pickled = signed.Pickled(b"notes", b"stream", [b"first", b"second"])
+    data = b"".join(signed.sign(pickled, secret, b"key"))
+    accepted = []
+    for at in range(len(data)):
+        for changed in (data[:at], data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :]):
+            try:
+                accepted.append(signed.verified(changed, secret, b"key"))
+            except SerializationError:
+                continue
+    assert accepted  # with another byte in the padding
+    assert all(one == pickled for one in accepted)
+
+
+def test_a_mapped_file_that_changes_after_the_check_does_not_change_the_pickle() -> None:
+    secret = signed.Secret((SECRET.encode(),))
+    pickled = signed.Pickled(b"notes", b"stream", [b"array"])
+    mapped = bytearray(b"".join(signed.sign(pickled, secret, b"key")))
+    found = signed.verified(mapped, secret, b"key")
+    mapped[:] = bytes(len(mapped))
+    assert found == (b"notes", b"stream", [bytes(5)])
+
+
+# --- what would be lost ---------------------------------------------------------------------------
+
+
+class DropsIndex:
+    def __init__(self) -> None:
+        self._index = [1]
+
+    def __getstate__(self) -> object:
+        return {"_index": None}
+
+
+class Closes:
+    def __del__(self) -> None:
+        pass
+
+
+class Tagged(numpy.ndarray):
+    pass
+
+
+def with_unit(item: Any) -> Any:
+    item.unit_of_length = "m"
+    return item
+
+
+def animation() -> Any:
+    Image.new("L", (2, 2)).save("a.gif", append_images=[Image.new("L", (2, 2), 99)])
+    with Image.open("a.gif") as image:
+        assert image.is_animated
+        return image
+
+
+def closed_connection() -> sqlite3.Connection:
+    connection = sqlite3.connect(":memory:")
+    connection.close()
+    return connection
+
+
+@pytest.mark.parametrize(
+    ("make", "why"),
+    [
+        (lambda: with_unit(pandas.DataFrame({"a": [1]})), "'unit_of_length' would be lost"),
+        (lambda: Box([with_unit(pandas.Series([1]))]), "'unit_of_length' would be lost"),
+        (lambda: with_unit(numpy.ones(1).view(Tagged)), "leaves out its 'unit_of_length'"),
+        (lambda: Box(DropsIndex()), "DropsIndex leaves out its '_index'"),
+        (lambda: Box(object()), "plain object()"),
+        (Closes, "__del__"),
+        (animation, "current frame"),
+        (lambda: Box(closed_connection()), "cannot pickle 'sqlite3.Connection'"),
+        (lambda: (one for one in "ab"), "cannot pickle 'generator'"),
+        (lambda: Box(lambda: 1), "<lambda>"),
+    ],
+)
+def test_what_would_not_come_back_is_returned_with_one_warning(
+    cache: Client, caplog: Log, monkeypatch: Patch, tmp_path: Path, make: Any, why: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    function = Counted(cache, make)
+    assert all(function.call() is not None for _ in range(2))
+    told = function.call.explain()
+    [warning] = caplog.messages
+    assert (function.runs, told.reason) == (2, "not stored")
+    assert why in told.detail
+    assert why in warning
+
+
+def test_a_function_that_asks_for_pickle_leaves_the_choice_to_the_class(cache: Client) -> None:
+    assert vars(Counted(cache, DropsIndex, serializer="pickle").hit()) == {"_index": None}
+
+
+class Guarded:
+    def __init__(self) -> None:
+        self.rows = [1.5]
+        self.lock = threading.Lock()
+
+    @cached_property
+    def total(self) -> float:
+        return sum(self.rows)
+
+    def __getstate__(self) -> object:
+        return self.rows
+
+    def __setstate__(self, rows: list[float]) -> None:
+        self.rows = list(rows)
+        self.lock = threading.Lock()
+
+
+def test_a_class_may_leave_out_its_lock_and_its_cached_properties(cache: Client) -> None:
+    used = Guarded()
+    assert Counted(cache, lambda: used.total and used).hit().total == 1.5
+
+
+class Resets(Box):
+    def __setstate__(self, state: object) -> None:
+        self.held = None
+
+
+def test_an_object_that_is_not_restored_is_a_miss(cache: Client) -> None:
+    function = Counted(cache, lambda: Resets(7))
+    assert [function.call().held for _ in range(2)] == [7, 7]
+    assert "Resets does not restore its 'held'" in function.call.explain().detail
+
+
+def test_sentinels_keep_their_identity_and_variables_are_copied(cache: Client) -> None:
+    generator = numpy.random.mtrand._rand  # noqa: SLF001 - SciPy's distributions hold it
+    *sentinels, copied = Counted(cache, lambda: [MISSING, NOT_FOUND, generator, ordinary]).hit()
+    assert [*map(id, sentinels)] == [*map(id, (MISSING, NOT_FOUND, generator))]
+    assert copied is not ordinary
+
+
+def test_a_constant_that_has_changed_is_a_miss(cache: Client, monkeypatch: Patch) -> None:
+    function = Counted(cache, lambda: NOT_FOUND)
+    function.call()
+    monkeypatch.setattr(NOT_FOUND, "held", "another")
+    assert "NOT_FOUND has changed" in function.call.explain().detail
+
+
+class Registered(DropsIndex):
+    pass
+
+
+def test_a_registered_type_in_a_pickle_is_stored_as_its_parts(cache: Client) -> None:
+    register_type(Registered, parts=(), encode=lambda item: (), decode=Registered)
+    assert vars(Counted(cache, lambda: Box(Registered())).hit().held) == {"_index": [1]}
+
+
+@pytest.mark.slow
+def test_the_tensors_of_a_model_keep_their_gradients_and_a_graph_is_refused(cache: Client) -> None:
+    torch = pytest.importorskip("torch")
+    model = torch.nn.Linear(200, 200)
+    with_unit(model.weight)
+    model(torch.ones(200)).sum().backward()
+    found = Counted(cache, lambda: model).hit()
+    assert (found.weight.unit_of_length, type(found.weight)) == ("m", torch.nn.Parameter)
+    assert torch.equal(found.weight.grad, model.weight.grad)
+    with_graph = Counted(cache.namespaced(uuid.uuid4().hex), lambda: Box(model(torch.ones(200))))
+    with_graph.call()
+    assert "autograd graph" in with_graph.call.explain().detail
+
+
+# --- what has changed since -----------------------------------------------------------------------
+
+
+def write(path: str, number: int) -> str:
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Path(path).write_text(f"a\n{number}\n")
+    return path
+
+
+@pytest.mark.parametrize(
+    "refer",
+    [Box, polars.scan_csv, lambda path: Box(Path(path).parent), lambda path: Box("out/*/*.csv")],
+)
+def test_a_result_is_good_while_the_files_that_it_has_written_are_intact(
+    cache: Client, monkeypatch: Patch, tmp_path: Path, refer: Any
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    function = Counted(cache, lambda: refer(write("out/today/rows.csv", 1)))
+    function.hit()
+    write("out/today/rows.csv", 77)
+    assert "rows.csv, which has changed" in function.call.explain().detail
+    function.call()
+    assert Path("out/today/rows.csv").read_text() == "a\n1\n"
+
+
+@pytest.mark.parametrize("limit", ["MAX_NAMES", "MAX_ENTRIES"])
+def test_the_search_for_files_has_limits(
+    cache: Client, monkeypatch: Patch, tmp_path: Path, limit: str
+) -> None:
+    monkeypatch.setattr(pickle_notes, limit, 0)
+    function = Counted(cache, lambda: Box(Path(write(f"{tmp_path}/rows.csv", 1)).parent))
+    function.call()
+    write(f"{tmp_path}/rows.csv", 77)
+    assert function.call.explain()
+
+
+APP = """
+from caches import cache
+@cache.cached(key="k")
+def f():
+    import shelf
+    return shelf.Book("a title")
+"""
+SHELF = "__version__ = '1.0'\nclass Book:\n    def __init__(self, title): self.title = title\n"
+RECORD = "import dataclasses\n@dataclasses.dataclass\nclass Book:\n    title: str\n"
+
+
+def with_library(project: Project, source: str) -> Any:
+    return project.load(APP, {"shelf.py": source}, within="site-packages").f
+
+
+def test_another_version_of_a_library_is_a_quiet_miss(project: Project, caplog: Log) -> None:
+    with_library(project, SHELF)()
+    assert with_library(project, SHELF).explain()
+    upgraded = with_library(project, SHELF.replace("1.0", "2.0"))
+    assert str(upgraded.explain()) == (
+        "app.f: miss, unreadable: it was pickled with shelf 1.0, and this is 2.0"
+    )
+    upgraded()
+    assert (upgraded.explain().reason, caplog.text) == ("hit", "")
+
+
+def test_a_pickle_that_cannot_be_loaded_is_explained_and_replaced(project: Project) -> None:
+    with_library(project, SHELF)()
+    renamed = with_library(project, SHELF.replace("class Book", "def Book(_): return 7\nclass B"))
+    assert "its pickle cannot be loaded" in renamed.explain().detail
+    assert (renamed(), renamed.explain().reason) == (7, "hit")
+
+
+def test_a_record_of_a_library_that_the_function_imports_hits_before_that_import(
+    project: Project,
+) -> None:
+    with_library(project, RECORD)()
+    assert with_library(project, RECORD).explain()
+
+
+def test_a_class_of_the_users_with_other_fields_is_a_miss(project: Project) -> None:
+    app = APP.replace('"a title"', "range(1).__iter__()")
+    project.load(app, {"shelf.py": RECORD}).f()
+    edited = project.load(app, {"shelf.py": f"{RECORD}    pages: int = 0\n"}).f
+    assert "Book has changed" in edited.explain().detail

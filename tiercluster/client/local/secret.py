@@ -1,0 +1,84 @@
+"""The secret with which local clients sign pickles: one file for each user, apart from any cache.
+
+A cache's directory gets archived, restored and shared. Whoever can plant a pickle there must not be
+able to read the secret, or to plant one beside it.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from tiercluster.cluster.local_directory import LocalDirectory
+from tiercluster.errors import SerializationError
+from tiercluster.values.signed import Secret, checked_secrets
+
+SECRET_BYTES: Final = 32  # stored in hexadecimal, so that it can be copied into a variable
+MAX_FILE_BYTES: Final = 4096
+
+
+class LocalSecret(Secret):
+    """Reads or creates the file when the first pickle is stored or found."""
+
+    def __init__(self, directory: LocalDirectory) -> None:
+        super().__init__()
+        self._directory = directory
+
+    def keys(self) -> tuple[bytes, ...]:
+        if not self._keys:
+            path = secret_path()
+            try:
+                _check_place(path, self._directory)
+                self._keys = checked_secrets(_read_or_create(path), "its content")
+            except (OSError, ValueError) as error:
+                raise SerializationError(f"the secret {path} cannot be used: {error}") from None
+        return self._keys
+
+
+def secret_path() -> Path:
+    """Not in ``~/.config``, which people publish with their other settings."""
+    state = os.environ.get("XDG_STATE_HOME", "")
+    parent = state if os.path.isabs(state) else os.path.expanduser("~/.local/state")
+    return Path(parent, "tiercluster", "hmac_key")
+
+
+def _check_place(path: Path, directory: LocalDirectory) -> None:
+    """A directory that holds the whole home is not one that is taken from strangers."""
+    if not path.is_absolute():
+        raise ValueError("this user has no home directory")
+    home = _real("~")
+    caches = ["~/.cache", os.environ.get("XDG_CACHE_HOME"), directory.parent, directory.path]
+    for cache in map(_real, filter(None, caches)):
+        if _real(path).is_relative_to(cache) and not home.is_relative_to(cache):
+            raise ValueError(f"it would be restored together with the cache in {cache}")
+
+
+def _real(path: str | Path) -> Path:
+    return Path(os.path.realpath(os.path.expanduser(path)))
+
+
+def _read_or_create(path: Path) -> bytes:
+    if not os.path.lexists(path):
+        _create(path)
+    with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:  # a pipe must not block
+        status = os.fstat(file.fileno())
+        is_private = status.st_uid == os.geteuid() and not status.st_mode & 0o077
+        if not (is_private and stat.S_ISREG(status.st_mode)):
+            raise ValueError("it is not a file that only you can access; remove it")
+        return file.read(MAX_FILE_BYTES).strip()
+
+
+def _create(path: Path) -> None:
+    """Of several processes that do this at once, the first one's link stays, and all read that. The
+    file is complete before it has its name."""
+    path.parent.mkdir(0o700, parents=True, exist_ok=True)
+    with tempfile.NamedTemporaryFile("w", dir=path.parent) as file:  # with the mode 0600
+        file.write(f"{os.urandom(SECRET_BYTES).hex()}\n")
+        file.flush()
+        os.fsync(file.fileno())
+        with suppress(FileExistsError):
+            os.link(file.name, path)

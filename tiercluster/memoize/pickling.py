@@ -1,0 +1,406 @@
+"""Pickles a result so that it comes back the same, or refuses it.
+
+Left to itself, pickle drops in silence whatever a class chooses not to keep. Here each object is
+looked at on its way into the pickle:
+
+    a class or function of the user's --> by name, found as in the function's own script
+    a sentinel -------------------------> by name, so that ``is`` still holds
+    a registered type ------------------> by its parts
+    an array or a table ----------------> refused if its shape knows of a loss
+    an object that pickles itself ------> refused if that leaves out an attribute of the user's
+
+Nothing is loaded on trial: a copy can have effects, such as a second figure in pyplot. Stored
+pickles name the functions of the last section. See docs/decisions/0082-signed-pickles.md.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import dis
+import io
+import pickle
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from functools import cached_property, lru_cache, partial
+from importlib import import_module
+from itertools import chain
+from logging import Logger
+from pathlib import PurePath
+from threading import Lock, RLock
+from types import BuiltinFunctionType, FunctionType
+from typing import Any, Final, NamedTuple
+
+from tiercluster.values import shapes
+from tiercluster.values.allowed import code_of
+from tiercluster.values.classes import (
+    MAX_CLASSES,
+    SCRIPT,
+    WouldBeLost,
+    attributes,
+    class_named,
+    current_scope,
+    definitions,
+    module_of,
+    name_of,
+    native_base,
+)
+from tiercluster.values.sections import Buffer
+from tiercluster.values.serialization import stays_in_band
+
+from .origins import globals_in, is_users
+
+PROTOCOL: Final = 5
+MAX_STATE_DEPTH: Final = 4  # of the containers in which an object's pickle may hold its attributes
+
+_SCALARS = frozenset((type(None), bool, int, float, str, bytes))
+_INERT = (type(Lock()), type(RLock()), Logger)  # a class that restores itself may make these anew
+_HOOKS = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
+_FIELDS = ("__dataclass_fields__", "__pydantic_fields__", "_fields")
+
+
+class Dump(NamedTuple):
+    """A pickle, and what it refers to.
+
+    Attributes:
+        packages: The top-level packages of its classes and functions, and of their bases.
+        texts: Its strings, paths and bytes, which may name files.
+    """
+
+    stream: bytes
+    arrays: Sequence[Buffer]
+    packages: set[str]
+    texts: list[str | bytes]
+
+
+def dump(value: Any, *, is_guarded: bool) -> Dump:
+    """Raises whatever the value's classes raise. ``is_guarded``: `WouldBeLost` if the value would
+    not come back the same; otherwise each class decides what is kept."""
+    file = io.BytesIO()
+    arrays: list[list[Buffer]] = []
+    pickler = (_GuardedPickler if is_guarded else _Pickler)(file, arrays)
+    pickler.dump(value)
+    pickler.dump(pickler.expected.copy())  # mostly references to what the first one holds
+    held = [one for _, one in pickler.memo.copy().values()]
+    texts = [one for one in held if type(one) in (str, bytes)]
+    texts += [str(one) for one in held if issubclass(type(one), PurePath)]
+    return Dump(file.getvalue(), [one for [one] in arrays], pickler.packages, texts)
+
+
+def load(stream: bytes, arrays: Iterable[Buffer]) -> Any:
+    """Only for a stream whose signature is valid. Raises whatever the value's classes raise."""
+    unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=arrays)  # noqa: S301
+    value = unpickler.load()
+    for item, expected in unpickler.load():
+        found = attributes(item)
+        for name, one in expected.items():
+            if name not in found or not _is_same(found[name], one):
+                raise WouldBeLost(f"{type(item).__qualname__} does not restore its {name!r}")
+    return value
+
+
+def _is_same(found: Any, expected: Any) -> bool:
+    if found is expected:
+        return True
+    if type(found) is type(expected) is float:
+        return repr(found) == repr(expected)  # NaN equals nothing
+    with suppress(TypeError, ValueError):  # arrays
+        return type(found) is type(expected) and bool(found == expected)
+    return False
+
+
+class _Pickler(pickle.Pickler):
+    """Notes the packages that it meets, and names the user's definitions as all processes can.
+
+    Attributes:
+        expected: Objects, each with attributes that its class's own code must restore.
+    """
+
+    def __init__(self, file: io.BytesIO, arrays: list[list[Buffer]]) -> None:
+        super().__init__(file, PROTOCOL, buffer_callback=partial(stays_in_band, arrays))
+        self.packages: set[str] = set()
+        self.expected: list[tuple[Any, dict[str, Any]]] = []
+
+    def reducer_override(self, item: Any) -> Any:
+        """Pickle calls this once for each object that is not a plain scalar or container."""
+        kind: Any = type(item)
+        if issubclass(kind, type):
+            self.packages.update(_packages_of(item))
+            return _class_by_name(item)
+        if kind in (FunctionType, BuiltinFunctionType):
+            self.packages.add(_package_of(item))
+            return _function_by_name(item)
+        self.packages.update(_packages_of(kind))
+        return self._reduced(item)
+
+    def _reduced(self, item: Any) -> Any:
+        return NotImplemented
+
+
+class _GuardedPickler(_Pickler):
+    def __init__(self, file: io.BytesIO, arrays: list[list[Buffer]]) -> None:
+        super().__init__(file, arrays)
+        self._sentinels = _Sentinels()
+        self._entrusted: dict[int, Any] = {}  # by id: what a library's ``__setstate__`` will get
+
+    def _reduced(self, item: Any) -> Any:
+        kind: Any = type(item)
+        if (sentinel := self._sentinels.by_name(item)) is not None:
+            return sentinel
+        if (shape := shapes.registered_shape(kind)) is not None:
+            return _of_parts, (kind, *shape.components(item))
+        if (reduced := shapes.for_pickle(item)) is not NotImplemented:
+            return reduced
+        if id(item) in self._entrusted and shapes.library_name(kind):
+            return NotImplemented
+        shapes.check_no_known_loss(item)
+        _check_finalizer(kind)
+        return self._by_its_hooks(item) if _hooks_of(kind) else NotImplemented
+
+    def _by_its_hooks(self, item: Any) -> Any:
+        """The object's own reduction; `WouldBeLost` if that lacks an attribute that matters."""
+        kind: Any = type(item)
+        reduce = copyreg.dispatch_table.get(kind)
+        reduced: Any = reduce(item) if reduce else item.__reduce_ex__(PROTOCOL)
+        if isinstance(reduced, str) or issubclass(kind, Enum):  # it is looked up, not made
+            return reduced
+        if any(map(is_users, _hooks_of(kind).values())):
+            held = _state_of(item)
+            lost = _omitted(held, reduced)
+            self.expected.append((item, held))
+        else:
+            held = attributes(item)
+            lost = [name for name in _omitted(held, reduced) if _is_added(kind, name, held[name])]
+            self._entrust(kind, reduced)
+        if lost:
+            raise WouldBeLost(f"the pickle of {kind.__qualname__} leaves out its {lost[0]!r}")
+        return reduced
+
+    def _entrust(self, kind: type, reduced: tuple[Any, ...]) -> None:
+        """A library may note things on its own tables, and note them again when it is loaded, as
+        statsmodels does with a formula."""
+        state = reduced[2] if len(reduced) > 2 else None
+        if type(state) is dict and "__setstate__" in _hooks_of(kind) and not is_users(kind):
+            self._entrusted.update({id(one): one for one in state.values()})
+
+
+# --- what a class leaves out ----------------------------------------------------------------------
+
+
+@lru_cache(MAX_CLASSES)
+def _hooks_of(kind: type) -> Mapping[str, Any]:
+    """The ways in which a class takes over its pickling, each with the class that defines it."""
+    bases = reversed(kind.__mro__[:-1])
+    found: dict[str, Any] = {name: base for base in bases for name in _HOOKS if name in vars(base)}
+    return found | {"copyreg": kind} if kind in copyreg.dispatch_table else found
+
+
+@lru_cache(MAX_CLASSES)
+def _check_finalizer(kind: type) -> None:
+    """A copy would close or delete what the original owns, unless a library provides for it."""
+    owner = next((base for base in kind.__mro__ if "__del__" in vars(base)), None)
+    is_copied_blindly = native_base(kind) is object and not _hooks_of(kind)
+    if owner is not None and (is_users(owner) or is_copied_blindly):
+        raise WouldBeLost(f"{kind.__qualname__} has a __del__ method, so it may own a resource")
+
+
+def _state_of(item: Any) -> dict[str, Any]:
+    """The attributes of an object that the user's code pickles, without those that are caches:
+    cached properties, and the private ones of an object that is hashed by its value."""
+    kind: Any = type(item)
+    remade = _INERT if _hooks_of(kind).keys() != {"__getstate__"} else ()
+    is_value = kind.__hash__ not in (None, object.__hash__)
+    return {
+        name: one
+        for name, one in attributes(item).items()
+        if not issubclass(type(one), remade)
+        if not isinstance(getattr(kind, name, None), cached_property)
+        if not (is_value and name.startswith("_") and name not in _fields_of(kind))
+    }
+
+
+def _omitted(held: Mapping[str, Any], reduced: tuple[Any, ...]) -> list[str]:
+    """The names of the attributes whose values are nowhere in the reduction."""
+    missing = dict(held)
+    level: list[Any] = [reduced[1:3]]
+    for _ in range(MAX_STATE_DEPTH):
+        if not missing:
+            break
+        level = list(chain.from_iterable(map(_members, level)))
+        present = set(map(id, level))
+        missing = {name: one for name, one in missing.items() if id(one) not in present}
+    return list(missing)
+
+
+def _members(container: Any) -> Iterable[Any]:
+    if type(container) is dict:
+        return container.values()
+    return container if type(container) in (tuple, list) else ()
+
+
+def _is_added(kind: type, name: str, held: Any) -> bool:
+    """Whether the user has put this attribute on an object that a library pickles. A library
+    knows what it can leave out of its own."""
+    if _package_of(type(held)) in _packages_of(kind) - {"builtins"} and not is_users(type(held)):
+        return False
+    return _is_users_name(kind, name)
+
+
+@lru_cache(MAX_CLASSES)
+def _is_users_name(kind: type, name: str) -> bool:
+    own = [base for base in kind.__mro__ if is_users(base)]
+    theirs = [base for base in kind.__mro__ if base not in own]
+    if name in definitions(kind) and name not in _own_slots(own):
+        return False
+    if name.startswith("_") and not _assigns(map(vars, own), name):
+        return False
+    modules = [globals_in(sys.modules.get(module_of(base))) for base in theirs]
+    return not _assigns([*map(vars, theirs), *modules], name)
+
+
+def _own_slots(classes: Iterable[type]) -> set[str]:
+    return {name for kind in classes for name in vars(kind).get("__slots__", ())}
+
+
+def _assigns(namespaces: Iterable[Mapping[str, Any]], name: str) -> bool:
+    """Whether a function in one of these assigns to an attribute of this name."""
+    members = chain.from_iterable(list(one.values()) for one in namespaces)
+    return any(
+        step.opname == "STORE_ATTR" and step.argval == name
+        for code in chain.from_iterable(map(code_of, members))
+        if name in code.co_names
+        for step in dis.get_instructions(code)
+    )
+
+
+# --- names ----------------------------------------------------------------------------------------
+
+
+def _package_of(thing: Any) -> str:
+    return str(module_of(thing)).partition(".")[0]
+
+
+@lru_cache(MAX_CLASSES)
+def _packages_of(kind: type) -> frozenset[str]:
+    return frozenset(map(_package_of, kind.__mro__))
+
+
+def _fields_of(kind: type) -> list[str]:
+    defined = definitions(kind)
+    declared = (defined.get(name) for name in _FIELDS)
+    return [str(name) for one in declared if type(one) in (dict, tuple) for name in one or ()]
+
+
+def _class_by_name(kind: type) -> Any:
+    """Pickle would look in ``__main__``, which in a worker is another program."""
+    if module_of(kind) != SCRIPT and not (is_users(kind) and _fields_of(kind)):
+        return NotImplemented
+    return _class, (name_of(kind), _fields_of(kind))
+
+
+def _function_by_name(function: Any) -> Any:
+    with suppress(LookupError, AttributeError):  # then pickle says why it has no name
+        if module_of(function) == SCRIPT and _global(SCRIPT, function.__qualname__) is function:
+            return _global, (SCRIPT, function.__qualname__)
+    return NotImplemented
+
+
+def _script() -> Mapping[str, Any]:
+    scope = current_scope.get()
+    return scope.script if scope and scope.script else globals_in(sys.modules[SCRIPT])
+
+
+class _Sentinels:
+    """Finds the objects that mean something by their identity, such as ``MISSING = object()`` or
+    the global generator of NumPy. Such an object is equal only to itself, holds only scalars, and
+    is a global of the user's, or of the module of a class in the pickle."""
+
+    def __init__(self) -> None:
+        self._unsearched = [SCRIPT, *sorted(_users_modules(len(sys.modules)))]
+        self._searched: set[str] = set()
+        self._places: dict[int, list[tuple[str, str, Any]]] = {}  # by id: module, name, object
+
+    def by_name(self, item: Any) -> tuple[Any, ...] | None:
+        """The reduction of a sentinel; None for any other object."""
+        kind: Any = type(item)
+        self._search(module_of(kind))
+        if kind.__eq__ is not object.__eq__:
+            return None
+        held = attributes(item)
+        if not _SCALARS.issuperset(map(type, held.values())):
+            return None
+        for module, name in self._names(item):
+            if _is_constant(item, module, name, held):
+                return _sentinel, (module, name, kind, held)
+        if kind is object:
+            raise WouldBeLost("a copy of a plain object() is another object; make it a global")
+        return None
+
+    def _names(self, item: Any) -> Iterator[tuple[str, str]]:
+        kind: Any = type(item)
+        while self._unsearched:
+            self._search(self._unsearched.pop())
+        yield from (place[:2] for place in self._places.get(id(item), ()))
+        for name, one in list(vars(kind).items()):
+            if one is item:
+                yield module_of(kind), f"{kind.__qualname__}.{name}"
+
+    def _search(self, module: str) -> None:
+        if module not in self._searched:
+            self._searched.add(module)
+            known = _script() if module == SCRIPT else globals_in(sys.modules.get(module))
+            for name, one in list(known.items()):
+                if name != "_":  # the last result at a prompt
+                    self._places.setdefault(id(one), []).append((module, name, one))
+
+
+def _is_constant(item: Any, module: str, name: str, held: Mapping[str, Any]) -> bool:
+    """Not an ordinary variable of the user's, such as a buffer that the function has filled."""
+    if module != SCRIPT and module not in _users_modules(len(sys.modules)):
+        return True
+    is_named_so = name.isupper() or "." in name
+    kind: type = type(item)
+    return native_base(kind) is object and (is_named_so or not held)
+
+
+@lru_cache(1)
+def _users_modules(count: int) -> frozenset[str]:
+    """``count``: of all modules, so that the answer is kept until the next import."""
+    loaded = sys.modules.copy().items()
+    found = (name for name, one in loaded if globals_in(one) and is_users(one))
+    return frozenset(found) - {SCRIPT, "__mp_main__"}
+
+
+# --- what stored pickles call ---------------------------------------------------------------------
+
+
+def _global(module: str, path: str) -> Any:
+    first, *rest = path.split(".")
+    found = _script()[first] if module == SCRIPT else getattr(import_module(module), first)
+    for name in rest:
+        found = getattr(found, name)
+    return found
+
+
+def _class(name: str, fields: list[str]) -> type:
+    module, _, path = name.partition(":")
+    kind: type | None = class_named(name) if module == SCRIPT else _global(module, path)
+    if kind is None:
+        raise LookupError(f"{name} is not defined here")
+    if _fields_of(kind) != fields:
+        raise ValueError(f"{path} has changed since this was written")
+    return kind
+
+
+def _sentinel(module: str, name: str, kind: type, held: dict[str, Any]) -> Any:
+    found = _global(module, name)
+    if type(found) is not kind or repr(attributes(found)) != repr(held):
+        raise ValueError(f"{module}.{name} has changed since this was written")
+    return found
+
+
+def _of_parts(kind: type, *parts: Any) -> Any:
+    if (shape := shapes.registered_shape(kind)) is None:
+        raise LookupError(f"{kind.__qualname__} is not registered here")
+    return shape.make(kind, *parts)

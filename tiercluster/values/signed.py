@@ -1,0 +1,142 @@
+"""The stored form of a signed pickle, and the secret that signs it. It is in `sections`:
+
+    signature | salt and tag of the arrays | notes | the pickle | an array | ...
+
+The signature is an HMAC-SHA256 of the key with its namespace, and of the next three sections. The
+arrays may be gigabytes, so their tag is a GMAC (NIST SP 800-38D), which is several times as fast.
+Its key is derived from the secret and the salt, and is used for one value only.
+
+The reasons: docs/decisions/0082-signed-pickles.md.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import struct
+from collections.abc import Iterable, Mapping, Sequence
+from importlib import import_module
+from typing import Any, Final, NamedTuple, NoReturn
+
+from tiercluster.errors import SerializationError
+
+from . import sections
+from .sections import Buffer
+
+VARIABLE: Final = "TIERCLUSTER_HMAC_KEY"
+MIN_KEY_BYTES: Final = 16
+STEP_BYTES: Final = 32 * 2**20  # of an array at a time, so that other threads can run between
+
+HmacKey = str | bytes | Sequence[str | bytes]
+
+# An adapter may sign bytes of a stranger with the same secret. Its messages begin with a digit, so
+# none of its signatures is valid here.
+_SIGNING, _DERIVING = b"signed pickle 1", b"key of the arrays 1"
+_ARRAYS = struct.Struct(">Q32s16s")  # their number, the salt and the tag
+_NO_ARRAYS = _ARRAYS.pack(0, b"", b"")
+_NONCE = bytes(12)  # each key is used once
+_FORGED = (
+    "its pickle was not signed for this key with this client's secret, so it was not loaded; all "
+    f"who share results need the same {VARIABLE}"
+)
+
+
+def checked_secrets(hmac_key: object, name: str = "hmac_key") -> tuple[bytes, ...]:
+    """ValueError unless this is a str or bytes of `MIN_KEY_BYTES`, or a list of them."""
+    given: Any = hmac_key if isinstance(hmac_key, list | tuple) else [hmac_key]
+    found = tuple(os.fsencode(one) if isinstance(one, str) else one for one in given)
+    if not found or not all(isinstance(one, bytes) and len(one) >= MIN_KEY_BYTES for one in found):
+        raise ValueError(
+            f"{name} must be a str or bytes of at least {MIN_KEY_BYTES} bytes, or a list of them"
+        )
+    return found
+
+
+class Secret:
+    """What a client signs pickles with. It shows in no `repr`, and cannot be pickled."""
+
+    def __init__(self, keys: tuple[bytes, ...] = ()) -> None:
+        self._keys = keys
+
+    def keys(self) -> tuple[bytes, ...]:
+        """The first one signs, and all are accepted. SerializationError if they cannot be had."""
+        return self._keys
+
+    def __reduce__(self) -> NoReturn:
+        raise SerializationError("a secret cannot be pickled")
+
+
+def secret_of(hmac_key: HmacKey | None, environment: Mapping[str, str]) -> Secret | None:
+    """That of a client's argument, or else of the environment. ValueError if it is too short."""
+    if hmac_key is not None:
+        return Secret(checked_secrets(hmac_key))
+    text = environment.get(VARIABLE)
+    return Secret(checked_secrets(text, VARIABLE)) if text else None
+
+
+class Pickled(NamedTuple):
+    """A value as a pickle of protocol 5. ``notes``: what must still be true to load it."""
+
+    notes: bytes
+    stream: bytes
+    arrays: Sequence[Buffer]
+
+
+def sign(pickled: Pickled, secret: Secret, encoded_key: bytes) -> list[Buffer]:
+    """The buffers to store. The arrays are not copied."""
+    key = secret.keys()[0]
+    of_arrays = _NO_ARRAYS
+    if pickled.arrays:
+        salt = os.urandom(32)
+        of_arrays = _ARRAYS.pack(len(pickled.arrays), salt, _tag(key, salt, pickled.arrays))
+    signed = (of_arrays, pickled.notes, pickled.stream)
+    signature = _hmac(key, (_SIGNING, encoded_key, *signed))
+    return sections.join([one] for one in (signature, *signed, *pickled.arrays))
+
+
+def verified(data: Buffer, secret: Secret, encoded_key: bytes) -> Pickled:
+    """SerializationError unless `sign` has made ``data`` for this key. The arrays are within
+    ``data``, if that is writable."""
+    # The pickle is copied before it is checked. Otherwise:
+    # 1. We map a file, and find the signature valid.
+    # 2. Another process writes into that file, which changes our mapped pages.
+    # 3. We load the pickle of that process.
+    found = sections.split(data)
+    try:
+        signature, of_arrays, notes, stream = [bytes(next(found)) for _ in range(4)]
+        message = (_SIGNING, encoded_key, of_arrays, notes, stream)
+        key = _signer(secret.keys(), message, signature)
+        count, salt, tag = _ARRAYS.unpack(of_arrays)
+        arrays = [next(found) for _ in range(count)]
+    except ValueError:  # it is cut off
+        raise SerializationError(_FORGED) from None
+    if arrays and not hmac.compare_digest(tag, _tag(key, salt, arrays)):
+        raise SerializationError(_FORGED)
+    return Pickled(notes, stream, arrays)
+
+
+def _signer(keys: Iterable[bytes], message: Sequence[bytes], signature: bytes) -> bytes:
+    for key in keys:
+        if hmac.compare_digest(signature, _hmac(key, message)):
+            return key
+    raise SerializationError(_FORGED)
+
+
+def _hmac(key: bytes, parts: Iterable[bytes]) -> bytes:
+    signed = hmac.new(key, b"tiercluster", "sha256")
+    for part in parts:
+        signed.update(len(part).to_bytes(8, "big"))
+        signed.update(part)
+    return signed.digest()
+
+
+def _tag(key: bytes, salt: bytes, arrays: Iterable[Buffer]) -> bytes:
+    ciphers = import_module("cryptography.hazmat.primitives.ciphers")  # most clients never need it
+    algorithm = ciphers.algorithms.AES(_hmac(key, (_DERIVING, salt)))
+    gmac = ciphers.Cipher(algorithm, ciphers.modes.GCM(_NONCE)).encryptor()
+    for array in arrays:
+        gmac.authenticate_additional_data(len(array).to_bytes(8, "big"))
+        for start in range(0, len(array), STEP_BYTES):
+            gmac.authenticate_additional_data(memoryview(array)[start : start + STEP_BYTES])
+    gmac.finalize()
+    return bytes(gmac.tag)
