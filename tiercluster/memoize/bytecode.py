@@ -87,6 +87,7 @@ class Code(NamedTuple):
         incremented: The attributes that it changes with an operator such as ``+=``.
         mentioned: The attributes that it reads, its literal strings, and its f-strings.
         course: Its own uses and imports in their order, each with whether every run gets there.
+        size: The number of its instructions.
     """
 
     digest: bytes
@@ -96,6 +97,7 @@ class Code(NamedTuple):
     incremented: frozenset[str]
     mentioned: frozenset[str]
     course: tuple[tuple[Use | Import, bool], ...]
+    size: int
 
 
 class _Step(NamedTuple):
@@ -124,12 +126,14 @@ def analyze(code: CodeType) -> Code:
     assigned = {step.argument for step in steps if step.name in stores}
     incremented = {step.argument for before, step in pairwise(steps) if _is_target(before, step)}
     mentioned = set(_mentioned(steps))
+    size = len(steps)
     for inner in (analyze(step.argument) for step in steps if type(step.argument) is CodeType):
         uses += inner.uses
         imports += inner.imports
         assigned |= inner.assigned
         incremented |= inner.incremented
         mentioned |= inner.mentioned
+        size += inner.size
     return Code(
         digest=_digest(code, steps),
         uses=tuple(dict.fromkeys(uses)),
@@ -138,6 +142,7 @@ def analyze(code: CodeType) -> Code:
         incremented=frozenset(incremented),
         mentioned=frozenset(mentioned),
         course=course,
+        size=size,
     )
 
 

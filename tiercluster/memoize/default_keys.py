@@ -387,9 +387,11 @@ class DefaultKeys:
 
     # --- code, and the outside ------------------------------------------------------------------
 
-    def _walk(self, root: Any, tracking: Tracking, *, is_argument: bool) -> Reach:
+    def _walk(
+        self, root: Any, tracking: Tracking, *, is_argument: bool, beside: Reach | None = None
+    ) -> Reach:
         try:
-            reach = reach_of(root, tracking, self._checkout, is_argument=is_argument)
+            reach = reach_of(root, tracking, self._checkout, is_argument=is_argument, beside=beside)
         except UnknownVariable as error:
             way_out = f", or, only if the result does not depend on it, untracked=[{error.name!r}]"
             raise SerializationError(
@@ -407,7 +409,7 @@ class DefaultKeys:
         inputs, ordered = {}, sorted(definitions.items())
         for _, one in ordered:
             if id(one) not in walked:
-                walked[id(one)] = self._reach_in_argument(one, reaches[0])
+                walked[id(one)] = self._reach_in_argument(one, reaches)
             reaches.append(walked[id(one)])
         for label, one in ordered:
             # `isinstance` tells a class from an identical one that has replaced it.
@@ -415,13 +417,16 @@ class DefaultKeys:
             inputs[f"code of {label}"] = digest_of([walked[id(one)].digest, known_as])
         return inputs
 
-    def _reach_in_argument(self, definition: Any, reader: Reach) -> Reach:
-        introspected = frozenset(reader.mentioned.intersection(INTROSPECTED))
+    def _reach_in_argument(self, definition: Any, others: Sequence[Reach]) -> Reach:
+        """``others``: those of the call so far, beginning with the function's."""
+        introspected = frozenset(others[0].mentioned.intersection(INTROSPECTED))
+        skimming = [one for one in others if one.origin.large]
+        beside = max(skimming, key=lambda one: len(one.origin.large), default=None)
         key = id(definition), introspected  # a reach keeps its root, and so that id, alive
         reach = self._reaches.get(key)
-        if reach is None or not reach.is_current():
+        if reach is None or reach.origin.beside is not beside or not reach.is_current():
             tracking = self._tracking._replace(outside=None, introspected=introspected)
-            reach = self._walk(definition, tracking, is_argument=True)
+            reach = self._walk(definition, tracking, is_argument=True, beside=beside)
             if "<" not in getattr(definition, "__qualname__", ""):  # a closure may hold much
                 self._reaches.put(key, reach)
         return reach

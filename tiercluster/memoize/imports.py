@@ -32,6 +32,7 @@ from .caveats import Caveat
 from .origins import globals_in, is_users, is_users_package
 
 MAX_CALL_DEPTH: Final = 50  # of the helpers that are searched for imports
+MAX_SEARCHED: Final = 20_000  # instructions of those helpers
 MAX_WRAPPERS: Final = 50  # around one function
 
 # Calls that change the surroundings of an import: functions, and methods as of ``sys.path``.
@@ -94,7 +95,7 @@ def import_ahead(function: Any, leaves_out: Callable[..., bool]) -> list[Caveat]
 
 def may_prepare(function: FunctionType) -> bool:
     """Whether any of its instructions may change the surroundings of an import."""
-    code, variables = analyze(function.__code__), _closure(function)
+    code, variables = analyze(function.__code__), closure_of(function)
     for one in code.imports:
         module = sys.modules.get(one.module if one.is_from else one.module.partition(".")[0])
         variables[one.variable] = globals_in(module).get("".join(one.path), _SOME_MODULE)
@@ -105,7 +106,8 @@ def may_prepare(function: FunctionType) -> bool:
 
 
 class _Prepares(Exception):
-    """The code may change the surroundings here, so later imports have to wait for the call."""
+    """The code may change the surroundings here, or is not searched any further. So later imports
+    have to wait for the call."""
 
 
 class _Ahead:
@@ -113,6 +115,7 @@ class _Ahead:
         self.warnings: list[Caveat] = []
         self._leaves_out = leaves_out
         self._followed: set[tuple[FunctionType, bool]] = set()
+        self._searched = 0
 
     def follow(self, value: Any, levels: int, *, is_called: bool) -> None:
         """``is_called``: by every call. Other helpers import nothing here, but may prepare."""
@@ -122,7 +125,11 @@ class _Ahead:
                 self._go_through(function, levels - 1, is_called)
 
     def _go_through(self, function: FunctionType, levels: int, is_called: bool) -> None:
-        known, variables = function.__globals__, _closure(function)
+        if self._searched > MAX_SEARCHED:
+            raise _Prepares
+        self._searched += analyze(function.__code__).size
+        known = function.__globals__
+        variables = closure_of(function)
         for one, is_always_run in analyze(function.__code__).course:
             is_certain = is_called and is_always_run
             if isinstance(one, Import):
@@ -150,7 +157,7 @@ class _Ahead:
         return _reached(module, one.path, is_wanted)
 
 
-def _closure(function: FunctionType) -> dict[str, Any]:
+def closure_of(function: FunctionType) -> dict[str, Any]:
     found = {}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # not assigned yet

@@ -4,7 +4,8 @@
         ^------- the functions, classes and modules in those values <-------'
 
 Each becomes a *symbol*: a label such as ``global shop.RATES``, and a fingerprint. The walk ends at
-installed libraries. A `_Walk` is made once and leaves a `Reach`, which serves until one of its
+installed libraries, and only skims the `packages` that are too large.
+A `_Walk` is made once and leaves a `Reach`, which serves until one of its
 guards fails. See docs/decisions/0063-what-a-function-reads.md.
 """
 
@@ -34,6 +35,7 @@ from .bytecode import Access, Code, Import, Use, analyze, digest_of
 from .caveats import Caveat
 from .files import EXISTENCE_TESTS, tables_in
 from .fingerprints import (
+    LEAVES,
     MEMO,
     Description,
     HashBy,
@@ -61,6 +63,15 @@ from .origins import (
     module_name,
 )
 from .outside import Outside
+from .packages import (
+    WORK_OF_VARIABLE,
+    Budget,
+    Skim,
+    TooLarge,
+    is_made_at_runtime,
+    package_with,
+    sources_digest,
+)
 from .uses import (
     RECORDERS,
     in_queries,
@@ -72,7 +83,6 @@ from .uses import (
 )
 from .variables import MISSING, Guards, Reading
 
-MAX_DEFINITIONS: Final = 5000  # functions and classes in one reach; the nearest come first
 MAX_MERGING_WALKS: Final = 8  # after these, copies count separately, which can only cause a miss
 MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
 
@@ -82,6 +92,7 @@ INTROSPECTED: Final = {
     "__annotations__": ("get_type_hints", "get_annotations", "annotation"),
     "__subclasses__": (),
 }
+_LARGE = "code of large packages"
 _MODULE_NOTES = ("__name__", "__file__", "__package__", "__spec__", "__builtins__")
 
 _Place = tuple[int, str]  # of a variable: the id of its owner, and its name
@@ -133,12 +144,16 @@ class UnknownVariable(TypeError):
 
 
 class _Origin(NamedTuple):
-    """Where a walk begins. ``is_argument``: the root was passed to a cached function."""
+    """Where a walk begins. ``is_argument``: the root was passed to a cached function. ``beside``:
+    another reach in the same key, whose work on large packages is not repeated. ``large``: the
+    packages that are known to be."""
 
     root: Any
     tracking: Tracking
     checkout: str
     is_argument: bool
+    beside: Reach | None
+    large: frozenset[str]
 
 
 class _Variable(NamedTuple):
@@ -170,16 +185,34 @@ class _OwnChange(NamedTuple):
     writers: frozenset[str]
 
 
+class _CountingReading(Reading):
+    """``values``: those that it has described, by id."""
+
+    values: dict[int, object]
+
+    def of(self, value: Any, levels: int) -> Any:
+        if type(value) not in LEAVES:
+            self.values[id(value)] = value
+        return super().of(value, levels)
+
+
 _own_changes: Recent[_Place, _OwnChange] = Recent(MAX_OWN_CHANGES)
 
 
-def reach_of(root: Any, tracking: Tracking, checkout: str, *, is_argument: bool = False) -> Reach:
+def reach_of(
+    root: Any,
+    tracking: Tracking,
+    checkout: str,
+    *,
+    is_argument: bool = False,
+    beside: Reach | None = None,
+) -> Reach:
     """The reach of a cached function, or of a definition in an argument. `UnknownVariable` if a
     variable in its closure has no fingerprint."""
-    origin = _Origin(root, tracking, checkout, is_argument)
-    reach = _derive(origin, frozenset())
+    large = beside.origin.large if beside else frozenset()
+    reach = _derive(_Origin(root, tracking, checkout, is_argument, beside, large), frozenset())
     if places := reach.changed_by_itself():  # which is known only after a whole walk
-        return _derive(origin, places)
+        return _derive(reach.origin, places)
     return reach
 
 
@@ -222,6 +255,7 @@ class Reach:
         assigned: The same for those that put another object in its place.
         changes: Those by cached functions that are still in effect.
         memo_options: For each helper under `functools.cache`, the options that it was reached with.
+        skimmed: What it has been through in large packages, by id.
     """
 
     origin: _Origin
@@ -245,6 +279,7 @@ class Reach:
     assigned: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     changes: list[_OwnChange] = field(default_factory=list)
     memo_options: dict[Any, Tracking] = field(default_factory=dict)
+    skimmed: Mapping[int, object] = field(default_factory=dict)
     guards: Guards = field(default_factory=Guards)
 
     def is_current(self) -> bool:
@@ -256,7 +291,8 @@ class Reach:
         found = dict.fromkeys(self.memo_options, b"")
         for memo, tracking in self.memo_options.items():
             with suppress(UnknownVariable):  # this reach has warned of it
-                found[memo] = reach_of(memo.__wrapped__, tracking, checkout_of(memo)).digest
+                reach = reach_of(memo.__wrapped__, tracking, checkout_of(memo), beside=self)
+                found[memo] = reach.digest
         return found
 
     @cached_property
@@ -302,6 +338,8 @@ class Reach:
         changed = [
             label for label, one in self.symbols.items() if now.symbols.get(label, one) != one
         ]
+        if _LARGE in changed:  # a package has imported more of itself; its source counts, too
+            changed.remove(_LARGE)
         own = {label: writers for label in changed if (writers := self._writers(label, now))}
         for label, writers in own.items():
             before = self.variables[label]
@@ -320,7 +358,10 @@ def _derive(origin: _Origin, reverted: frozenset[_Place]) -> Reach:
     """The variables at the ``reverted`` places count as they were before a cached function changed
     them; see `Reach.adopt_changes`."""
     walk = _Walk(origin, reverted, Labels())
-    reach = walk.run()
+    try:
+        reach = walk.run()
+    except TooLarge as error:
+        return _derive(origin._replace(large=origin.large | {error.package}), reverted)
     merged = _merged_symbols(origin, reverted) if walk.has_met_copies else None
     reach.digest = digest_of(sorted((merged or reach.symbols).items()))
     return reach
@@ -359,6 +400,12 @@ class _Walk:
         self._queue: deque[tuple[str, Any, _Context]] = deque()
         self._visited: set[tuple[str, frozenset[str], int]] = set()
         self._visiting = ""  # the label of the current definition
+        self._package = ""  # that of the current definition, if it is the user's
+        self._budget = Budget(origin.large)
+        self._values: dict[int, object] = {}  # all that were read, by id
+        self._skim = Skim(
+            origin.large, origin.beside.skimmed if origin.beside else (), self._guards
+        )
         self._scripts = set[int]()  # the ids of the script's globals, and of their copies
         self._rules: list[HashBy] = []  # see `_rules_number`
         self._incremented = set[str]()  # the attributes that the code changes as with ``+=``
@@ -370,6 +417,8 @@ class _Walk:
         self._variable(None, "", "the callable", lambda: root, context)
         self._options(None, "the decorator", context)
         self._walk()
+        self._add_large_packages()
+        self._values.clear()  # the walk refers to itself, and would keep them alive
         return self._found
 
     @property
@@ -381,18 +430,9 @@ class _Walk:
             label, definition, context = self._queue.popleft()
             visit = label, context.tracking.untracked, self._rules_number(context)
             if visit not in self._visited:
-                if len(self._visited) >= MAX_DEFINITIONS:
-                    self._found.warnings.append(
-                        Caveat(
-                            f"reaches more than {MAX_DEFINITIONS} functions and classes, and will "
-                            "not notice changes from the {} on",
-                            label,
-                            "Leave modules out with untracked=",
-                        )
-                    )
-                    return
                 self._visited.add(visit)
                 self._visiting = label
+                self._package = package_with(definition)
                 described = self._definition(self._labels.hashed(label), definition, context)
                 self._found.symbols[label] = digest_of([self._found.symbols.get(label), described])
             if not self._queue:
@@ -425,19 +465,50 @@ class _Walk:
     def _definition(self, label: str, definition: Any, context: _Context) -> Any:
         if isinstance(definition, Tracked):
             return self._cached(label, definition, context)
+        if self._is_skimmed(definition):
+            return self._skimmed(definition, context)
         if isinstance(definition, FunctionType):
             return self._function(label, definition, context)
         if isinstance(definition, type):
             return self._class(label, definition, context.but(Unknown.WARN))
         if type(definition) is MEMO:
-            self._found.memo_options[definition] = Tracking(
-                context.tracking.untracked, context.tracking.hash_by
-            )
+            if package_with(innermost(definition)) not in self._origin.large:
+                options = Tracking(context.tracking.untracked, context.tracking.hash_by)
+                self._found.memo_options[definition] = options
             return None
         # A module that is passed around, or given to `getattr`: any of its names may be used.
         self._guards.contents(known := globals_in(definition))
         names = sorted(name for name in known if not _is_dunder(name))
         return [self._global(known, Use(name, True), context) for name in names]
+
+    # --- large packages -------------------------------------------------------------------------
+
+    def _is_skimmed(self, definition: Any) -> bool:
+        """What a factory has made is more than its source says, so it is followed all the same."""
+        is_large = self._package in self._origin.large
+        return is_large and definition is not self._called and not is_made_at_runtime(definition)
+
+    def _skimmed(self, definition: Any, context: _Context) -> Any:
+        quiet = context.but(Unknown.PASS)
+        for owner, qualified, getter in self._skim.settings(definition):
+            name = qualified.rpartition(".")[2]
+            if not _is_untracked(context, qualified, None):
+                # A skim does not see who assigns what, so a change during a call may be its own.
+                self._found.written[name].add(_LARGE)
+                self._found.assigned[name].add(_LARGE)
+                self._variable(owner, name, f"setting {qualified}", getter, quiet)
+        return type(definition) is FunctionType and analyze(definition.__code__).digest
+
+    def _add_large_packages(self) -> None:
+        found = self._found
+        beside = self._origin.beside
+        self._skim.finish()
+        found.skimmed = self._skim.seen
+        packages = self._origin.large.difference(beside.origin.large if beside else ())
+        for package in packages | self._skim.imports:
+            found.symbols[f"source of the package {package}"] = sources_digest(package)
+        if self._skim.code:
+            found.symbols[_LARGE] = digest_of(sorted(self._skim.code))
 
     # --- variables ------------------------------------------------------------------------------
 
@@ -457,7 +528,9 @@ class _Walk:
         label = self._labels.of(owner, f"{label} (hash_by #{number})" if number else label)
         if label not in self._found.variables:
             variable = self._read((id(owner), name), label, getter, context)
-            self._found.variables[label] = variable = self._before_own_change(label, variable)
+            self._found.variables[label] = variable = self._before_own_change(
+                label, variable, context
+            )
             self._found.symbols[label] = variable.digest
             self._found.has_tensors |= variable.has_tensors
         variable = self._found.variables[label]
@@ -468,17 +541,22 @@ class _Walk:
     def _read(
         self, place: _Place, label: str, getter: Callable[[], Any], context: _Context
     ) -> _Variable:
-        is_strict, name = context.unknown is Unknown.REFUSE, place[1]
-        new = partial(
-            Reading, self._labels, context.tracking.hash_by, self._origin.checkout, is_strict
-        )
-        reading, value = new(), getter()
+        name = place[1]
+        is_strict = context.unknown is Unknown.REFUSE
+        how = self._labels, context.tracking.hash_by, self._origin.checkout, is_strict
+        reading = _CountingReading(*how)
+        reading.values = {}
+        value = getter()
         try:
             digest = b"" if value is MISSING else reading.digest(value)
         except TypeError as error:
             raise UnknownVariable(name, label, error) from error
+        # The user's data takes the time that it takes. Only reading it again is work of the walk.
+        repeated = sum(map(self._values.__contains__, reading.values))
+        self._budget.spend(self._package, WORK_OF_VARIABLE + repeated)
+        self._values |= reading.values
         if reading.is_volatile:
-            self._guards.expect(partial(_has_digest, new, getter, digest), True)
+            self._guards.expect(partial(_has_digest, partial(Reading, *how), getter, digest), True)
         else:
             self._guards.expect(getter, value)
             self._guards.add(reading.guards)
@@ -495,17 +573,17 @@ class _Walk:
         found = reading.definitions, reading.paths, reading.has_tensors
         return _Variable(place, id(value), digest, *found, is_mutable)
 
-    def _before_own_change(self, label: str, variable: _Variable) -> _Variable:
+    def _before_own_change(self, label: str, variable: _Variable, context: _Context) -> _Variable:
         change, name = _own_changes.get(variable.place), variable.place[1]
         if change is None or change.digest != variable.digest:
             return variable
         self._found.changes.append(change)
         if variable.place not in self._reverted:
             return variable
-        remedy = "Its own changes are not in the key, and a hit does not repeat them"
-        self._found.warnings.append(
-            Caveat("changes {}, which it also reads", f"the {label}", remedy, name)
-        )
+        if context.unknown is not Unknown.PASS:
+            remedy = "Its own changes are not in the key, and a hit does not repeat them"
+            warning = Caveat("changes {}, which it also reads", f"the {label}", remedy, name)
+            self._found.warnings.append(warning)
         return change.before._replace(address=variable.address)
 
     def _used(
@@ -573,6 +651,7 @@ class _Walk:
         if not is_users(function):
             return self._library_function(label, function, code, context)
         context = context.but(Unknown.WARN) if context.unknown is Unknown.PASS else context
+        self._budget.spend(self._package, code.size)
         self._found.functions.append(function)
         words = code.mentioned | {use.name for use in code.uses if use.is_global}
         self._found.mentioned |= code.mentioned | (words & EXISTENCE_TESTS)

@@ -22,7 +22,7 @@ from tiercluster.calls.scans import KeyScan
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.common.recent import Recent
 from tiercluster.errors import NotRemembered, Unavailable
-from tiercluster.memoize import origins, reach
+from tiercluster.memoize import origins
 from tiercluster.memoize.variables import MIN_TRUSTED_BYTES
 
 Log = pytest.LogCaptureFixture
@@ -92,14 +92,6 @@ def test_an_object_that_others_replace_meanwhile_is_no_change_of_its_own(project
 def test_a_library_that_is_installed_beside_the_code_counts_by_name(project: Project) -> None:
     source, record = program("import rates", "return rates.N"), {"r.dist-info/RECORD": "rates.py,,"}
     assert [project.load(source, record | {"rates.py": f"N = {n}"}).f() for n in (1, 2)] == [1, 1]
-
-
-def test_the_walk_is_limited(
-    project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(reach, "MAX_DEFINITIONS", 2)
-    project.load(program("def far(): ...\ndef near(): far()", "near()")).f()
-    assert "will not notice changes from the function app.far on" in caplog.text
 
 
 def test_a_docstring_counts_if_the_code_reads_it(project: Project) -> None:
