@@ -6,7 +6,7 @@ import functools
 import logging
 import os
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from datetime import timedelta
@@ -116,6 +116,8 @@ class Description(NamedTuple):
 class Api:
     """The calls for one namespace."""
 
+    _accepts: Callable[[bytes], Procedure[bool]] | None = None
+
     def __init__(
         self,
         options: Options,
@@ -149,6 +151,13 @@ class Api:
         other = copy(self)
         other.values = values.with_limit(self.values.max_entry_bytes)
         other.near = near
+        return other
+
+    def with_trace_check(self, accepts: Callable[[bytes], Procedure[bool]]) -> Api:
+        """The same calls, but a value with a trace reads as absent unless ``accepts`` takes that.
+        It is asked before a large value is downloaded."""
+        other = copy(self)
+        other._accepts = accepts
         return other
 
     def ttl_of(self, ttl: TTL | Default) -> float | None:
@@ -234,6 +243,10 @@ class Api:
     ) -> Procedure[dict[int, Metadata]]:
         """Put back those values from `_take_sealed` that are valid, and return their metadata."""
         valid = yield from self.tags.valid(sealed, read.until)
+        if self._accepts is not None:
+            for index, one in list(valid.items()):
+                if one.metadata.trace and not (yield from self._accepts(one.metadata.trace)):
+                    del valid[index]
         metadata = {index: one.metadata for index, one in valid.items() if one.flags != MANIFEST}
         for index in metadata:
             read.put(index, valid[index].data, valid[index].flags)

@@ -639,9 +639,9 @@ class Client(Handle[Pool]):
                 class can also say that itself, with a ``__cache_key__()`` method.
             depends_on: What else the result depends on: paths and glob patterns, ``"env:NAME"``,
                 ``"package:NAME"``, HTTP URLs, and functions whose results go into the key.
-            untracked: Names of globals, helpers and closure variables to leave out of the key, and
-                of files not to warn about. ``"utils.*"`` is a whole module, and ``"*"`` is all
-                globals and helpers.
+            untracked: Names of globals, helpers, closure variables, files and environment
+                variables that are no inputs. ``"utils.*"`` is a whole module, ``"logs/"`` a
+                directory, and ``"*"`` is all of these.
             version: Part of every key. Change it when something that the key cannot see changes
                 the results.
             serializer: Replaces the client's serializer for this function's results.

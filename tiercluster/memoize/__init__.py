@@ -10,6 +10,11 @@
       reach           the user's code and variables that a function can get to, by way of
                       `bytecode` (what code uses), `origins` (whose it is) and `variables`
       files, outside  the contents of paths, and the ``depends_on`` option
+    runs            one run of the function, and what its key does not describe:
+      watching        the files and variables that Python is seen to read
+      named_files     the files that its strings name for native code; `environment` for variables
+      recording       which of those are inputs
+      traces          those inputs, stored with the result and checked at a hit
     catalog         a record of each result (`records`), and the counters that `hits` adds to
     explanations    why a call misses; `reports` has the types that users see
     caveats         a function's warnings

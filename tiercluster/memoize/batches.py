@@ -31,11 +31,10 @@ from tiercluster.values.serialization import DEFAULT, Metadata
 from . import rows, switches
 from .batch_arguments import BatchParameters, Given
 from .bytecode import analyze
-from .cached_calls import Batching, CachedCalls, Caching, Freshness, Run, objection
+from .cached_calls import Batching, CachedCalls, Caching, Freshness, objection
 from .caveats import Caveat
 from .claims import Claim
 from .default_keys import Call
-from .files import note_inputs
 from .hits import Hits
 from .models import torch_mode
 from .origins import innermost
@@ -43,7 +42,9 @@ from .outside import NoValidator
 from .reports import Explanation
 from .results import Computed
 from .rows import Row, Unsplittable
+from .runs import Run
 from .single_flight import Fate, Outcome, Turn
+from .watching import note_files
 
 MAX_BATCH_SIZE: Final = 10_000
 FIRST_READ: Final = 32  # items that are read within one timeout, while their sizes are unknown
@@ -66,6 +67,7 @@ class _Done(NamedTuple):
     cost_s: float
     persist: bool | None
     is_unchanged: bool
+    trace: bytes
 
 
 def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str, Any]) -> Caching:
@@ -217,7 +219,7 @@ class BatchedCalls(CachedCalls):
             shared = self._shared(given)
             calls = (yield from self._if_checkable(self._derived(given, shared))) or []
             for call in (shared, *calls):
-                note_inputs(call.files, call.absent)
+                note_files([*call.files, *call.absent])
         keys: Sequence[Any] = [call.key for call in calls] or range(len(given.items))
         items = {key: at for at, key in enumerate(keys)}
         if len(items) < len(keys):
@@ -321,12 +323,14 @@ class BatchedCalls(CachedCalls):
 
         def wait(metadata: Metadata | None) -> Procedure[Computed | Outcome]:
             yield BARRIER
-            row, cost_s, persist, is_unchanged = done[at]
+            row, cost_s, persist, is_unchanged, trace = done[at]
             if metadata is None:
                 return Outcome(row, Fate.UNPREPARED)
             if why := objection(self._parts, rows.element(row), is_unchanged):
                 return Outcome(row, Fate.UNSTORED, why)
-            return Computed(row, call, metadata._replace(cost_s=cost_s, persist=persist))
+            return Computed(
+                row, call, metadata._replace(cost_s=cost_s, persist=persist, trace=trace)
+            )
 
         claim = Claim(self._api, call.key, is_in_bulk=True)
         load = self._parts.results.load(call, claim, Turn(), self._ttl_s, wait)
@@ -346,11 +350,16 @@ class BatchedCalls(CachedCalls):
         result = yield Compute(batch.applied_to(self._function), run.watching)
         cost_s = (monotonic() - began) / len(calls)
         computed = self._split(result, batch)
-        is_unchanged &= yield from api.best_effort(_check_inputs(run, whole), False, subject=name)
+        tracing = _traces(run, whole, result, batch.items)
+        traces = yield from api.best_effort(tracing, None, subject=name)
+        is_unchanged &= traces is not None
         yield from run.note_imports(self._catalog, calls, self._ttl_s)
         # An embedding takes milliseconds; what is costly to lose is the call as a whole.
         persist = api.persists(self._caching.persist, cost_s * total) or self._caching.persist
-        return [_Done(row, cost_s, persist, is_unchanged) for row in computed]
+        return [
+            _Done(row, cost_s, persist, is_unchanged, trace)
+            for row, trace in zip(computed, traces or [b""] * len(computed), strict=True)
+        ]
 
     @contextmanager
     def _progress(self, total: int, cached: int) -> Iterator[Callable[[int], object]]:
@@ -377,13 +386,13 @@ def _words(function: Any) -> set[str]:
     return {word for use in uses if use.is_global for word in (use.name, *use.path)}
 
 
-def _check_inputs(run: Run, whole: Call) -> Procedure[bool]:
-    """SerializationError unless the keys of the items still describe the inputs."""
+def _traces(run: Run, whole: Call, result: Any, items: list[Any]) -> Procedure[list[bytes]]:
+    """One for each item. SerializationError unless their keys still describe the inputs."""
     if (yield from run.after()).files != whole.files:
         raise SerializationError(
             "it has written files that are in its key; pass outputs as strings"
         )
-    return True
+    return (yield from run.traces(whole, result, items))
 
 
 def _in_order(found: Mapping[Any, Row], keys: Sequence[Any]) -> Iterator[Row]:

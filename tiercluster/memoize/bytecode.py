@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 MAX_CODES: Final = 4096  # code objects whose analysis is cached
 ITEM: Final = "[]"  # a subscript in the path of a `Use`
-FIELD: Final = "***"  # a field in an f-string; it matches any name in `glob`
+PARAMETER: Final = "\x01"  # in an f-string's field, before the parameter that fills it
 
 _FLAGS = (
     inspect.CO_VARARGS
@@ -85,7 +85,9 @@ class Code(NamedTuple):
         digest: The hash of its instructions and signature, without docstrings and positions.
         assigned: The globals, closure variables and attributes that it assigns.
         incremented: The attributes that it changes with an operator such as ``+=``.
-        mentioned: The attributes that it reads, its literal strings, and its f-strings.
+        words: The attributes and globals that it reads.
+        strings: Its literal strings, and its f-strings with fields as `_piece` writes them.
+        mentioned: The attributes that it reads, and its strings, which may name more.
         course: Its own uses and imports in their order, each with whether every run gets there.
         size: The number of its instructions.
     """
@@ -95,6 +97,8 @@ class Code(NamedTuple):
     imports: tuple[Import, ...]
     assigned: frozenset[str]
     incremented: frozenset[str]
+    words: frozenset[str]
+    strings: frozenset[str]
     mentioned: frozenset[str]
     course: tuple[tuple[Use | Import, bool], ...]
     size: int
@@ -125,13 +129,18 @@ def analyze(code: CodeType) -> Code:
     stores = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")
     assigned = {step.argument for step in steps if step.name in stores}
     incremented = {step.argument for before, step in pairwise(steps) if _is_target(before, step)}
-    mentioned = set(_mentioned(steps))
     size = len(steps)
+    words = set(_attributes(steps))
+    strings = set(_strings(code, steps))
+    mentioned = words | strings
+    words.update(use.name for use in uses if use.is_global)
     for inner in (analyze(step.argument) for step in steps if type(step.argument) is CodeType):
         uses += inner.uses
         imports += inner.imports
         assigned |= inner.assigned
         incremented |= inner.incremented
+        words |= inner.words
+        strings.update(one.replace(PARAMETER, "") for one in inner.strings)  # it has its own
         mentioned |= inner.mentioned
         size += inner.size
     return Code(
@@ -140,6 +149,8 @@ def analyze(code: CodeType) -> Code:
         imports=tuple(imports),
         assigned=frozenset(assigned),
         incremented=frozenset(incremented),
+        words=frozenset(words),
+        strings=frozenset(strings),
         mentioned=frozenset(mentioned),
         course=course,
         size=size,
@@ -243,27 +254,51 @@ def _constant(value: Any) -> Any:
     return value
 
 
-def _mentioned(steps: Sequence[_Step]) -> Iterator[str]:
-    for at, step in enumerate(steps):
-        if step.name == "LOAD_CONST":
-            values = step.argument if type(step.argument) is tuple else (step.argument,)
-            yield from (one for one in values if type(one) is str)
-        elif step.name in ("LOAD_ATTR", "LOAD_SUPER_ATTR") and not _is_target(steps[at - 1], step):
+def _attributes(steps: Sequence[_Step]) -> Iterator[str]:
+    for before, step in pairwise(steps):
+        is_load = step.name in ("LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM")
+        if is_load and not _is_target(before, step):
             yield step.argument
+
+
+def _strings(code: CodeType, steps: Sequence[_Step]) -> Iterator[str]:
+    parameters = set(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
+    parameters.difference_update(step.argument for step in steps if step.name in _STORES)
+    pieces = set[int]()  # of f-strings
+    for at, step in reversed(list(enumerate(steps))):
+        if step.name == "LOAD_CONST" and at not in pieces:
+            is_many = type(step.argument) in (tuple, frozenset)
+            values = step.argument if is_many else (step.argument,)
+            yield from (one for one in values if type(one) is str)
         elif step.name == "BUILD_STRING":
-            yield _template(steps, at)
+            spans = list(_spans(steps, at))[::-1]
+            pieces.update(start for start, end in spans if end - start == 1)
+            yield "".join(_piece(steps[start:end], parameters) for start, end in spans)
 
 
-def _template(steps: Sequence[_Step], end: int) -> str:
-    """The f-string that is built at ``end``. Each piece has added one value to the stack."""
-    text, at = "", end
-    for _ in range(steps[end].argument):
-        last, added = steps[at - 1], 0
-        text = (str(last.argument) if last.name == "LOAD_CONST" else FIELD) + text
+def _spans(steps: Sequence[_Step], at: int) -> Iterator[tuple[int, int]]:
+    """Where each piece of the f-string that is built ``at`` begins and ends, from the last one on.
+    Each has added one value to the stack."""
+    for _ in range(steps[at].argument):
+        end, added = at, 0
         while added < 1 and at:
             at -= 1
             added += steps[at].effect or 0
-    return text
+        yield at, end
+
+
+def _piece(steps: Sequence[_Step], parameters: Collection[str]) -> str:
+    """Literal text, a field with `PARAMETER`, a name and a format, or ``{}`` for any other."""
+    match [step[:2] for step in steps]:
+        case [("LOAD_CONST", text)]:
+            return str(text)
+        case [("LOAD_FAST" | "LOAD_DEREF", name), _] if name in parameters:
+            return f"{{{PARAMETER}{name}:}}"
+        case [("LOAD_FAST" | "LOAD_DEREF", name), ("LOAD_CONST", str(form)), (last, _)] if (
+            name in parameters and last.startswith("FORMAT")
+        ):
+            return f"{{{PARAMETER}{name}:{form}}}"
+    return "{}"
 
 
 def _is_target(before: _Step, step: _Step) -> bool:

@@ -13,9 +13,8 @@ from __future__ import annotations
 import inspect
 import logging
 import math
-import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -24,7 +23,7 @@ from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.cluster.near_cache.copies import FOREVER
 from tiercluster.cluster.session.operations import GetOp
-from tiercluster.cluster.session.steps import Compute, FileWork, Just, Procedure, with_one_timeout
+from tiercluster.cluster.session.steps import Compute, Just, Procedure, with_one_timeout
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError, TierclusterError
@@ -44,18 +43,16 @@ from tiercluster.values.serialization import (
 from . import switches
 from .catalog import Catalog
 from .claims import Claim
-from .default_keys import Call, ImportedLate, listed, tracking_of
+from .default_keys import Call, ImportedLate, tracking_of
 from .explanations import Explainer
-from .files import Opened, note_inputs
 from .fingerprints import HashBy
 from .function_keys import FunctionKeys, KeyMaker, Version
 from .hits import Hits
-from .imports import Workers
-from .origins import globals_in, is_users
 from .outside import Dependency, NoValidator
 from .reports import RESULT_HEADINGS, CachedResult, Explanation, Table
 from .result_codec import api_for_results
 from .results import Computed, Results
+from .runs import Run, accepts, completed
 from .single_flight import (
     RENEWED_LOCK,
     Fate,
@@ -67,6 +64,7 @@ from .single_flight import (
     single_flight_lock,
     try_lock,
 )
+from .watching import note_files
 
 T = TypeVar("T")
 
@@ -209,6 +207,7 @@ class CachedCalls:
             has_ttl=caching.ttl is not DEFAULT and self._ttl_s is not None,
         )
         api = api_for_results(api, self._keys.caveats)
+        api = api.with_trace_check(partial(accepts, self._keys))
         self._api = api
         self._explainer, self._hits = Explainer(api, self._keys), hits or Hits()
         self._catalog = self._explainer.catalog
@@ -237,9 +236,9 @@ class CachedCalls:
 
     def _can_complete(self, call: Call) -> Procedure[bool]:
         """Add the files and URLs to the key; False if one cannot be checked."""
-        if (yield from self._if_checkable(_completed(self._keys, call))) is None:
+        if (yield from self._if_checkable(completed(self._keys, call))) is None:
             return False
-        note_inputs(call.files, call.absent)
+        note_files([*call.files, *call.absent])
         return True
 
     def _if_checkable(self, derivation: Procedure[T]) -> Procedure[T | None]:
@@ -267,7 +266,7 @@ class CachedCalls:
                 return aged.value
         fuller = yield from self._if_checkable(self._with_imports(call))
         if fuller is not None and fuller.key != call.key:
-            note_inputs(fuller.files, fuller.absent)
+            note_files([*fuller.files, *fuller.absent])
             return (yield from self._cached(fuller))
         yield from self._log_miss(call)
         loader = self._loader(call)
@@ -379,7 +378,7 @@ class CachedCalls:
         if (mode := switches.mode()) != switches.ON:
             return self._explainer.said("bypassed", f"caching is switched to {mode}")
         try:
-            call = yield from _completed(self._keys, self._keys.call(args, kwargs))
+            call = yield from completed(self._keys, self._keys.call(args, kwargs))
             call = yield from self._with_imports(call)
         except NoValidator as error:
             return self._explainer.said("bypassed", str(error))
@@ -407,66 +406,6 @@ class CachedCalls:
         if keys.template is not None:
             return scans.delete_matching(api, keys.template.head, keys.pattern(keys.template))
         return scans.delete_prefix(api, keys.prefix + "{")
-
-
-class Run:
-    """One run of the function, which is watched for inputs that its key does not describe."""
-
-    def __init__(self, keys: FunctionKeys, call: Call) -> None:
-        self._keys, self._call, self._opened = keys, call, Opened()
-        if keys.default is not None:
-            self._opened = keys.default.watch(call)
-            keys.default.check_memos(call)
-        self._modules = sys.modules.copy() if call.awaited_modules else {}
-        self._workers = Workers() if any(one.unimported for one in call.reaches) else None
-
-    def watching(self) -> AbstractContextManager[None]:
-        return self._opened.watching() if self._call.group else nullcontext()
-
-    def after(self) -> Procedure[Call]:
-        """The call with the files as the function has left them. SerializationError if any other
-        input has changed meanwhile."""
-        if (default := self._keys.default) is None:
-            return self._call
-        after = yield from _completed(self._keys, default.after(self._call))
-        default.check_files(self._call, after, self._opened)
-        self._check_imports(after)
-        return after
-
-    def _check_imports(self, call: Call) -> None:
-        """SerializationError if the function may have run a module that is still not imported."""
-        has_workers = self._workers is not None and self._workers.have_existed()
-        for reach in call.reaches:
-            failed = reach.unimported & self._opened.imports
-            unseen = failed or (reach.delegated if has_workers else ())
-            if names := sorted(name for name in unseen if name not in sys.modules):
-                what = "it has failed to import" if failed else "a worker may have imported"
-                raise SerializationError(
-                    f"{what} {listed(names)}, so that code is not in its key; move the import to "
-                    f"the top of the module, or accept this with untracked=['{names[0]}.*']"
-                )
-
-    def note_imports(
-        self, catalog: Catalog, calls: Sequence[Call], ttl_s: float | None
-    ) -> Procedure[None]:
-        """Tell the catalog which of the user's modules this run for ``calls`` has imported."""
-        now = sys.modules.copy() if self._modules else {}
-        new = (name for name in now if name not in self._modules)
-        modules = [name for name in new if globals_in(now[name]) and is_users(now[name])]
-        if modules and self._keys.default is not None:
-            yield from catalog.add_imports(self._keys.default.imports_id(calls), modules, ttl_s)
-
-    def after_imports(self, late: ImportedLate) -> Procedure[Call]:
-        """For when `after` has raised ``late``: the call with the code that it has imported."""
-        if (default := self._keys.default) is None or not self._modules:
-            raise late
-        call, older = self._call, self._modules.values()
-        fuller = yield from _completed(self._keys, default.after_imports(call, late, older))
-        # Last, so that this also finds what has changed before the line above.
-        after = yield from _completed(self._keys, default.probed_again(call))
-        default.check_files(call, after, self._opened)
-        self._check_imports(fuller)
-        return fuller
 
 
 class Parts(NamedTuple):
@@ -513,7 +452,7 @@ class CallLoader:
         if not (old.looks_outside or old.awaited_modules):
             return False
         try:
-            call = yield from _completed(keys, keys.call(old.args, old.kwargs))
+            call = yield from completed(keys, keys.call(old.args, old.kwargs))
             call = yield from _with_imports(keys, self._parts.catalog, call)
         except NoValidator:
             return False
@@ -539,9 +478,10 @@ class CallLoader:
             return Outcome(value, Fate.UNSTORED, why)
         try:
             after = yield from self._after(run)
+            (trace,) = yield from run.traces(after, value)
         except TierclusterError as error:
             return parts.results.failed(value, error)
-        return Computed(value, after, metadata._replace(cost_s=cost_s))
+        return Computed(value, after, metadata._replace(cost_s=cost_s, trace=trace))
 
     def _after(self, run: Run) -> Procedure[Call]:
         try:
@@ -571,16 +511,9 @@ def objection(parts: Parts, value: Any, is_unchanged: bool) -> str:
     return ""
 
 
-def _completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:
-    """Read the files and URLs of a call that has no key yet, without blocking an event loop."""
-    if not call.key and keys.default is not None:
-        yield FileWork(partial(keys.default.complete, call))
-    return call
-
-
 def _with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:
     """The call after the imports that a run with its inputs has carried out; itself if none."""
     if keys.default is None or not call.awaited_modules:
         return call
     noted = yield from catalog.imports(keys.default.imports_id([call]))
-    return (yield from _completed(keys, keys.default.with_imports(call, noted)))
+    return (yield from completed(keys, keys.default.with_imports(call, noted)))

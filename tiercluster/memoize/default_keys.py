@@ -16,9 +16,9 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from fnmatch import fnmatchcase
 from importlib import import_module
 from inspect import Parameter
+from pathlib import PurePath
 from types import MappingProxyType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -28,30 +28,29 @@ from tiercluster.errors import SerializationError
 from tiercluster.values.classes import module_of
 from tiercluster.values.keys import Key
 
-from . import files
+from . import environment, files
 from .arguments import Argument, ClassOf, Parameters
 from .bytecode import digest_of
 from .caveats import Caveat, Caveats
-from .files import Named
 from .fingerprints import Description, HashBy, Labels
 from .imports import import_ahead
 from .models import torch_mode
 from .origins import checkout_of, globals_in, innermost, is_users, module_name, portable
 from .outside import Dependency, Outside
 from .reach import INTROSPECTED, Reach, Tracking, UnknownVariable, log_parameters, reach_of
+from .traces import Surroundings
+from .watching import Watch
 
 MAX_REACHES: Final = 64  # kept by one function, for the classes and functions in its arguments
 MAX_WARNINGS: Final = 4096  # remembered, so that they are not repeated
-MAX_FILE_WARNINGS: Final = 3  # of one function, which may read another file at each call
-MAX_GUESSING_RUNS: Final = 3  # of one function; a guess at its files lists whole directories
 MAX_NAMED: Final = 3  # files or variables in one message
 
 _TORCH_MODE = "no_grad or autocast of PyTorch"
+_NONE: Mapping[str, bytes] = MappingProxyType({})
 _INNER_ARGUMENTS = Caveat(
     "calls a cached function whose depends_on= takes arguments, and will not notice what that does",
     remedy="Give it a depends_on= of its own",
 )
-_reported: Recent[object, tuple[frozenset[str], ...]] = Recent(MAX_WARNINGS)  # files, by warning
 # For each helper under `functools.cache`, the hashes of the inputs since it was last seen empty.
 _memo_inputs: WeakKeyDictionary[Any, Recent[object, bytes]] = WeakKeyDictionary()
 
@@ -92,21 +91,6 @@ class Call:
 
     def __init__(self, args: Sequence[Any], kwargs: Mapping[str, Any], key: Key = "") -> None:
         self.args, self.kwargs, self.key = args, kwargs, key
-
-    def named_tables(self) -> Iterator[Named]:
-        """The files that the strings in its arguments, code and globals may stand for."""
-        given = {text for one in self.arguments for text in files.tables_in(one.value)}
-        written = {text for reach in self.reaches for text in reach.mentioned}
-        written.update(one for one in self.absent if "*" in one or one[:1] == "~")  # readers expand
-        bases = [path for reach in self.reaches for path in reach.paths | reach.directories]
-        return files.named_tables(given, written, [*bases, *self.paths])
-
-    def tested_names(self) -> Iterator[str]:
-        """The strings that may name a file of which the code asks whether it exists."""
-        for reach in self.reaches:
-            if reach.mentioned & files.EXISTENCE_TESTS:
-                yield from reach.mentioned
-                yield from (one.value for one in self.arguments if type(one.value) is str)
 
     def including(self, items: Sequence[Call]) -> Call:
         """A copy that also has the arguments, code and files of these items of a batch."""
@@ -172,14 +156,13 @@ class DefaultKeys:
         options: Mapping[str, bytes],
         caveats: Caveats,
     ) -> None:
-        self._function, self._name, self._prefix = function, name, prefix
+        self.function, self._name, self._prefix = function, name, prefix
         self._tracking, self.options = tracking, options
         self._parameters = Parameters(function, tracking.ignored)
         self._checkout, inner = checkout_of(function), innermost(function)
-        self._logs, code = log_parameters(inner), getattr(inner, "__code__", None)
-        self._source = name, code, code and code.co_filename  # equal after each compilation
+        self._logs = log_parameters(inner)
+        self.surroundings = Surroundings(self._checkout, tracking.untracked, self._settings)
         self._caveats = caveats
-        self._runs = 0
         self._current: tuple[Reach, str] | None = None
         self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)
 
@@ -187,11 +170,37 @@ class DefaultKeys:
         """The function's reach as it is now, and the version that follows from it."""
         current = self._current
         if current is None or not current[0].is_current():
-            self._caveats.add(*import_ahead(self._function, self._tracking.leaves_out))
-            reach = self._walk(self._function, self._tracking, is_argument=False)
-            self._parameters = Parameters(self._function, self._tracking.ignored)
+            self._caveats.add(*import_ahead(self.function, self._tracking.leaves_out))
+            reach = self._walk(self.function, self._tracking, is_argument=False)
+            self._parameters = Parameters(self.function, self._tracking.ignored)
             self._current = current = reach, digest_of([reach.digest, self.options]).hex()[:16]
         return current
+
+    @property
+    def last_reach(self) -> Reach:
+        """That of the latest key. Unlike `current`, this costs nothing."""
+        return (self._current or self.current())[0]
+
+    def _settings(self) -> dict[str, str]:
+        found = environment.named_settings(self.last_reach.words, self.last_reach.strings)
+        return {
+            name: found[name]
+            for name in found
+            if not self._tracking.leaves_out(name, f"env:{name}")
+        }
+
+    def paths_left_out(self, call: Call) -> tuple[str, ...]:
+        """The paths among the arguments that ``ignore`` or ``hash_by`` speaks for, each with a
+        final slash. The files there are no inputs."""
+        if not (self._tracking.ignored or self._tracking.hash_by):
+            return ()
+        hashed = tuple(self._tracking.hash_by)
+        return tuple(
+            f"{os.path.abspath(value)}/"
+            for name, value in self._parameters.by_name(call.args, call.kwargs).items()
+            if issubclass(type(value), str | PurePath) and str(value) not in ("", ".")
+            if name in self._tracking.ignored or issubclass(type(value), hashed)
+        )
 
     def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """The start of all keys for these arguments."""
@@ -450,16 +459,15 @@ class DefaultKeys:
                 call.paths = [*call.paths, *description.paths]
         return found
 
-    def watch(self, call: Call) -> files.Opened:
-        """Call this before the function runs, and give the result to `check_files`."""
-        self._runs += 1
-        may_guess = self._runs <= MAX_GUESSING_RUNS
-        return files.Opened(one for one in call.named_tables() if may_guess or not one.is_guess)
+    def check_memos(
+        self, call: Call, guessed: Mapping[str, bytes], seen: Mapping[str, bytes] = _NONE
+    ) -> Iterator[Caveat]:
+        """Whether `functools.cache` may hand the function a value from before a change, which would
+        then be stored as a new result and outlive the process. Clearing that memo is not for us to
+        do: it may hold a singleton.
 
-    def check_memos(self, call: Call) -> None:
-        """Call this before the function runs. Warn if `functools.cache` may hand it a value from
-        before a change, which would then be stored under the new key and outlive the process.
-        Clearing that memo is not for us to do: it may hold a singleton."""
+        Call this before the run, and again afterwards with the states of the other inputs: those
+        that it has ``seen`` itself, and the ``guessed`` ones, which a memo may stand in for."""
         rules = self._tracking.untracked, *self._tracking.hash_by  # the hash depends on these
         shared = [one for one in call.inputs.items() if one[0].startswith(("environment ", "URL "))]
         for memo, digest in (one for reach in call.reaches for one in reach.memos.items()):
@@ -467,7 +475,9 @@ class DefaultKeys:
             since = "its first call" if known is None and is_filled else ""
             if known is None or not is_filled:
                 known = _memo_inputs[memo] = Recent(files.MAX_FILES)
-            for source, now in ((rules, digest), *call.files.items(), *shared):
+            for thing, state in seen.items():
+                known.put(thing, state)
+            for source, now in ((rules, digest), *call.files.items(), *shared, *guessed.items()):
                 if (then := known.get(source)) is None:
                     known.put(source, now)
                 elif then != now:
@@ -476,7 +486,7 @@ class DefaultKeys:
                 name = getattr(memo, "__name__", "the helper")
                 what = f"may store what {{}} remembers from before {since}"
                 remedy = f"If that is outdated, call {name}.cache_clear() and clear() this function"
-                self._caveats.add(Caveat(what, name, remedy, name))
+                yield Caveat(what, name, remedy, name)
 
     # --- after the function has run -------------------------------------------------------------
 
@@ -505,11 +515,9 @@ class DefaultKeys:
             now.key, now.inputs = "", {**call.inputs, **self._probed(now)}
         return now
 
-    def check_files(self, before: Call, after: Call, opened: files.Opened) -> None:
-        """Warn about files that were read and are not in the key. SerializationError if anything
-        has changed during the call but the files that the function has made."""
-        self._warn_of_files(before, opened)
-        self._warn_of_pickles(before, opened)
+    def check_files(self, before: Call, after: Call, watch: Watch) -> None:
+        """SerializationError if anything in the key has changed during the call but the files that
+        the function has made."""
         changed = [
             label
             for label, digest in before.inputs.items()
@@ -517,41 +525,14 @@ class DefaultKeys:
         ] + [
             f"file {path}"
             for path in sorted({path for path, _ in before.files.items() ^ after.files.items()})
-            if not _is_output(path, before, after, opened)
+            if not _is_output(path, before, after, watch)
         ]
         if changed:
             raise SerializationError(f"the {listed(changed)} changed while it was running")
 
-    def _warn_of_files(self, call: Call, opened: files.Opened) -> None:
-        patterns = self._tracking.untracked
-        if opened.is_incomplete and "*" not in patterns:
-            self.warn(
-                f"uses more than {files.MAX_OPENED} files, and the rest were not checked. Make "
-                "sure that depends_on= covers its inputs"
-            )
-        reported = _reported.get(self._source) or ()
-        if len(reported) >= MAX_FILE_WARNINGS:
-            return
-        sought = opened.sought_beside([*call.files, *call.absent], call.tested_names())
-        unseen = [
-            path
-            for path in (*opened.inputs_beside(call.files), *sought)
-            if not any(fnmatchcase(path, one) or fnmatchcase(path, f"*/{one}") for one in patterns)
-            and not any(path in paths for paths in reported)
-        ]
-        if unseen:
-            _reported.put(self._source, reported := (*reported, frozenset(unseen)))
-            verb = "looks for" if unseen[0] in sought else "reads"
-            self.warn(
-                f"{verb} {listed(unseen)}, and will not notice when that changes. Pass its whole "
-                "pathlib.Path as an argument, list it in depends_on=, or accept this by listing it "
-                "in untracked="
-                + (". Further files are not reported" if len(reported) == MAX_FILE_WARNINGS else "")
-            )
-
-    def _warn_of_pickles(self, call: Call, opened: files.Opened) -> None:
+    def unreached(self, call: Call, unpickled: Iterable[tuple[str, str]]) -> Iterator[Caveat]:
         """A saved model holds only the names of the user's transformers, not their code."""
-        for home, path in sorted(opened.unpickled):
+        for home, path in sorted(unpickled):
             if (module := sys.modules.get(home)) is None or not is_users(module):
                 continue
             start, name = module_name(vars(module)), path.rpartition(".")[2]
@@ -559,24 +540,21 @@ class DefaultKeys:
             is_reached = any(label in reach.symbols for reach in call.reaches for label in labels)
             if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):
                 what = "finds {} through a pickle, and will not notice changes of its code"
-                self._caveats.add(Caveat(what, f"{start}.{path}", "List it in depends_on=", name))
-
-    def warn(self, text: str) -> None:
-        self._caveats.add(Caveat(text))
+                yield Caveat(what, f"{start}.{path}", "List it in depends_on=", name)
 
 
 def _outsides(call: Call) -> Iterable[Outside]:
     return dict.fromkeys(one for reach in call.reaches for one in reach.outsides)
 
 
-def _is_output(path: str, before: Call, after: Call, opened: files.Opened) -> bool:
+def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
     """Whether the function has made this file or directory, which differs after the call."""
     real = os.path.realpath(path)
-    if real in opened.written:
+    if real in watch.written:
         return path in after.files
     # Native code writes unseen, so a new file is taken for the function's own if it was given that
     # very path. In a directory that was there, it may be an input that has arrived meanwhile.
-    if path in before.files or real in opened.read:
+    if path in before.files or real in watch.read:
         return False
     is_named = any(f"{path}/".startswith(f"{one}/") for one in before.absent)
-    return is_named or (after.files[path] == files.DIRECTORY and bool(opened.written))
+    return is_named or (after.files[path] == files.DIRECTORY and bool(watch.written))

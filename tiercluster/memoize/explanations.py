@@ -6,20 +6,21 @@ import re
 from collections import deque
 from collections.abc import Sequence
 from enum import Enum
+from functools import partial
 from pathlib import PurePath
 from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
 from tiercluster.cluster.session.operations import GetOp
-from tiercluster.cluster.session.steps import Procedure
+from tiercluster.cluster.session.steps import FileWork, Procedure
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
 from tiercluster.large.parts import read_manifest
 from tiercluster.values.classes import module_of
 from tiercluster.values.keys import Key, decode_text, encode_key
-from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, Metadata, in_envelope
+from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, Envelope, Metadata, in_envelope
 from tiercluster.values.shapes import LIBRARIES
 
 from .arguments import Argument, ClassOf
@@ -30,6 +31,7 @@ from .function_keys import FunctionKeys
 from .records import Digests, Record
 from .reports import Explanation, Reason, visible
 from .result_codec import ResultCodec
+from .traces import Input, unpacked
 
 MAX_COMPARED: Final = 100  # records among which the most similar call is sought
 MAX_COMPARED_VERSIONS: Final = 8
@@ -90,12 +92,21 @@ class Explainer:
             stored_at=stored.began_at,
             cost_s=metadata.cost_s,
             ttl_s=stored.ttl_s,
-            tokens=in_envelope(b"", RAW, metadata),
+            tokens=in_envelope(b"", RAW, metadata._replace(trace=b"")),
             inputs=shortened(call.inputs),
         )
         self._recent.append(record)
         self._unstored.put(call.key, "")
         return self.catalog.add(record, self._symbols(call), stored.flags)
+
+    def _outdated(self, entry: Envelope | None) -> Procedure[list[str]]:
+        """The inputs that have changed since this result was stored."""
+        if (default := self._keys.default) is None or entry is None or not entry.metadata.trace:
+            return []
+        if (trace := unpacked(entry.metadata.trace)) is None:
+            return ["the format of its trace"]
+        changed: list[Input] = yield FileWork(partial(default.surroundings.changed, trace.inputs))
+        return list(dict.fromkeys(one.label for one in changed))
 
     def explain(self, call: Call) -> Procedure[Explanation]:
         if not (yield from self.would_hit(call)):
@@ -108,8 +119,10 @@ class Explainer:
         downloaded only if it is a pickle."""
         encoded_key = self._api.space.encode_key(call.key)
         entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
-        if entry is None or not isinstance(self._api.values, ResultCodec):
-            return entry is not None
+        if entry is None or (yield from self._outdated(entry)):
+            return False
+        if not isinstance(self._api.values, ResultCodec):
+            return True
         try:
             if entry.flags == MANIFEST and read_manifest(entry.data).flags != SIGNED:
                 return True
@@ -124,6 +137,9 @@ class Explainer:
             return self.said("unreadable", failure)
         if why := self._unstored.get(call.key):
             return self.said("not stored", why)
+        entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
+        if changed := (yield from self._outdated(entry)):
+            return self.said("changed", listed(changed), changed)
         records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
         if is_invalidated:
             return self.said("invalidated")

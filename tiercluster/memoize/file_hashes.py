@@ -25,17 +25,19 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
+from tiercluster.cluster.local_directory import default_parent
 from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of
 from tiercluster.common.interpreter import interpreter
 from tiercluster.common.recent import Recent
 
-from .hashing_process import Answer, framed, receive
+from .hashing_process import Answer, Question, framed, receive
 from .outside import NoValidator
 
 MAX_DIGESTS: Final = 200_000  # files whose hash is remembered
 MAX_HASHERS: Final = 8  # processes of one program; further threads take turns
+TABLE: Final = "tiercluster-file-hashes"  # beside the default directory of a local cache
 
-_BOOT = "import sys; sys.path.append(sys.argv[1]); import hashing_process; hashing_process.main()"
+_BOOT = "import sys; sys.path.append(sys.argv[1]); import hashing_process as p; p.main(sys.argv[2])"
 _KERNEL = ("/proc/", "/sys/")
 _SO_NOSIGPIPE = 0x1022  # of macOS; Python has no name for it
 
@@ -52,8 +54,9 @@ def hashes(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
         return found
     # The files of /proc never change their stamps, and have no size.
     lasting = {path for path in new if files[path].st_size and is_settled(files[path])}
+    stamps = {path: stamp_of(files[path]) if path in lasting else () for path in new}
     try:
-        answers = _ask([_shared_name(path, files[path]) for path in new])
+        answers = _ask([(_shared_name(path, files[path]), stamps[path]) for path in new])
     except (OSError, EOFError) as error:
         text = f"the file {new[0]} cannot be checked: no Python process could hash it ({error})"
         raise NoValidator(text) from error
@@ -80,17 +83,17 @@ def _shared_name(path: str, status: os.stat_result) -> bytes:
     return os.fsencode(real)
 
 
-def _ask(paths: list[bytes]) -> list[Answer]:
+def _ask(questions: list[Question]) -> list[Answer]:
     """OSError or EOFError if no process starts, or it dies. One that is interrupted is dropped."""
     with _turns[threading.get_native_id() % MAX_HASHERS]:
         with suppress(IndexError, OSError, EOFError):  # there is none, or it has ended since
-            return _ask_of(_idle.pop(), paths)
-        return _ask_of(_Hasher(), paths)
+            return _ask_of(_idle.pop(), questions)
+        return _ask_of(_Hasher(), questions)
 
 
-def _ask_of(hasher: _Hasher, paths: list[bytes]) -> list[Answer]:
+def _ask_of(hasher: _Hasher, questions: list[Question]) -> list[Answer]:
     try:
-        answers = hasher.ask(paths)
+        answers = hasher.ask(questions)
     except BaseException:
         hasher.close()
         raise
@@ -121,10 +124,10 @@ class _Hasher:
         with suppress(ChildProcessError):  # the program ignores SIGCHLD, or was quicker
             posix.waitpid(self._group, 0)
 
-    def ask(self, paths: list[bytes]) -> list[Answer]:
+    def ask(self, questions: list[Question]) -> list[Answer]:
         if self._identity_now() != self._identity:
             raise OSError("the program has changed its user, or closed its descriptors")
-        self._link.sendall(framed(paths), getattr(_socket, "MSG_NOSIGNAL", 0))
+        self._link.sendall(framed(questions), getattr(_socket, "MSG_NOSIGNAL", 0))
         answers: list[Answer] = marshal.loads(receive(self._link))
         return answers
 
@@ -151,6 +154,7 @@ def _spawn(descriptor: int) -> int:
     """Start the process in a group of its own, which ctrl-c does not reach, and return its id. This
     neither copies the program's memory, nor runs its handlers for a fork."""
     python = interpreter()
+    table = str(default_parent() / f"{TABLE}-{os.geteuid()}")
     environment = {
         name: value
         for name, value in os.environ.items()
@@ -158,7 +162,7 @@ def _spawn(descriptor: int) -> int:
     }
     return posix.posix_spawn(
         python,
-        [python, "-S", "-P", "-B", "-c", _BOOT, os.path.dirname(__file__)],
+        [python, "-S", "-P", "-B", "-c", _BOOT, os.path.dirname(__file__), table],
         environment,
         file_actions=[
             (os.POSIX_SPAWN_DUP2, descriptor, 0),

@@ -1,4 +1,4 @@
-"""Files as inputs of cached functions: the hashes of their contents, and which a function opens.
+"""The state of files and directories, by which they count as inputs of cached functions.
 
 See docs/decisions/0064-files-as-inputs.md.
 """
@@ -10,54 +10,40 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
-from functools import cache
-from itertools import chain, islice
-from pathlib import PurePath
-from types import FrameType
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from hashlib import sha256
+from itertools import islice
+from typing import Final, NamedTuple
 
 from tiercluster.errors import SerializationError
 
-from .bytecode import FIELD
+from .bytecode import digest_of
+from .environment import dotenv_digest, is_dotenv
 from .file_hashes import hashes
-from .origins import STANDARD_LIBRARY, THIS_LIBRARY, is_installed, is_users
+from .hashing_process import DIGEST_BYTES
 from .outside import NoValidator
 
 MAX_FILES: Final = 100_000  # in one directory and those below it
-MAX_OPENED: Final = MAX_FILES  # files whose use by one call is noted
-MAX_SEARCHED: Final = 1000  # items of a value, and possible directories, that may name tables
-DIRECTORY: Final = b"directory"  # in place of a hash
-EXISTENCE_TESTS: Final = frozenset(("exists", "isfile", "is_file"))  # these raise no audit event
+MAX_DOTENV_BYTES: Final = 2**20
+# In place of a hash.
+DIRECTORY: Final = b"directory"
+ABSENT: Final = b""
+EMPTY: Final = sha256().digest()[:DIGEST_BYTES]
 
 _NO_DATA = re.compile(r"__pycache__|\.git|\.ipynb_checkpoints|tiercluster-\d+")
-_SYSTEM = ("/proc/", "/sys/", "/etc/", "/usr/share/", "/usr/lib/", "/System/", "/Library/")
-_CODE = re.compile(r"\.(py|pyc|so)$|\.(egg|dist)-info/|/<[^/]*>$")
-_FRAMES = (".csv", ".tsv", ".parquet", ".arrow", ".feather", ".ipc", ".ndjson", ".jsonl", ".h5")
-# Libraries that open files unseen, and the suffixes of those files, which are all called tables.
-_NATIVE_READERS = {
-    ("polars", "pyarrow", "duckdb", "pyspark"): (*_FRAMES, ".pq", ".orc", ".gz", ".zst"),
-    ("polars", "duckdb", "pyspark"): (".json", ".xlsx", ".avro", ".duckdb"),
-    ("h5py", "tables", "netCDF4"): (".h5", ".hdf5", ".h5ad", ".nc"),
-    ("pyogrio", "fiona", "rasterio"): (".shp", ".gpkg", ".geojson", ".tif", ".tiff"),
-    ("cv2", "torchvision", "soundfile"): (".png", ".jpg", ".jpeg", ".mp4", ".wav", ".flac"),
-    ("safetensors", "onnxruntime", "xgboost"): (".safetensors", ".onnx", ".ubj"),
+_KERNEL = ("/proc/", "/sys/", "/dev/")
+_SYSTEM = ("/etc/", "/run/", "/bin/", "/sbin/", "/lib/", "/System/", "/Library/")
+_OF_SOFTWARE = ("bin/", "sbin/", "lib/", "lib64/", "share/", "etc/", "ssl/")
+_CODE = re.compile(r"\.(py|pyc|so)$|\.(egg|dist)-info/|/<[^/]*>$|/\.git/")
+_LOGS = ("-wal", ".wal")  # only they hold SQLite's and DuckDB's last commits
+_SINGLE = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".parquet", ".png", ".jpg", ".wav")
+# The files that make up one data set with the file of this suffix.
+_COMPANIONS = {
+    ".shp": (".dbf", ".shx", ".prj", ".cpg"),
+    ".tif": (".tfw", ".tif.aux.xml"),
+    ".onnx": (".onnx.data", ".onnx_data"),
 }
-_TABLES = tuple({one for suffixes in _NATIVE_READERS.values() for one in suffixes})
-_DOCUMENTS = (*_FRAMES, ".json", ".yaml", ".yml", ".toml", ".ini", ".txt", ".pkl", ".npy", ".xlsx")
-_READER = re.compile(r"(read|scan|load|open)_\w+|imread|sql|execute|File")
-_DIRECTORY_READERS = ("read_parquet", "scan_parquet", "read_table", "dataset", "ParquetDataset")
-_PARTITIONS = ("", "*=*/", "*=*/*=*/", "*=*/*=*/*=*/")
-_QUOTED = re.compile(r"'([^'\n]{1,255}\.\w{2,8})'")  # a file in a query
-_PLACEHOLDER = re.compile(r"\{[^{}]*\}|%\d*[sd]")
-_LISTINGS = ("os.listdir", "os.scandir")
-_EVENTS = frozenset(
-    ("open", "import", "os.rename", "sqlite3.connect", "pickle.find_class", *_LISTINGS)
-)
-
-_watching: ContextVar[tuple[Opened, ...]] = ContextVar("tiercluster_opened", default=())
 
 
 def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
@@ -67,9 +53,7 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
     found: dict[str, bytes] = {}
     regular: dict[str, os.stat_result] = {}
     waiting, entered = [path], set[tuple[int, int]]()
-    for log in (f"{path}-wal", f"{path}.wal"):  # only they hold SQLite's and DuckDB's last commits
-        with suppress(OSError, ValueError):
-            waiting += [log] if os.path.getsize(log) else []
+    waiting += [side for side in side_files(path) if (held := status_of(side)) and held.st_size]
     while waiting:
         one = waiting.pop()
         try:
@@ -104,227 +88,96 @@ def _is_stream(status: os.stat_result) -> bool:
     return stat.S_ISFIFO(status.st_mode) or stat.S_ISBLK(status.st_mode)
 
 
-class Opened:
-    """The files that one call of a function opens, by real path and by what it did to them first.
-    Only what Python itself opens in the same thread or task is seen. Native code opens files
-    unseen, so the ``named`` ones are taken as read, unless they change.
-
-    Attributes:
-        unpickled: The module and name of the classes and functions that pickles have referred to.
-        imports: The modules that Python has begun to import.
-        is_incomplete: There were more than `MAX_OPENED` files.
-    """
-
-    is_incomplete = False
-
-    def __init__(self, named: Iterable[Named] = ()) -> None:
-        self.read: set[str] = set()
-        self.written: set[str] = set()
-        self._appended: set[str] = set()
-        self._sought: set[str] = set()
-        self.unpickled: set[tuple[str, str]] = set()
-        self.imports: set[str] = set()
-        self._named = [(one, stamps) for one in named if (stamps := one.stamps())]
-
-    @contextmanager
-    def watching(self) -> Iterator[None]:
-        _install_hook()
-        token = _watching.set((*_watching.get(), self))
-        try:
-            yield
-        finally:
-            with suppress(ValueError):  # an abandoned task is closed in another context
-                _watching.reset(token)
-
-    def note(self, path: str, flags: int) -> None:
-        if path in self.read:
-            return
-        if len(self.read) + len(self.written) >= MAX_OPENED and path not in self.written:
-            self.is_incomplete = True
-        elif flags & (os.O_TRUNC | os.O_EXCL):
-            self.written.add(path)
-        elif flags & os.O_WRONLY:
-            self._appended.update({path} - self.written)
-            self.written.add(path)
-        elif path not in self.written or path in self._appended:
-            self.written.discard(path)
-            self.read.add(path)
-
-    def note_sought(self, path: str) -> None:
-        """Note a directory that was listed, or a file that was not there."""
-        if len(self._sought) < MAX_OPENED:
-            self._sought.add(path)
-        self.is_incomplete |= path not in self._sought
-
-    def sought_beside(self, known: Sequence[str], tested: Iterable[str]) -> list[str]:
-        """Where a new file could change the result, apart from the ``known`` paths and what is
-        below them. ``tested``: the strings of code that asks whether files exist."""
-        names = {os.path.normpath(one) for one in tested if one.endswith(_DOCUMENTS)}
-        if not (names or self._sought):
-            return []
-        covered = {*map(os.path.realpath, known), *self.written}
-        seen = [*known, *covered, *self.read]
-        return sorted(
-            path
-            for path in self._sought
-            if covered.isdisjoint((path, *map(str, PurePath(path).parents)))
-            and _is_data(path)
-            and not os.path.isfile(path)  # native code has written it
-        ) + sorted(
-            name
-            for name in names
-            if not any(path.endswith(re.split(r"[/*}\s]", name)[-1]) for path in seen)
-        )
-
-    def inputs_beside(self, known: Iterable[str]) -> list[str]:
-        """The data files that were read, apart from the ``known`` ones."""
-        if not (self.read or self._named):
-            return []
-        known = set(map(os.path.realpath, known))
-        read = self.read.union(self._read_natively(known | self.read | self.written)) - known
-        return sorted(path for path in read if _is_data(path) and os.path.isfile(path))
-
-    def _read_natively(self, seen: set[str]) -> Iterator[str]:
-        """A guess is dropped if it is explained: one of its files was ``seen``, or was written."""
-        loaded = (ends for names, ends in _NATIVE_READERS.items() if sys.modules.keys() & names)
-        suffixes = tuple(chain.from_iterable(loaded))
-        for named, before in self._named:
-            now = named.stamps()
-            same = (path for path, _ in before.items() & now.items() if path.endswith(suffixes))
-            paths = set(map(os.path.realpath, same))
-            if not named.is_guess or (now == before and paths.isdisjoint(seen)):
-                yield from paths - seen
+def side_files(path: str) -> list[str]:
+    """The files that a reader of this one may also read."""
+    stem, suffix = os.path.splitext(path)
+    if suffix in _COMPANIONS:
+        return [stem + one for one in _COMPANIONS[suffix]]
+    return [] if suffix in _SINGLE else [path + one for one in _LOGS]
 
 
-def tables_in(value: Any) -> list[str]:
-    """The strings that may name tables in a value, such as a list of files or a configuration."""
-    if type(value) is str:  # or their directory
-        return [value]
-    found = [value]
-    for one in found:  # it grows
-        kind = type(one)
-        if kind in (list, tuple, set, frozenset, dict):
-            found += islice(one.values() if kind is dict else one, MAX_SEARCHED - len(found))
-        elif kind.__dictoffset__ and not callable(one) and _is_record(kind):
-            found += islice(vars(one).values(), MAX_SEARCHED - len(found))
-    return [one for one in found if type(one) is str and one.endswith(_TABLES)]
-
-
-def _is_record(kind: type) -> bool:
-    return kind.__name__ in ("Namespace", "SimpleNamespace") or is_users(kind)
-
-
-class Named(NamedTuple):
-    """The patterns for the files that one string may stand for. ``is_guess``: it may mean only some
-    of them, as ``f"data/{year}.csv"`` does."""
-
-    patterns: Sequence[str]
-    is_guess: bool = False
-
-    def stamps(self) -> dict[str, int]:
-        paths = (path for one in self.patterns for path in glob.iglob(one))
-        return {path: _changed_ns(path) for path in islice(paths, MAX_OPENED)}
-
-
-def named_tables(given: set[str], written: set[str], bases: list[str]) -> Iterator[Named]:
-    """The tables that these strings name: by themselves, or below one of the ``bases``, a directory
-    that another string names, or both. Only those ``written`` in the code may be patterns: visitors
-    choose the ``given`` ones."""
-    given, written = _with_quoted(given), _with_quoted(written)
-    texts, reads_directories = given | written, not written.isdisjoint(_DIRECTORY_READERS)
-    tables = {text for text in texts if text.endswith(_TABLES)}
-    if not (tables or reads_directories):
-        return
-    roots, others = (
-        ["", *filter(os.path.isdir, bases[:MAX_SEARCHED])],
-        texts - tables - {"", ".", "/"},
-    )
-    below = (os.path.join(root, text) for root in roots for text in others)
-    found = {*roots, *filter(os.path.isdir, islice(below, MAX_SEARCHED))}
-    directories, reads = list(map(glob.escape, found)), any(map(_READER.fullmatch, written))
-    for text in tables:
-        name = _PLACEHOLDER.sub(FIELD, text) if text in written else glob.escape(text)
-        name = name.replace(f"{FIELD}/", "/", name.startswith(f"{FIELD}/"))  # f"{DATA}/sales.csv"
-        if reads or FIELD not in name:
-            inside = [os.path.join(one, name.lstrip("/")) for one in directories if one]
-            is_guess = FIELD in name or name[0] == "*"  # ``folder.glob("*.csv")`` means one folder
-            yield Named([name, *inside], is_guess)
-    for one in filter(None, directories) if reads_directories else ():
-        yield Named([f"{one}/{below}*.parquet" for below in _PARTITIONS], is_guess=True)
-
-
-def _with_quoted(texts: set[str]) -> set[str]:
-    texts = texts.union(*map(_QUOTED.findall, texts))
-    return {os.path.expanduser(one) if one[:2] == "~/" else one for one in texts if "\0" not in one}
-
-
-def _changed_ns(path: str) -> int:
+def status_of(path: str) -> os.stat_result | None:
     try:
-        return os.stat(path).st_ctime_ns
+        return os.stat(path)
     except (OSError, ValueError):
-        return 0
+        return None
 
 
-def note_inputs(paths: Iterable[str], absent: Iterable[str]) -> None:
-    """Tell the enclosing cached calls about the files of an inner one, as a hit opens none."""
-    for opened in _watching.get():
-        for path in paths:
-            opened.note(os.path.realpath(path), os.O_RDONLY)
-        for path in absent:
-            with suppress(ValueError):  # no valid path
-                opened.note_sought(os.path.realpath(path))
+def states(paths: Iterable[str]) -> dict[str, bytes]:
+    """The hash of the file at each path, or `ABSENT`. `NoValidator` as in `hashes`."""
+    found: dict[str, bytes] = {}
+    regular: dict[str, os.stat_result] = {}
+    for path in paths:
+        found[path] = ABSENT
+        if (status := status_of(path)) is None:
+            continue
+        if not stat.S_ISREG(status.st_mode):
+            found[path] = DIRECTORY
+        elif ".env" in path and is_dotenv(path) and status.st_size <= MAX_DOTENV_BYTES:
+            with suppress(OSError), open(path, encoding="latin-1") as file:
+                found[path] = dotenv_digest(file.read())
+        else:
+            regular[path] = status
+    return found | hashes(regular)
 
 
-def _is_data(path: str) -> bool:
-    is_setting = path.startswith((*_SYSTEM, os.path.expanduser("~/."), f"{sys.prefix}/share/"))
-    return not (is_setting or _CODE.search(path))
+def outline(path: str) -> bytes:
+    """What stands for the contents of a file that is not worth hashing."""
+    status = status_of(path)
+    return digest_of([status.st_size, status.st_mtime_ns]) if status else ABSENT
 
 
-@cache
-def _install_hook() -> None:
-    sys.addaudithook(_audit)
+class Listing(NamedTuple):
+    """The names in a directory that match a pattern of `glob`."""
+
+    directory: str
+    pattern: str
+
+    @classmethod
+    def of(cls, pattern: str, start: str) -> Listing:
+        """For a pattern that may begin with directories, and is relative to ``start``."""
+        directory, rest = os.path.split(pattern)
+        while glob.has_magic(directory):
+            directory, last = os.path.split(directory)
+            rest = f"{last}/{rest}"
+        return cls(os.path.normpath(os.path.join(start, directory)), rest)
+
+    def names(self) -> list[str]:
+        """At most `MAX_FILES`, without the hidden ones."""
+        return sorted(islice(self._matches(), MAX_FILES))
+
+    def _matches(self) -> Iterator[str]:
+        with suppress(OSError, ValueError):
+            for name in glob.iglob(self.pattern, root_dir=self.directory, recursive=True):
+                if not any(map(_NO_DATA.fullmatch, name.split("/"))):
+                    yield name
+
+    def paths(self) -> list[str]:
+        return [os.path.join(self.directory, name) for name in self.names()]
 
 
-def _audit(event: str, details: tuple[Any, ...]) -> None:
-    if event not in _EVENTS or not (watching := _watching.get()):
-        return
-    if event == "import":
-        for opened in watching:
-            opened.imports.add(details[0])
-        return
-    if event == "pickle.find_class":
-        new = [opened for opened in watching if details not in opened.unpickled]
-        for opened in new if new and _is_for_function(sys._getframe(1), directly=False) else ():
-            opened.unpickled.add(details)
-        return
-    # An error here would fail the user's own call. The path may be a descriptor, or invalid.
-    with suppress(TypeError, ValueError, OSError):
-        is_rename = event == "os.rename"
-        flags = details[2] if event == "open" else os.O_TRUNC if is_rename else os.O_RDONLY
-        path, is_listing = os.fsdecode(details[1 if is_rename else 0] or "."), event in _LISTINGS
-        if is_installed(path) or not _is_for_function(sys._getframe(1), directly=is_listing):
-            return
-        path = os.path.realpath(path)
-        is_missing = event == "open" and not flags & os.O_CREAT and not os.path.exists(path)
-        for opened in watching:
-            if is_listing or is_missing:
-                opened.note_sought(path)
-            if not is_listing:
-                opened.note(path, flags)
+def working_directory() -> str:
+    """Empty if it has been deleted."""
+    try:
+        return os.getcwd()
+    except OSError:
+        return ""
 
 
-def _is_for_function(frame: FrameType | None, *, directly: bool) -> bool:
-    """Whether this frame works for the cached function, and not for an import or for the cache.
-    ``directly``: nor for a library, as those search directories for their plugins and fonts."""
-    is_outside = False
-    while frame is not None and not (file := frame.f_code.co_filename).startswith(THIS_LIBRARY):
-        if file.startswith("<frozen importlib") or "/zmq/auth/" in file:  # it reads credentials
-            return False
-        if "/importlib/metadata/" in file:  # it tries each entry of ``sys.path`` as an archive
-            return False
-        is_standard = file.startswith((STANDARD_LIBRARY, "<frozen")) and "-packages/" not in file
-        is_library = "/importlib/" in file if is_standard else is_installed(file)
-        if directly and is_library and not is_outside:
-            return False
-        is_outside, frame = is_outside or not is_standard, frame.f_back
-    return is_outside or frame is None  # as in ``asyncio.to_thread(path.read_text)``
+def is_of_kernel(path: str) -> bool:
+    return path.startswith(_KERNEL) and not path.startswith("/dev/shm/")
+
+
+def is_of_system(path: str) -> bool:
+    """Whether this absolute path belongs to the machine or its software."""
+    prefixes = ("/usr", "/usr/local", sys.prefix, sys.base_prefix)
+    software = tuple(f"{prefix}/{one}" for prefix in prefixes for one in _OF_SOFTWARE)
+    return is_of_kernel(path) or path.startswith(_SYSTEM + software)
+
+
+def is_of_libraries(path: str, directory: str) -> bool:
+    """Whether this is where libraries keep their code, settings and downloads. ``directory``: the
+    working directory, which may itself lie in such a place."""
+    hidden = os.path.expanduser("~/.")
+    is_at_work = directory.startswith(hidden) and path.startswith(f"{directory}/")
+    return (path.startswith(hidden) and not is_at_work) or bool(_CODE.search(path))

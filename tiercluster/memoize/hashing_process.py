@@ -1,12 +1,17 @@
 """The process that hashes files for a program; `file_hashes` starts it, and says why.
 
-Its standard input is a socket to the program. Each message is a length and a marshalled list: paths
-in a request, and an `Answer` for each in the reply. This module imports nothing from tiercluster,
-so that it starts in milliseconds.
+Its standard input is a socket to the program. Each message is a length and a marshalled list: a
+`Question` for each file in a request, and an `Answer` for each in the reply. This module imports
+nothing from tiercluster, so that it starts in milliseconds.
+
+The processes of one user share a table of the hashes that they have computed, so that a file is
+read once on a machine for each stamp (`common/file_stamps.py`), as with Git's index. The table is a
+sparse file with a fixed number of places. A stamp selects one, and replaces whatever is there.
 """
 
 from __future__ import annotations
 
+import fcntl
 import marshal
 import os
 import select
@@ -14,15 +19,19 @@ import stat
 from _socket import SHUT_RDWR, socket
 from hashlib import sha256
 
+Question = tuple[bytes, tuple[int, ...]]  # a path, and its stamp if that is settled, else ()
 Answer = tuple[int, int, bytes] | int  # device, inode and hash; or an errno
 
 IDLE_S = 10.0  # without a request, after which the process ends
 LENGTH_BYTES = 8
 READ_BYTES = 2**18
 DIGEST_BYTES = 16
+PLACES = 2**20  # in the table, which so takes at most 32 MiB
+PLACE_BYTES = 2 * DIGEST_BYTES  # a file's hash, and a hash of that with the stamp
+WAIT_S = 0.01  # between two tries to lock a place
 
 
-def framed(items: list[bytes] | list[Answer]) -> bytes:
+def framed(items: list[Question] | list[Answer]) -> bytes:
     data = marshal.dumps(items)
     return len(data).to_bytes(LENGTH_BYTES) + data
 
@@ -41,13 +50,14 @@ def _exactly(link: socket, size_bytes: int) -> bytes:
     return bytes(data)
 
 
-def main() -> None:
+def main(table_path: str) -> None:
     _detach()
+    table = _opened_table(table_path)
     link = socket(fileno=0)
     try:
         while _is_readable(link, IDLE_S):
-            paths = marshal.loads(receive(link))
-            link.sendall(framed([_answer(path, link) for path in paths]))
+            questions = marshal.loads(receive(link))
+            link.sendall(framed([_answer(path, stamp, table, link) for path, stamp in questions]))
     finally:
         link.shutdown(SHUT_RDWR)  # a fork of the program may have a copy of our end
 
@@ -61,17 +71,87 @@ def _detach() -> None:
         os._exit(0)
 
 
-def _answer(path: bytes, link: socket) -> Answer:
+def _opened_table(path: str) -> int | None:
+    """None if it cannot be had, or if somebody else could write to it."""
+    try:
+        os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
+        table = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+    except OSError:
+        return None
+    status = os.fstat(table)
+    is_private = status.st_uid == os.geteuid() and not status.st_mode & 0o077
+    return table if is_private and stat.S_ISREG(status.st_mode) and status.st_nlink == 1 else None
+
+
+def _answer(path: bytes, stamp: tuple[int, ...], table: int | None, link: socket) -> Answer:
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY), "rb", 0) as file:
-            status, hashed = os.fstat(file.fileno()), sha256()
-            while stat.S_ISREG(status.st_mode) and (data := os.read(file.fileno(), READ_BYTES)):
-                hashed.update(data)
-                if _is_readable(link, 0.0):
-                    raise EOFError("the program has ended, or was interrupted")
+            status = os.fstat(file.fileno())
+            if table is not None and stamp == _stamp(file.fileno()):
+                digest = _remembered(file.fileno(), stamp, table, link)
+            else:
+                digest = _hashed(file.fileno(), link)
     except OSError as error:
         return error.errno or 0
-    return status.st_dev, status.st_ino, hashed.digest()[:DIGEST_BYTES]
+    return status.st_dev, status.st_ino, digest
+
+
+def _stamp(file: int) -> tuple[int, ...]:
+    status = os.fstat(file)
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def _remembered(file: int, stamp: tuple[int, ...], table: int, link: socket) -> bytes:
+    """The place is locked meanwhile, so that workers that start together read the file once."""
+    name = repr(stamp).encode()
+    at = int.from_bytes(_digest(name)) % PLACES * PLACE_BYTES
+    try:
+        while not _lock(table, at):
+            _wait(link, WAIT_S)
+        held = os.pread(table, PLACE_BYTES, at)
+    except OSError:  # its file system has no locks, or has failed
+        return _hashed(file, link)
+    try:
+        if held[DIGEST_BYTES:] == _digest(name + held[:DIGEST_BYTES]):
+            return held[:DIGEST_BYTES]
+        digest = _hashed(file, link)
+        if _stamp(file) == stamp:
+            _write(table, digest + _digest(name + digest), at)
+        return digest
+    finally:
+        fcntl.lockf(table, fcntl.LOCK_UN, PLACE_BYTES, at)
+
+
+def _lock(table: int, at: int) -> bool:
+    try:
+        fcntl.lockf(table, fcntl.LOCK_EX | fcntl.LOCK_NB, PLACE_BYTES, at)
+    except (BlockingIOError, PermissionError):
+        return False
+    return True
+
+
+def _write(table: int, data: bytes, at: int) -> None:
+    try:  # noqa: SIM105 - `contextlib` is slow to import
+        os.pwrite(table, data, at)
+    except OSError:  # the disk is full, and the next process will read the file again
+        pass
+
+
+def _hashed(file: int, link: socket) -> bytes:
+    hashed, is_regular = sha256(), stat.S_ISREG(os.fstat(file).st_mode)
+    while is_regular and (data := os.read(file, READ_BYTES)):
+        hashed.update(data)
+        _wait(link, 0.0)
+    return hashed.digest()[:DIGEST_BYTES]
+
+
+def _digest(data: bytes) -> bytes:
+    return sha256(data).digest()[:DIGEST_BYTES]
+
+
+def _wait(link: socket, timeout_s: float) -> None:
+    if _is_readable(link, timeout_s):
+        raise EOFError("the program has ended, or was interrupted")
 
 
 def _is_readable(link: socket, timeout_s: float) -> bool:

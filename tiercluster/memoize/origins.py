@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from importlib.util import find_spec
 from pathlib import Path
-from types import FunctionType, ModuleType
+from types import FrameType, FunctionType, ModuleType
 from typing import Any, Final
 
 from tiercluster.values.classes import (
@@ -64,6 +64,11 @@ def is_users(thing: FunctionType | type | ModuleType) -> bool:
     if not isinstance(name := module_of(thing), str):  # a property, in the proxies of wrapt
         return False
     return _is_users_module(globals_in(sys.modules.get(name)) or {"__name__": name})
+
+
+def is_users_frame(frame: FrameType) -> bool:
+    """`is_users` for the code that runs in this frame."""
+    return _is_users_module(frame.f_globals)
 
 
 def _is_users_module(known: Mapping[str, Any]) -> bool:

@@ -33,7 +33,6 @@ from tiercluster.values.classes import SCRIPT, derives_from
 
 from .bytecode import Access, Code, Import, Use, analyze, digest_of
 from .caveats import Caveat
-from .files import EXISTENCE_TESTS, tables_in
 from .fingerprints import (
     LEAVES,
     MEMO,
@@ -53,6 +52,7 @@ from .members import (
     member_content,
     package_of,
 )
+from .named_files import strings_in
 from .origins import (
     checkout_of,
     file_of,
@@ -85,6 +85,7 @@ from .variables import MISSING, Guards, Reading
 
 MAX_MERGING_WALKS: Final = 8  # after these, copies count separately, which can only cause a miss
 MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
+OWN_CHANGE: Final = "changes {}, which it also reads"  # the caveat; only a run shows it
 
 # Attributes that count only if they are read, and the other names by which code reads them.
 INTROSPECTED: Final = {
@@ -248,6 +249,8 @@ class Reach:
         warnings: What the code reads that is not in ``symbols``.
         unseen_defaults: The same for the root's defaults, by parameter. They matter only if used.
         mentioned: The attributes that the code reads, and its strings.
+        words: The attributes and globals that the code reads.
+        strings: Those in the code and the variables, which may name files.
         has_tensors: As in `Description`.
         functions: Those of the user's.
         variables: By label.
@@ -272,6 +275,8 @@ class Reach:
     warnings: list[Caveat] = field(default_factory=list)
     unseen_defaults: dict[str, Caveat] = field(default_factory=dict)
     mentioned: set[str] = field(default_factory=set)
+    words: set[str] = field(default_factory=set)
+    strings: set[str] = field(default_factory=set)
     has_tensors: bool = False
     functions: list[FunctionType] = field(default_factory=list)
     variables: dict[str, _Variable] = field(default_factory=dict)
@@ -560,7 +565,7 @@ class _Walk:
         else:
             self._guards.expect(getter, value)
             self._guards.add(reading.guards)
-        self._found.mentioned.update(tables_in(value))
+        self._found.strings.update(strings_in(value))
         if reading.unseen:
             subject = f"the {label} ({reading.unseen})"
             remedy = "Say what identifies such a value with hash_by="
@@ -582,7 +587,7 @@ class _Walk:
             return variable
         if context.unknown is not Unknown.PASS:
             remedy = "Its own changes are not in the key, and a hit does not repeat them"
-            warning = Caveat("changes {}, which it also reads", f"the {label}", remedy, name)
+            warning = Caveat(OWN_CHANGE, f"the {label}", remedy, name)
             self._found.warnings.append(warning)
         return change.before._replace(address=variable.address)
 
@@ -654,7 +659,9 @@ class _Walk:
         self._budget.spend(self._package, code.size)
         self._found.functions.append(function)
         words = code.mentioned | {use.name for use in code.uses if use.is_global}
-        self._found.mentioned |= code.mentioned | (words & EXISTENCE_TESTS)
+        self._found.mentioned |= code.mentioned
+        self._found.words |= code.words
+        self._found.strings |= code.strings
         self._found.mentioned.update(
             name for name, by in INTROSPECTED.items() if words.intersection(by)
         )

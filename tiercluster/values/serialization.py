@@ -13,6 +13,9 @@ A value that has tags, or took time to compute, is stored in an envelope:
 
     flags of the value | number of tags | seconds to make it | tag, token | ... | value
 
+The result of a cached function may also have a *trace* of what it has read (`memoize/traces.py`).
+The number of tags then has the bit `_TRACED`, and the end is: size of the value | value | trace.
+
 The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; other code, such
 as the near cache, cannot read them and so cannot serve a value whose tags were invalidated.
 
@@ -475,13 +478,15 @@ MAX_HEAD_BYTES = 1024  # see `head_of`; enough for a manifest with all its tags
 _NO_TAG = bytes(16)
 _HEAD = struct.Struct(">BBf")
 _TAG = struct.Struct(f">16s{TOKEN_BYTES}s")
+_SIZE = struct.Struct(">I")
+_TRACED = 0x80
 _CLAIM_HEAD = _HEAD.pack(RAW, 1, 0.0) + _NO_TAG
 
 Tokens = tuple[tuple[bytes, bytes], ...]  # the id of each tag, and the token it had
 
 
 class Metadata(NamedTuple):
-    """What goes with a value. Only the first two fields are stored; the others guide its write.
+    """What goes with a value. Its tokens, cost and trace are stored; the rest guides its write.
 
     Attributes:
         cost_s: How long it took to make the value, 0 if unknown.
@@ -489,6 +494,7 @@ class Metadata(NamedTuple):
         is_optional: The writer can do without caching the value, so a full disk may refuse it.
         persist: That argument of the call or the cached function.
         has_persistent_tokens: All of ``tokens`` are known to be persistent.
+        trace: What a cached function has read to make the value.
     """
 
     tokens: Tokens = ()
@@ -497,6 +503,7 @@ class Metadata(NamedTuple):
     is_optional: bool = False
     persist: bool | None = None
     has_persistent_tokens: bool = False
+    trace: bytes = b""
 
 
 NO_METADATA = Metadata()
@@ -549,22 +556,30 @@ def seal(data: bytes | Large, flags: int, metadata: Metadata) -> tuple[bytes | L
     """An entry with this metadata, which may make its value `Large`."""
     if isinstance(data, Large):
         return data._replace(metadata=metadata), flags
-    if not (metadata.tokens or (metadata.cost_s and metadata.keeps_cost)):
+    if not (metadata.tokens or metadata.trace or (metadata.cost_s and metadata.keeps_cost)):
         return data, flags
     sealed = in_envelope(data, flags, metadata)
     return sealed if len(sealed) <= MAX_VALUE_BYTES else Large((data,), flags, metadata), ENVELOPE
 
 
 def in_envelope(data: bytes, flags: int, metadata: Metadata) -> bytes:
-    tokens = b"".join([_TAG.pack(*one) for one in metadata.tokens])
-    return _HEAD.pack(flags, len(metadata.tokens), metadata.cost_s) + tokens + data
+    return _head(flags, metadata, len(data)) + data + metadata.trace
+
+
+def _head(flags: int, metadata: Metadata, size_bytes: int) -> bytes:
+    count, tokens = len(metadata.tokens), b"".join([_TAG.pack(*one) for one in metadata.tokens])
+    if not metadata.trace:
+        return _HEAD.pack(flags, count, metadata.cost_s) + tokens
+    return _HEAD.pack(flags, count | _TRACED, metadata.cost_s) + tokens + _SIZE.pack(size_bytes)
 
 
 def in_one_entry(value: Large) -> bytes | None:
     """The envelope with all of the value in it; None if no entry can be that large."""
-    head = in_envelope(b"", value.flags, value.metadata)
-    fits = len(head) + value.size_bytes <= MAX_VALUE_BYTES
-    return b"".join((head, *value.buffers)) if fits else None
+    if value.size_bytes > MAX_VALUE_BYTES:
+        return None
+    head = _head(value.flags, value.metadata, value.size_bytes)
+    entry = b"".join((head, *value.buffers, value.metadata.trace))
+    return entry if len(entry) <= MAX_VALUE_BYTES else None
 
 
 def with_cost(cost: float | timedelta) -> Metadata:
@@ -590,14 +605,19 @@ def is_manifest(data: bytes, flags: int) -> bool:
 
 
 def head_of(data: bytes, flags: int) -> bytes:
-    """What tells whether an entry is valid, without its value: the metadata of an envelope, with
-    the manifest if it holds one. Empty for any other entry. A head is its own head."""
+    """What tells whether an entry is valid, without its value: the metadata of an envelope but
+    its trace, with the manifest if it holds one. Empty for any other entry. A head is its own
+    head."""
     if flags & ENCODING != ENVELOPE:
         return b""
-    if is_manifest(data, flags) or len(data) < _HEAD.size:
-        return data[:MAX_HEAD_BYTES]
-    tags = min(_HEAD.unpack_from(data)[1], MAX_TAGS)
-    return data[: _HEAD.size + tags * _TAG.size]
+    if len(data) < _HEAD.size:
+        return data
+    count = _HEAD.unpack_from(data)[1]
+    end = _HEAD.size + min(count & ~_TRACED, MAX_TAGS) * _TAG.size
+    if not count & _TRACED:
+        return data[: MAX_HEAD_BYTES if is_manifest(data, flags) else end]
+    size_bytes = int.from_bytes(data[end : end + _SIZE.size]) if is_manifest(data, flags) else 0
+    return data[: min(end + _SIZE.size + size_bytes, MAX_HEAD_BYTES)]
 
 
 def claim_placeholder(token: bytes) -> bytes:
@@ -614,11 +634,18 @@ def unseal(sealed: bytes) -> Envelope:
     """SerializationError if the bytes are not a valid envelope."""
     try:
         flags, count, cost_s = _HEAD.unpack_from(sealed)
+        is_traced = bool(count & _TRACED)
+        count &= ~_TRACED
         start = _HEAD.size
         end = start + count * _TAG.size
         tokens = tuple(_TAG.iter_unpack(sealed[start:end]))
+        size_bytes = _SIZE.unpack_from(sealed, end)[0] if is_traced else 0
     except struct.error:
         raise SerializationError("stored bytes are not a valid envelope") from None
     if len(tokens) != count or count > MAX_TAGS or flags == ENVELOPE or not cost_s >= 0:
         raise SerializationError("stored bytes are not a valid envelope")
-    return Envelope(Metadata(tokens, cost_s), sealed[end:], flags)
+    if not is_traced:
+        return Envelope(Metadata(tokens, cost_s), sealed[end:], flags)
+    start = end + _SIZE.size
+    metadata = Metadata(tokens, cost_s, trace=sealed[start + size_bytes :])
+    return Envelope(metadata, sealed[start : start + size_bytes], flags)

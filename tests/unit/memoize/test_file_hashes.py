@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import mmap
 import os
 import subprocess
 import sys
@@ -10,11 +11,14 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.harness.process import python_output
 from tiercluster import Client
+from tiercluster.common.file_stamps import stamp_of
+from tiercluster.common.recent import Recent
 from tiercluster.memoize import file_hashes
 from tiercluster.memoize.files import contents
 from tiercluster.memoize.outside import NoValidator
@@ -87,6 +91,37 @@ def test_a_frozen_program_without_python_runs_uncached(
     drawn = cache.cached(lambda path: os.urandom(8))
     assert drawn(file) != drawn(file)
     assert "no Python process could hash it" in caplog.text
+
+
+def test_a_file_is_read_once_on_a_machine_for_each_stamp(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A write through a mapped page that is dirty already keeps the stamp, and so shows whether
+    the file was read again."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(home := file.parent / "cache"))
+    monkeypatch.setattr("tiercluster.common.file_stamps.TICK_NS", -1)
+
+    monkeypatch.setattr(file_hashes, "_idle", idle := list[Any]())
+
+    def in_new_process() -> dict[str, bytes]:
+        monkeypatch.setattr(file_hashes, "_digests", Recent(1))
+        for hasher in idle:
+            hasher.close()
+        return contents(str(file), with_directories=False)
+
+    with file.open("r+b") as opened, mmap.mmap(opened.fileno(), 0) as mapped:
+        mapped[:1] = b"b"
+        first, stamp = in_new_process(), stamp_of(file.stat())
+        mapped[:1] = b"c"
+        is_same = stamp_of(file.stat()) == stamp  # unless the page was written back meanwhile
+        assert (in_new_process() == first) == is_same
+        (table,) = home.iterdir()
+        table.chmod(0o666)
+        assert in_new_process() != first
+        table.chmod(0o600)
+    file.write_text("more rows")
+    assert in_new_process() != first
+    idle.pop().close()
 
 
 @pytest.mark.parametrize("path", ["/dev/zero", "/proc/self/environ"])

@@ -179,7 +179,9 @@ def test_an_import_counts_that_only_assigns_a_global(project: Project) -> None:
 def test_a_refresh_replaces_the_result_of_a_call_that_imports(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    source = program("import os", "if x:\n  import rates\n  return rates.N, os.getenv('RATE')")
+    source = program(
+        "import os", "if x:\n  import rates\n  return rates.N, os.environb[b'RATE'].decode()"
+    )
     for mode, rate, expected in (("on", "1", "1"),) * 2 + (("refresh", "2", "2"), ("on", "3", "2")):
         monkeypatch.setenv("TIERCLUSTER_CACHED", mode)
         monkeypatch.setenv("RATE", rate)

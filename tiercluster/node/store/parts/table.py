@@ -28,7 +28,7 @@ from tiercluster.node.store.ledger.batches import PartRow
 from tiercluster.node.store.tiers.cold import ColdTier
 from tiercluster.node.store.tiers.ranking import LAST, Rank, Tally, band_of, gain_of, is_valuable
 from tiercluster.values.keys import scope_of
-from tiercluster.values.serialization import is_manifest
+from tiercluster.values.serialization import head_of, is_manifest
 
 ROW_BYTES = 1200  # of memory for a part and its value
 # A part counts as at least this share of a piece, so that the disk's size limits the table's.
@@ -239,7 +239,9 @@ class PartTable:
 
     def note_entry_read(self, key: bytes, flags: int, data: bytes, now: float) -> None:
         """`note_read` if this entry is the manifest of a value that is here."""
-        value = self.values.get(data[-ID_BYTES:]) if is_manifest(data, flags) else None
+        if not is_manifest(data, flags):
+            return
+        value = self.values.get(head_of(data, flags)[-ID_BYTES:])
         if value is not None and value.key == key:
             self.note_read(value, now)
 

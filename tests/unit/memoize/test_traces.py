@@ -1,0 +1,471 @@
+"""What a run was seen to read is an input, and its warnings belong to its result."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import sqlite3
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import polars
+import pytest
+import zmq.auth
+
+from tests.harness.program_parts import HEAD
+from tests.harness.projects import Project
+from tests.harness.served_cluster import ServedCluster
+from tiercluster import AsyncClient, Client
+from tiercluster.common.recent import Recent
+from tiercluster.memoize import caveats, recording, traces, watching
+from tiercluster.memoize.named_files import MAX_GUESSED, MAX_SEARCHED, strings_in
+from tiercluster.values.serialization import (
+    ENVELOPE,
+    MANIFEST,
+    RAW,
+    Metadata,
+    head_of,
+    in_envelope,
+    unseal,
+)
+
+Log, Patch = pytest.LogCaptureFixture, pytest.MonkeyPatch
+
+IMPORTS = """
+import glob, json, os, random, sqlite3, subprocess, tempfile, numpy, polars
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+DATA, ALL, RUNS = Path('data'), Path('data/*.csv'), []
+def in_helper(n): return polars.read_csv(f'data/a{n}.csv')
+def in_thread(job):
+    found = []
+    (thread := threading.Thread(target=lambda: found.append(job()))).start()
+    thread.join()
+    return found
+"""
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: Patch) -> Path:
+    (made := tmp_path / "home" / "data" / "parts").mkdir(parents=True)
+    monkeypatch.chdir(made.parents[1])
+    monkeypatch.setenv("HOME", os.getcwd())
+    write(1)
+    return made.parents[1]
+
+
+def write(number: int) -> None:
+    for name in ("a1.csv", "a1.txt"):
+        Path("data", name).write_text(f"a\n{number}")
+    polars.DataFrame({"a": [number]}).write_parquet("data/parts/0.parquet")
+
+
+def defined(project: Project, body: str, options: str = "", above: str = "") -> Any:
+    source = f"@cache.cached({options})\ndef f(n=1):\n RUNS.append(n)\n {body}"
+    return project.load(f"{HEAD}{IMPORTS}{above}\n{source}")
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        "open('data/a1.csv', 'rb', 0).close() or Path('data/a1.csv').read_text()",
+        "(DATA / ('a%d' % n)).with_suffix('.txt').read_text()",
+        "in_thread(Path(chr(100) + 'ata', 'a' + '1.csv'[:n + 4]).read_text)",
+        "polars.read_csv('data/a1.txt')",
+        "polars.read_csv(f'data/a{n}.csv')",
+        "polars.read_csv(f'data/a{abs(n):d}.csv')",
+        "polars.read_csv('data/a{}.csv'.format(n))",
+        "polars.read_csv('data/a' + str(n) + '.csv')",
+        "polars.read_csv(f'{DATA}/a{n}.csv')",
+        "polars.read_csv(os.path.join('data', 'a1.csv'))",
+        "polars.read_csv(ALL)",
+        "polars.read_csv('~/data/a1.csv')",
+        "in_helper(n)",
+        "[polars.read_csv(one) for one in DATA.glob('*.csv')]",
+        "[polars.read_parquet(one.path) for one in list(os.scandir('data/parts'))]",
+        "polars.SQLContext().execute(\"select * from read_csv('data/a1.csv')\").collect()",
+        "polars.read_parquet('data/parts')",
+        "polars.read_parquet(DATA / 'parts')",
+        "polars.read_parquet(DATA / 'parts' / '0.parquet')",
+        "subprocess.check_output('cat data/a%d.txt' % n, shell=True)",
+        "cache.cached(lambda n: Path('data/a1.csv'[:n + 10]).read_text())(n)",
+    ],
+)
+def test_a_file_counts_however_it_is_read(project: Project, caplog: Log, read: str) -> None:
+    app = defined(project, f"return str({read})")
+    assert app.f() == app.f()
+    Path("unrelated.txt").write_text("1")
+    assert app.f.explain()
+    write(2)
+    assert "data/" in app.f.explain().changed[0]
+    assert app.f() == app.f() == app.f.__wrapped__()
+    assert (len(app.RUNS), caplog.messages) == (3, [])
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        "polars.read_csv(f'data/a{n}.csv').height",
+        "Path(f'data/a{abs(n)}.csv').read_text(), polars.read_csv(b'a').height",
+        "polars.read_parquet(DATA / 'parts' / '0.parquet').height",
+        "f'data/a{n + 1}.csv'[:1]",
+        "len(glob.glob('data/*.txt'))",
+        "Path('data/a2.csv').write_text('a')",
+        "os.listdir(made := tempfile.mkdtemp(dir='.')), os.rmdir(made)",
+    ],
+)
+def test_other_files_do_not_count(project: Project, read: str) -> None:
+    Path("data/a2.csv").write_text("a")
+    app = defined(project, f"return {read}")
+    app.f()
+    for name in ("a2.csv", "a3.csv", "parts/1.parquet"):
+        Path("data", name).write_text("b")
+    assert app.f.explain()
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "with contextlib.suppress(OSError): return Path('data/new.csv').read_text()",
+        "return os.path.exists('data/new.csv')",
+        "return (DATA / 'new.csv').is_file()",
+        "return sorted(glob.glob('data/*.csv'))",
+        "return sorted(map(str, DATA.rglob('*.csv')))",
+        "return sorted(os.listdir(DATA))",
+        "return polars.read_csv(ALL).height",
+        "return cache.cached(lambda path: path.exists())(DATA / 'new.csv'.lower())",
+    ],
+)
+def test_a_file_that_appears_later_counts(project: Project, body: str) -> None:
+    app = defined(project, body)
+    before = app.f()
+    assert app.f.explain()
+    Path("data/new.csv").write_text("a\n3")
+    assert app.f() != before
+
+
+def test_a_pool_that_was_there_before_works_for_whoever_submits(cache: Client) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        read = cache.cached(
+            lambda a: pool.submit(Path(f"data/{a}1.c" + "sv"[:]).read_text).result(),
+            untracked=["pool"],
+        )
+        pool.submit(int).result()
+        before = read("a")
+        write(2)
+        assert read("a") != before
+
+
+def test_an_async_function_is_watched_in_its_threads(served: ServedCluster) -> None:
+    async def read(a: str) -> str:
+        return await asyncio.to_thread(Path("data", a[::-1]).read_text)
+
+    async def main() -> None:
+        async with AsyncClient(served.address, timeout=30) as client:
+            before = await client.cached(read)("vsc.1a")
+            write(2)
+            assert await client.cached(read)("vsc.1a") != before
+
+    asyncio.run(main())
+
+
+def test_a_caller_gets_the_inputs_of_an_inner_hit(project: Project, monkeypatch: Patch) -> None:
+    inner = "@cache.cached\ndef g(): return Path('vsc.1a/atad'[::-1]).read_text(), os.getenv('x')"
+    app = defined(project, "return g()", above=inner)
+    app.g(), app.f()
+    write(2)
+    monkeypatch.setenv("x", "1")
+    assert app.f.explain().changed == ("file data/a1.csv", "environment variable x")
+
+
+def test_a_database_counts_with_its_log(project: Project) -> None:
+    body = "with contextlib.closing(sqlite3.connect('w')) as db:\n"
+    body += "  return db.execute('select * from t').fetchall()"
+    app = defined(project, body)
+    with closing(sqlite3.connect("w")) as writer:
+        writer.executescript("pragma journal_mode=wal; create table t(a)")
+        assert (app.f(), bool(app.f.explain())) == ([], True)
+        writer.executescript("insert into t values (1)")
+        assert app.f() == [(1,)]
+
+
+@pytest.mark.parametrize(
+    "path", ["Path(__file__).parent / 'data' / NAME", "os.path.abspath('data/a.txt')"]
+)
+def test_colleagues_share_results_as_far_as_their_files_are_equal(
+    project: Project, monkeypatch: Patch, path: str
+) -> None:
+    source = f"{HEAD}{IMPORTS}NAME = 'a.txt'\n@cache.cached\n"
+    source += f"def f(): return Path({path}).read_text(), os.urandom(8)"
+    found = []
+    for text in "112":
+        app = project.load(source, {"data/a.txt": text})
+        monkeypatch.chdir(project.checkout)
+        found.append(app.f())
+    assert (found[0], found[2][0]) == (found[1], "2")
+
+
+def test_a_relative_path_that_was_made_absolute_follows_the_working_directory(
+    project: Project, monkeypatch: Patch
+) -> None:
+    app = defined(project, "return Path('data/a1.csv').resolve().read_text()")
+    app.f()
+    monkeypatch.chdir(shutil.copytree("data", "../other/data").removesuffix("data"))
+    assert app.f.explain()
+    write(2)
+    assert app.f() == "a\n2"
+
+
+@pytest.mark.parametrize(
+    "read", ["Path('data/a1.csv').read_text()", "polars.read_csv('data/a1.csv')"]
+)
+def test_no_result_is_stored_if_a_file_changes_during_the_run(project: Project, read: str) -> None:
+    app = defined(project, f"{read}, meanwhile()", "untracked=['meanwhile']")
+    app.meanwhile = lambda: (time.sleep(0.02), os.truncate("data/a1.csv", 1))
+    app.f()
+    assert app.f.explain().reason == "not stored"
+    assert "data/a1.csv changed while it was running" in app.f.explain().detail
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "Path('out.txt').write_text('1')\n return 'out.txt'",
+        "if not os.path.exists('out.txt'): Path('out.txt').write_text('1')\n"
+        " return Path('out.txt').read_text()",
+    ],
+)
+def test_an_output_counts_if_a_hit_would_rely_on_it(project: Project, body: str) -> None:
+    app = defined(project, body)
+    app.f()
+    assert app.f.explain()
+    Path("out.txt").write_text("2")
+    assert not app.f.explain()
+
+
+@pytest.mark.parametrize("pattern", ["a1.csv", "*.csv", "data/", "data/a*", "~/data"])
+def test_untracked_leaves_a_file_out_until_it_is_taken_back(project: Project, pattern: str) -> None:
+    body = "return Path('data/a1.csv').read_text()"
+    defined(project, body).f()
+    write(2)
+    app = defined(project, body, f"untracked=[{pattern!r}]")
+    assert (app.f(), app.f(2)) == ("a\n1", "a\n2")
+    write(3)
+    assert app.f(2) == "a\n2"
+    assert defined(project, body).f.explain(2).changed == (f"option untracked {pattern}",)
+
+
+def test_a_file_in_an_ignored_argument_is_no_input(cache: Client) -> None:
+    read = cache.cached(ignore=["folder"])(lambda folder: Path(folder, "a1.csv").read_text())
+    before = read("data")
+    write(2)
+    assert read("data") == before
+
+
+def test_a_large_result_is_checked_before_it_is_read(project: Project) -> None:
+    app = defined(project, "return Path('data/a1.csv').read_bytes() * 2**22")
+    app.f(), app.f()
+    write(2)
+    assert (app.f()[-1:], app.f()[-1:], len(app.RUNS)) == (b"2", b"2", 2)
+    assert len(app.f.results()) == 1
+
+
+def test_each_item_of_a_batch_has_its_own_files(project: Project) -> None:
+    Path("data/a2.csv").write_text("a\n2")
+    source = "@cache.batched\ndef f(ns):\n RUNS.extend(ns)\n"
+    source += " return [(in_helper(n).item(), Path('data/a1.txt').read_text()) for n in ns]"
+    app = project.load(f"{HEAD}{IMPORTS}{source}")
+    for name in ("a2.csv", "a1.txt"):
+        app.f([1, 2])
+        Path("data", name).write_text("a\n5")
+    assert app.f([1, 2]) == [(1, "a\n5"), (5, "a\n5")]
+    assert app.RUNS == [1, 2, 2, 1, 2]
+
+
+def test_the_credentials_that_an_inner_call_loads_are_no_input(cache: Client) -> None:
+    public, _ = zmq.auth.create_certificates(".", "client")
+    load = cache.cached(lambda name: bool(zmq.auth.load_certificate(name[::-1])))
+    load(public[::-1])
+    os.remove(public)
+    assert load.explain(public[::-1])
+
+
+# --- the environment ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        "os.getenv('app_model'.upper())",
+        "'APP_MODEL' in os.environ and os.environ['APP_MODEL']",
+        "dict(os.environ).get('APP_MODEL')",
+        "[value for name, value in os.environ.items() if name.startswith('APP_')]",
+        "os.path.expandvars('$APP_MODEL')",
+        "in_thread(lambda: os.getenv('app_model'.upper()))",
+    ],
+)
+def test_a_variable_counts_however_it_is_read(
+    project: Project, monkeypatch: Patch, read: str
+) -> None:
+    app, found = defined(project, f"return repr({read})"), set()
+    for value in ("", "small", "large"):
+        found.update((app.f(), app.f()))
+        monkeypatch.setenv("UNRELATED", value)
+        assert app.f.explain()
+        monkeypatch.setenv("APP_MODEL", value + "1")
+    assert len(found) == len(app.RUNS) == 3
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new", "is_hit"),
+    [
+        ("OPENAI_API_KEY", "a", "b", True),
+        ("HF_TOKEN", "a", "b", True),
+        ("SERVICE_KEY", "A1" * 10, "B2" * 10, True),
+        ("DATABASE_URL", "pg://ann:a@host/db", "pg://ann:b@host/db", True),
+        ("DATABASE_URL", "pg://ann:a@host/db", "pg://ann:a@host/other", False),
+        ("OPENAI_API_KEY", "", "b", False),
+        ("SORT_KEY", "age", "name", False),
+        ("MAX_TOKENS", "1", "2", False),
+        ("LEFT_OUT", "1", "2", True),
+    ],
+)
+@pytest.mark.parametrize("read", ["os.environ[NAME]", "Path('.env').read_text()"])
+def test_a_secret_does_not_count(
+    project: Project, monkeypatch: Patch, read: str, name: str, old: str, new: str, is_hit: bool
+) -> None:
+    options = "untracked=['env:LEFT_OUT', '.env']" if name == "LEFT_OUT" else ""
+    app = defined(project, f"return {read}", options, f"NAME = {name!r}")
+    for value in (old, new):
+        monkeypatch.setenv(name, value)
+        Path(".env").write_text(f"{name}={value}")
+        app.f()
+    assert (len(app.RUNS) == 1) == is_hit
+
+
+def test_a_variable_that_the_function_sets_does_not_make_it_miss(
+    project: Project, monkeypatch: Patch
+) -> None:
+    monkeypatch.setenv("MODE", "slow")
+    app = defined(project, "os.environ['MODE'] = 'fast'\n return os.getenv('MODE')")
+    app.f(), app.f()
+    monkeypatch.setenv("MODE", "slow")
+    assert (app.f(), len(app.RUNS)) == ("fast", 1)
+
+
+def test_what_a_memo_has_read_counts_for_later_calls(project: Project, caplog: Log) -> None:
+    memo = "@functools.cache\ndef load(): return Path('data/a1.csv').read_text()"
+    app = defined(project, "return load()", above=memo)
+    app.f(1), app.f(2)
+    write(2)
+    assert (bool(app.f.explain(2)), caplog.messages) == (False, [])
+    app.f(2)
+    assert "load.cache_clear()" in caplog.text
+
+
+# --- warnings -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("body", "named"),
+    [
+        ("random.random()", "of random:"),
+        ("numpy.random.rand()", "of numpy.random:"),
+        ("numpy.random.rand(), random.random(), eval('1')", "of random, numpy.random:"),
+        ("RNG.random()", "changes the global app.RNG"),
+        ("random.Random(n).random(), numpy.random.default_rng(n).random()", ""),
+    ],
+)
+def test_each_process_repeats_the_warning_of_a_result_once(
+    project: Project, monkeypatch: Patch, caplog: Log, body: str, named: str
+) -> None:
+    for runs in (1, 0):
+        monkeypatch.setattr(caveats, "_logged", Recent(10))
+        caplog.clear()
+        app = defined(project, f"return {body}", above="RNG = random.Random(0)")
+        app.f(), app.f()
+        assert [named in one for one in caplog.messages] == [True] * bool(named)
+        assert len(app.RUNS) == runs
+
+
+def test_untracked_silences_the_warning_of_a_stored_result(project: Project, caplog: Log) -> None:
+    before = defined(project, "return random.random()").f()
+    caplog.clear()
+    assert defined(project, "return random.random()", "untracked=['seed:random']").f() == before
+    assert not caplog.messages
+
+
+# --- limits and forms -----------------------------------------------------------------------------
+
+
+def test_too_many_files_to_watch_are_reported(
+    project: Project, monkeypatch: Patch, caplog: Log
+) -> None:
+    monkeypatch.setattr(watching, "MAX_WATCHED", 1)
+    defined(project, "return [one.read_text() for one in DATA.glob('a*')]").f()
+    assert "will not notice changes of the rest" in caplog.text
+
+
+def test_a_trace_that_is_too_large_is_not_stored(project: Project, monkeypatch: Patch) -> None:
+    monkeypatch.setattr(traces, "MAX_TRACE_BYTES", 1)
+    app = defined(project, "return os.getenv('A')")
+    app.f()
+    assert "too long" in app.f.explain().detail
+
+
+def test_large_files_that_were_only_maybe_read_are_not_hashed(
+    project: Project, monkeypatch: Patch
+) -> None:
+    monkeypatch.setattr(recording, "MAX_HASHED_BYTES", 1)
+    app = defined(project, "return polars.read_parquet('data/parts').item()")
+    app.f()
+    os.utime("data/parts/0.parquet", (1, 1))
+    assert app.f.explain().changed == ("size or time of the file data/parts/0.parquet",)
+
+
+def test_the_arguments_choose_among_the_many_files_of_a_helper(project: Project) -> None:
+    for n in range(2, MAX_GUESSED + 2):
+        Path(f"data/a{n}.csv").touch()
+    app = defined(project, "return in_helper(n).item()")
+    app.f()
+    Path("data/a2.csv").write_text("a")
+    assert app.f.explain()
+    write(2)
+    assert app.f() == 2
+
+
+def test_the_search_for_names_in_a_value_is_limited() -> None:
+    assert len(strings_in(["a.csv"] * 2 * MAX_SEARCHED)) == MAX_SEARCHED - 1
+
+
+def forged_traces() -> Iterator[bytes]:
+    yield b"no trace"
+    yield traces.Trace((traces.Input(traces.Kind.FILE, traces.Root.HOME, b"\0"),)).packed()[:-9]
+    for kind in traces.Kind:
+        yield traces.Trace((traces.Input(kind, traces.Root.HOME, b"\0\xff", b"\0["),)).packed()
+
+
+def test_a_forged_trace_is_a_miss(cache: Client, monkeypatch: Patch) -> None:
+    for at, data in enumerate(forged_traces()):
+        draw = cache.cached(lambda n: os.urandom(8))
+        with monkeypatch.context() as patch:
+            patch.setattr(traces.Trace, "packed", lambda _, data=data: data)
+            before = draw(at)
+        assert (bool(draw.explain(at)), draw(at) == before) == (False, False)
+
+
+@pytest.mark.parametrize("flags", [RAW, MANIFEST])
+def test_the_head_of_an_entry_has_no_trace(flags: int) -> None:
+    metadata = Metadata(((b"t" * 16, b"k" * 8),), 1.0, trace=b"trace" * 1000)
+    head = head_of(entry := in_envelope(b"value", flags, metadata), ENVELOPE)
+    assert unseal(entry) == (metadata, b"value", flags)
+    assert unseal(head)[:2] == (
+        metadata._replace(trace=b""),
+        b"value" if flags == MANIFEST else b"",
+    )
+    assert head_of(head, ENVELOPE) == head
