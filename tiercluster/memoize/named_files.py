@@ -45,6 +45,7 @@ _WRITER = re.compile(
     r"(im)?write\w*|\w*Writer|(sink|save|dump|export)\w*|COPY|copy\w+|create_\w+|download\w*"
     r"|to_(csv|parquet|file|hdf|netcdf|feather|zarr|disk|raster)|Pool|ProcessPoolExecutor|Parallel"
 )
+_OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))  # these are seen
 _EXISTENCE_TESTS = frozenset(("exists", "isfile", "is_file"))  # these raise no audit event
 _FILE_NAME = re.compile(r"[^\n\0]*[^\n\0/.]\.[A-Za-z\d][\w-]{0,11}|[^\s\0]*/[^\s\0]+")
 _SUFFIX = re.compile(r"(\.\w{1,11}){1,2}")
@@ -128,7 +129,7 @@ class Names:
         """``written``: the strings in its code and globals. Only they may be patterns, as visitors
         choose the ``given`` ones, those in the arguments. ``own``: those of the cached function
         itself. ``paths``: the `Path` objects, which may be directories."""
-        self.words = words
+        self.words = set(words) - _OF_PATHLIB
         self._written = _with_quoted(written)
         self._own = _with_quoted(own)
         self._arguments = arguments
@@ -152,7 +153,11 @@ class Names:
 
     def covers(self, path: str) -> bool:
         """Whether a string names this absolute path, or a directory above it."""
-        return os.path.basename(path) in self._last_segments or f"{path}/".startswith(self._starts)
+        return self.spells_out(path) or f"{path}/".startswith(self._starts)
+
+    def spells_out(self, path: str) -> bool:
+        """Whether a string ends with the name of this file."""
+        return os.path.basename(path) in self._last_segments
 
     def is_in_code(self, path: str) -> bool:
         """Whether the code or a global spells out the name of this file."""

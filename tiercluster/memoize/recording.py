@@ -126,7 +126,8 @@ class Recording:
         hashed = (self._absolute(one.name) for one in self._files.values() if one.kind is Kind.FILE)
         self._states = files.states(hashed)
         # Only now: a change between this test and the hashing would go into the trace.
-        for name in (one.name for path, one in self._files.items() if self._has_changed(path)):
+        if changed := next(filter(self._has_changed, self._files), None):
+            name = self._files[changed].name
             raise SerializationError(
                 f"the file {name} changed while it was running; if that cannot change the result, "
                 f"pass untracked=[{os.path.basename(name)!r}]"
@@ -137,25 +138,26 @@ class Recording:
     def _is_input(self, path: str, read: Read) -> bool:
         if path in self._keyed or files.is_of_kernel(path) or self._is_made(path):
             return False
-        if read.status is None:  # a database that was absent has been created
-            return not self._has_changed(path) and self._is_users(path, read)
+        if read.status is None:  # if there is a file now, the run has made it
+            return not self._has_changed(path) and self._is_users(read)
         if not stat.S_ISREG(read.status.st_mode):
             return False
         if read.status.st_ctime_ns > self._began_ns - TICK_NS and not os.path.exists(path):
             return False  # a temporary file, which native code or another process has written
-        if self._is_users(path, read):
+        if read.reader is Reader.USER or self._names.spells_out(read.name):
             return True
         # A library keeps its own state in files, and is the only one that changes them.
-        is_state = path in self._watch.rewritten or (read.is_database and self._has_changed(path))
+        if path in self._watch.rewritten or (read.is_database and self._has_changed(path)):
+            return False
         is_software = files.is_of_system(path) or files.is_of_libraries(path, self._watch.directory)
-        return not is_state and not is_software
+        return self._is_users(read) or not is_software
 
-    def _is_users(self, path: str, read: Read) -> bool:
+    def _is_users(self, read: Read) -> bool:
         return read.reader is Reader.USER or self._names.covers(self._absolute(read.name))
 
     def _add_read(self, path: str, read: Read) -> None:
         # A colleague's machine may lack the downloads and settings of a library.
-        is_optional = not self._is_users(path, read) and not self._is_near(path)
+        is_optional = not self._is_users(read) and not self._is_near(path)
         self._files[path] = File(read.name, (ABSENT,) if is_optional else ())
         if read.is_database:
             self._add_side_files(self._files[path])
@@ -166,10 +168,9 @@ class Recording:
     def _add_side_files(self, file: File) -> None:
         for side in files.side_files(file.name):
             status = files.status_of(side)
-            is_blank = status is None or not status.st_size
-            found = (
-                File(side, (ABSENT, EMPTY), file.guess) if is_blank else file._replace(name=side)
-            )
+            found = file._replace(name=side)
+            if status is None or not status.st_size:  # an empty log is like none
+                found = File(side, (ABSENT, EMPTY), file.guess)
             self._files.setdefault(os.path.realpath(side), found)
 
     def _is_made(self, path: str) -> bool:

@@ -115,6 +115,7 @@ def test_a_file_counts_however_it_is_read(project: Project, caplog: Log, read: s
         "polars.read_parquet(DATA / 'parts' / '0.parquet').height",
         "f'data/a{n + 1}.csv'[:1]",
         "len(glob.glob('data/*.txt'))",
+        "[Path(f'data/a{one}.csv').read_text() for one in ()]",
         "Path('data/a2.csv').write_text('a')",
         "os.listdir(made := tempfile.mkdtemp(dir='.')), os.rmdir(made)",
     ],
