@@ -20,7 +20,8 @@ import dis
 import io
 import pickle
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import weakref
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from functools import cached_property, lru_cache, partial
@@ -83,6 +84,7 @@ def dump(value: Any, *, is_guarded: bool) -> Dump:
     pickler.dump(value)
     pickler.dump(pickler.expected.copy())  # mostly references to what the first one holds
     held = [one for _, one in pickler.memo.copy().values()]
+    pickler.check(value, held)
     texts = [one for one in held if type(one) in (str, bytes)]
     texts += [str(one) for one in held if issubclass(type(one), PurePath)]
     return Dump(file.getvalue(), [one for [one] in arrays], pickler.packages, texts)
@@ -119,6 +121,7 @@ class _Pickler(pickle.Pickler):
 
     def __init__(self, file: io.BytesIO, arrays: list[list[Buffer]]) -> None:
         super().__init__(file, PROTOCOL, buffer_callback=partial(stays_in_band, arrays))
+        self._met: set[type] = set()
         self.packages: set[str] = set()
         self.expected: list[tuple[Any, dict[str, Any]]] = []
 
@@ -131,23 +134,45 @@ class _Pickler(pickle.Pickler):
         if kind in (FunctionType, BuiltinFunctionType):
             self.packages.add(_package_of(item))
             return _function_by_name(item)
-        self.packages.update(_packages_of(kind))
+        if kind not in self._met:
+            self._met.add(kind)
+            self._meet(kind)
         return self._reduced(item)
+
+    def _meet(self, kind: type) -> None:
+        self.packages.update(_packages_of(kind))
 
     def _reduced(self, item: Any) -> Any:
         return NotImplemented
+
+    def check(self, value: Any, held: Sequence[Any]) -> None:
+        """Look at the whole value. ``held``: all the objects in it."""
 
 
 class _GuardedPickler(_Pickler):
     def __init__(self, file: io.BytesIO, arrays: list[list[Buffer]]) -> None:
         super().__init__(file, arrays)
         self._sentinels = _Sentinels()
+        self._plain: set[type] = set()  # pickle keeps all the attributes of their objects
+        self._tokens: set[int] = set()  # the id of each ``object()`` that has no name
         self._entrusted: dict[int, Any] = {}  # by id: what a library's ``__setstate__`` will get
+
+    def _meet(self, kind: type) -> None:
+        super()._meet(kind)
+        self._sentinels.search_around(kind)
+        if shapes.registered_shape(kind) is None:
+            _check_finalizer(kind)
+            if not _hooks_of(kind) and native_base(kind) is object and kind is not object:
+                self._plain.add(kind)
 
     def _reduced(self, item: Any) -> Any:
         kind: Any = type(item)
         if (sentinel := self._sentinels.by_name(item)) is not None:
             return sentinel
+        if kind in self._plain:
+            return NotImplemented
+        if kind is object:
+            self._tokens.add(id(item))
         if (shape := shapes.registered_shape(kind)) is not None:
             return _of_parts, (kind, *shape.components(item))
         if (reduced := shapes.for_pickle(item)) is not NotImplemented:
@@ -155,8 +180,17 @@ class _GuardedPickler(_Pickler):
         if id(item) in self._entrusted and shapes.library_name(kind):
             return NotImplemented
         shapes.check_no_known_loss(item)
-        _check_finalizer(kind)
         return self._by_its_hooks(item) if _hooks_of(kind) else NotImplemented
+
+    def check(self, value: Any, held: Sequence[Any]) -> None:
+        """An ``object()`` is of use only by its identity. If the user's own objects hold
+        it, the user may hold it elsewhere, too. A library's are its own affair."""
+        if not self._tokens:
+            return
+        own = set(filter(is_users, self._met))
+        states = [attributes(one) for one in held if type(one) in own]
+        if _not_within([[value], *states], self._tokens) != self._tokens:
+            raise WouldBeLost("a copy of a plain object() is another object; make it a global")
 
     def _by_its_hooks(self, item: Any) -> Any:
         """The object's own reduction; `WouldBeLost` if that lacks an attribute that matters."""
@@ -196,13 +230,15 @@ def _hooks_of(kind: type) -> Mapping[str, Any]:
     return found | {"copyreg": kind} if kind in copyreg.dispatch_table else found
 
 
-@lru_cache(MAX_CLASSES)
 def _check_finalizer(kind: type) -> None:
-    """A copy would close or delete what the original owns, unless a library provides for it."""
+    """A copy would close or delete what the original owns. A library is trusted with that, unless
+    pickle would copy the number of an open file."""
     owner = next((base for base in kind.__mro__ if "__del__" in vars(base)), None)
-    is_copied_blindly = native_base(kind) is object and not _hooks_of(kind)
-    if owner is not None and (is_users(owner) or is_copied_blindly):
+    if owner is not None and is_users(owner):
         raise WouldBeLost(f"{kind.__qualname__} has a __del__ method, so it may own a resource")
+    is_copied_blindly = native_base(kind) is object and not _hooks_of(kind)
+    if kind is weakref.finalize or (is_copied_blindly and "fileno" in definitions(kind)):
+        raise WouldBeLost("it holds an open file or another resource, which a copy would not own")
 
 
 def _state_of(item: Any) -> dict[str, Any]:
@@ -222,15 +258,18 @@ def _state_of(item: Any) -> dict[str, Any]:
 
 def _omitted(held: Mapping[str, Any], reduced: tuple[Any, ...]) -> list[str]:
     """The names of the attributes whose values are nowhere in the reduction."""
-    missing = dict(held)
-    level: list[Any] = [reduced[1:3]]
+    missing = _not_within([reduced[1:3]], set(map(id, held.values())))
+    return [name for name, one in held.items() if id(one) in missing]
+
+
+def _not_within(containers: list[Any], ids: set[int]) -> set[int]:
+    """Those ids whose objects are not in the containers, nor in the plain containers in those."""
     for _ in range(MAX_STATE_DEPTH):
-        if not missing:
+        if not ids:
             break
-        level = list(chain.from_iterable(map(_members, level)))
-        present = set(map(id, level))
-        missing = {name: one for name, one in missing.items() if id(one) not in present}
-    return list(missing)
+        containers = list(chain.from_iterable(map(_members, containers)))
+        ids = ids.difference(map(id, containers))
+    return ids
 
 
 def _members(container: Any) -> Iterable[Any]:
@@ -317,49 +356,46 @@ class _Sentinels:
     is a global of the user's, or of the module of a class in the pickle."""
 
     def __init__(self) -> None:
-        self._unsearched = [SCRIPT, *sorted(_users_modules(len(sys.modules)))]
         self._searched: set[str] = set()
         self._places: dict[int, list[tuple[str, str, Any]]] = {}  # by id: module, name, object
+        for module in (SCRIPT, *sorted(_users_modules(len(sys.modules)))):
+            self._search(module)
+
+    def search_around(self, kind: type) -> None:
+        """Also look in this class and its module."""
+        self._search(module_of(kind))
+        if "<locals>" not in kind.__qualname__:
+            self._add(module_of(kind), f"{kind.__qualname__}.", vars(kind))
 
     def by_name(self, item: Any) -> tuple[Any, ...] | None:
         """The reduction of a sentinel; None for any other object."""
         kind: Any = type(item)
-        self._search(module_of(kind))
-        if kind.__eq__ is not object.__eq__:
+        if id(item) not in self._places or kind.__eq__ is not object.__eq__:
             return None
         held = attributes(item)
-        if not _SCALARS.issuperset(map(type, held.values())):
-            return None
-        for module, name in self._names(item):
-            if _is_constant(item, module, name, held):
-                return _sentinel, (module, name, kind, held)
-        if kind is object:
-            raise WouldBeLost("a copy of a plain object() is another object; make it a global")
+        if _SCALARS.issuperset(map(type, held.values())):
+            for module, name, _ in self._places[id(item)]:
+                if _is_constant(item, module, name, held):
+                    return _sentinel, (module, name, kind.__qualname__, held)
         return None
-
-    def _names(self, item: Any) -> Iterator[tuple[str, str]]:
-        kind: Any = type(item)
-        while self._unsearched:
-            self._search(self._unsearched.pop())
-        yield from (place[:2] for place in self._places.get(id(item), ()))
-        for name, one in list(vars(kind).items()):
-            if one is item:
-                yield module_of(kind), f"{kind.__qualname__}.{name}"
 
     def _search(self, module: str) -> None:
         if module not in self._searched:
             self._searched.add(module)
             known = _script() if module == SCRIPT else globals_in(sys.modules.get(module))
-            for name, one in list(known.items()):
-                if name != "_":  # the last result at a prompt
-                    self._places.setdefault(id(one), []).append((module, name, one))
+            self._add(module, "", known)
+
+    def _add(self, module: str, prefix: str, known: Mapping[str, Any]) -> None:
+        for name, one in list(known.items()):
+            if name != "_":  # the last result at a prompt
+                self._places.setdefault(id(one), []).append((module, f"{prefix}{name}", one))
 
 
 def _is_constant(item: Any, module: str, name: str, held: Mapping[str, Any]) -> bool:
     """Not an ordinary variable of the user's, such as a buffer that the function has filled."""
     if module != SCRIPT and module not in _users_modules(len(sys.modules)):
         return True
-    is_named_so = name.isupper() or "." in name
+    is_named_so = name.rpartition(".")[2].isupper()
     kind: type = type(item)
     return native_base(kind) is object and (is_named_so or not held)
 
@@ -393,9 +429,9 @@ def _class(name: str, fields: list[str]) -> type:
     return kind
 
 
-def _sentinel(module: str, name: str, kind: type, held: dict[str, Any]) -> Any:
+def _sentinel(module: str, name: str, kind: str, held: dict[str, Any]) -> Any:
     found = _global(module, name)
-    if type(found) is not kind or repr(attributes(found)) != repr(held):
+    if type(found).__qualname__ != kind or repr(attributes(found)) != repr(held):
         raise ValueError(f"{module}.{name} has changed since this was written")
     return found
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
+import multiprocessing
 import os
 import pickle
 import sqlite3
 import threading
 import uuid
+import weakref
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from pathlib import Path
@@ -310,6 +313,9 @@ def closed_connection() -> sqlite3.Connection:
         (lambda: Box(DropsIndex()), "DropsIndex leaves out its '_index'"),
         (lambda: Box(object()), "plain object()"),
         (Closes, "__del__"),
+        (multiprocessing.Pipe, "an open file"),
+        (lambda: Box(weakref.finalize(Box(), int)), "another resource"),
+        (lambda: numpy.memmap("a.bin", mode="w+", shape=(1,)), "no longer reach its file"),
         (animation, "current frame"),
         (lambda: Box(closed_connection()), "cannot pickle 'sqlite3.Connection'"),
         (lambda: (one for one in "ab"), "cannot pickle 'generator'"),
@@ -371,6 +377,15 @@ def test_sentinels_keep_their_identity_and_variables_are_copied(cache: Client) -
     *sentinels, copied = Counted(cache, lambda: [MISSING, NOT_FOUND, generator, ordinary]).hit()
     assert [*map(id, sentinels)] == [*map(id, (MISSING, NOT_FOUND, generator))]
     assert copied is not ordinary
+
+
+def test_a_library_may_have_tokens_of_its_own(cache: Client) -> None:
+    found = Counted(cache, lambda: argparse.Namespace(tokens=[object()], rest=...)).hit()
+    assert (type(found.tokens[0]), found.rest) == (object, ...)
+
+
+def test_a_hard_mask_in_a_pickle_stays_hard(cache: Client) -> None:
+    assert Counted(cache, lambda: Box(numpy.ma.array([1], hard_mask=True))).hit().held.hardmask
 
 
 def test_a_constant_that_has_changed_is_a_miss(cache: Client, monkeypatch: Patch) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Final
 
 from numpy import asarray, ma, ndarray
@@ -32,6 +33,14 @@ def _encode(array: Any) -> list[Any]:
     return components
 
 
+def _pickled(array: Any) -> Any:
+    """NumPy's own pickle makes a hard mask soft, and its data cannot be mapped."""
+    if type(array) is ma.MaskedArray:
+        with suppress(ValueError):
+            return _decode, tuple(_encode(array))
+    return NotImplemented
+
+
 def _decode(data: Any, mask: Any, fill: Any, is_hard: bool) -> Any:
     # numpy builds a fill value for a dtype with fields, which can be huge if the array is empty.
     is_unpaid = data.dtype.names and (fill is None or fill.dtype != data.dtype)
@@ -50,6 +59,6 @@ def _decode(data: Any, mask: Any, fill: Any, is_hard: bool) -> Any:
 SHAPES: Final[dict[type, Shape]] = {
     ma.MaskedArray: checked_shape(
         (ndarray, ndarray | None, ndarray | None, bool), _encode, _decode, _key
-    ),
+    )._replace(pickled=_pickled),
     type(ma.masked): checked_shape((), lambda masked: (), lambda: ma.masked),
 }

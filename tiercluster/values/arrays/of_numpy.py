@@ -19,6 +19,7 @@ import numpy
 from numpy.lib.format import descr_to_dtype, dtype_to_descr
 
 from tiercluster.values.allowed import exactly
+from tiercluster.values.classes import WouldBeLost
 from tiercluster.values.sections import ALIGNMENT, Buffer, Section, digest
 from tiercluster.values.shapes import Shape
 
@@ -221,6 +222,12 @@ def _of_array(kind: type, *components: Any) -> Any:
     return array.reshape(sizes, order=_order(exactly(bool, is_fortran)))
 
 
+def _pickled(array: Any) -> Any:
+    if isinstance(array, numpy.memmap) and array.mode in ("r+", "w+"):
+        raise WouldBeLost("changes of a memmap would no longer reach its file; return the path")
+    return NotImplemented
+
+
 def _scalar_components(scalar: Any) -> list[Any]:
     if scalar.dtype.names:
         _checked(numpy.asarray(scalar))  # as its readers will
@@ -238,7 +245,7 @@ def _of_scalar(kind: type, descr: Any, data: Any, aligned: Any = ()) -> Any:
 
 _SCALARS = frozenset(numpy.dtype(code).type for code in "?bhilqBHILQefdFDmMSUV")
 SHAPES: Final[dict[type, Shape]] = {
-    numpy.ndarray: Shape(_array_components, _of_array),
+    numpy.ndarray: Shape(_array_components, _of_array, pickled=_pickled),
     **dict.fromkeys(_SCALARS, Shape(_scalar_components, _of_scalar)),
     # Not by way of an array, which drops the zeros at their end.
     numpy.str_: Shape(lambda text: ["".join(text)], lambda kind, text: kind(exactly(str, text))),
