@@ -217,6 +217,9 @@ class DefaultKeys:
         inputs, definitions = self._add_arguments(call, reach)
         if definitions:
             inputs |= self._add_definitions(definitions, reaches, {})
+        if reach.askers:
+            texts = (one.value for one in call.arguments if type(one.value) is str)
+            inputs.update(named for text in texts for named in reach.named_by(text))
         if call.reaches_tensors:
             inputs[_TORCH_MODE] = digest_of(torch_mode())
         if not call.looks_outside:

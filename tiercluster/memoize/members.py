@@ -21,16 +21,37 @@ _CLASS_NOTES = frozenset(
     (
         *("__module__", "__doc__", "__firstlineno__", "__static_attributes__", "__slotnames__"),
         *("__annotate__", "__annotate_func__", "__tiercluster_class__", "__slots__", "_abc_impl"),
-        "__qualname__",
+        *("__qualname__", "__annotations__", "__annotations_cache__"),
     )
 )
 
 
-def frameworks_of(kind: type) -> set[str]:
-    """The libraries that a class derives from, and whose objects in it are too entangled to be
-    inspected: the columns of an ORM lead to all its state, which it fills in lazily."""
+def libraries_of(kind: type) -> set[str]:
+    """Those that a class derives from. They may keep objects of their own in it."""
     found = {package_of(one) for one in (*kind.__mro__, type(kind)) if not is_users(one)}
-    return found - sys.stdlib_module_names - {"sklearn", "numpy", "pandas"}
+    return found - sys.stdlib_module_names
+
+
+def frameworks_of(kind: type) -> set[str]:
+    """The libraries that have *fields* in a class, its bases or its subclasses: descriptors of
+    their own. Their objects in it are too entangled to be inspected: the columns of an ORM lead to
+    all its state, which it fills in lazily."""
+    libraries = libraries_of(kind)
+    family = (*kind.__mro__, *type.__subclasses__(kind)) if libraries else ()
+    members = ((one, *item) for one in filter(is_users, family) for item in vars(one).items())
+    fields = (
+        member
+        for one, name, member in members
+        if hasattr(type(member), "__get__")
+        and is_bare(member)
+        and not is_derived(one, name, member)
+    )
+    return libraries & {package_of(type(one)) for one in fields}
+
+
+def is_bare(member: Any) -> bool:
+    """Whether it is an object in its own right, and not a wrapper of the user's function."""
+    return member_content(member) is member and not is_wrapper(member)
 
 
 def package_of(kind: type) -> str:
@@ -38,11 +59,11 @@ def package_of(kind: type) -> str:
 
 
 def is_wrapper(member: Any) -> bool:
-    return callable(member) and "__wrapped__" in own_attribute(member, "__dict__", ())
+    return "__wrapped__" in own_attribute(member, "__dict__", ())
 
 
 def is_derived(kind: type, name: str, member: Any) -> bool:
-    """Whether Python or a library has generated this member of a class from what `_fields` and the
+    """Whether Python or a library has generated this member of a class from what its fields and the
     other members already say. Such members differ among processes, or are filled in lazily."""
     if name in _CLASS_NOTES or type(member) in (MemberDescriptorType, GetSetDescriptorType):
         return True
@@ -93,13 +114,22 @@ def member_content(member: Any) -> Any:
     return member
 
 
+def annotations_of(definition: Any) -> dict[str, Any]:
+    """Empty if they cannot be evaluated, which since Python 3.14 happens only now."""
+    try:
+        return inspect.get_annotations(definition)
+    except (NameError, TypeError, ValueError):
+        return {}
+
+
 def declared_fields(kind: type) -> list[Any]:
     """What a class declares to `enum`, `namedtuple`, `dataclasses`, pydantic or attrs."""
-    held, found = vars(kind), list[Any]()
-    with suppress(NameError):  # since Python 3.14 they are evaluated only now
-        found += [
-            (name, type_structure(one)) for name, one in inspect.get_annotations(kind).items()
-        ]
+    held = vars(kind)
+    found = list[Any]()
+    if held.get("__pydantic_complete__") is False:  # its first use would resolve a quoted name
+        with suppress(Exception):  # raised by the user's annotations; that use will find out
+            kind.model_rebuild(raise_errors=False, _parent_namespace_depth=0)  # type: ignore[attr-defined]
+    found += [(name, type_structure(one)) for name, one in annotations_of(kind).items()]
     if issubclass(kind, Enum):
         for name, member in kind.__members__.items():
             own = {name: one for name, one in vars(member).items() if not name.endswith("_")}

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dis
 import os
+import re
 import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -43,6 +44,7 @@ MAX_LEVELS: Final = 6  # of the containers and objects that a skim looks into
 MAX_SOURCES: Final = 20_000  # files whose hash is remembered
 
 _COLLECTIONS = CONTAINERS | {tuple, frozenset}
+_FILE_NAME = re.compile(r"[\w./~-]{1,255}\.\w{1,11}")
 _IMPORT = dis.opmap["IMPORT_NAME"]
 
 
@@ -116,13 +118,14 @@ def _file_digest(path: str, *stamp: int) -> bytes:
 
 def _sources(package: str) -> Iterator[tuple[str, str, os.stat_result]]:
     """The name within the package, the path and the status of each file."""
-    for root in _locations(package):
+    for root in locations_of(package):
         for path in _files_below(root) if os.path.isdir(root) else [root]:
             with suppress(OSError):
                 yield path.removeprefix(root), path, os.stat(path)
 
 
-def _locations(package: str) -> list[str]:
+def locations_of(package: str) -> list[str]:
+    """The directories of a top-level package, or the file of a module, without importing it."""
     if known := globals_in(sys.modules.get(package)):
         return [one for one in known.get("__path__") or [known.get("__file__")] if one]
     if package in sys.modules or (spec := find_spec(package)) is None:
@@ -154,12 +157,14 @@ class Skim:
     Attributes:
         seen: The definitions and objects that it has been through, by id.
         code: Their instructions. The files may have been edited since they were imported.
+        file_names: The strings in that code that look like them; native code opens files unseen.
         imports: The user's other packages that their functions import.
     """
 
     def __init__(self, large: Collection[str], known: Collection[int], guards: Guards) -> None:
         self.seen: dict[int, object] = {}
         self.code: list[bytes] = []
+        self.file_names = set[str]()
         self.imports = set[str]()
         self._large = large
         self._known = known
@@ -203,6 +208,8 @@ class Skim:
         self._functions.append(function)
         codes = list(_nested(function.__code__))
         self.code.append(digest_of([_outline(code) for code in codes]))
+        texts = (one for code in codes for one in code.co_consts if type(one) is str)
+        self.file_names.update(filter(_FILE_NAME.fullmatch, texts))
         self._note_imports(codes)
         names = {name for code in codes for name in code.co_names}
         yield from self._in_module(function.__globals__, names, set())

@@ -14,7 +14,8 @@ from __future__ import annotations
 import os
 import sys
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -26,10 +27,11 @@ from types import (
     FunctionType,
     ModuleType,
 )
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args
 
 from tiercluster.common.recent import Recent
-from tiercluster.values.classes import SCRIPT, derives_from
+from tiercluster.values.classes import SCRIPT, module_of
+from tiercluster.values.shapes import library_name
 
 from .bytecode import Access, Code, Import, Use, analyze, digest_of
 from .caveats import Caveat
@@ -44,14 +46,17 @@ from .fingerprints import (
 )
 from .imports import absolute_name, first_unimported, may_prepare, source_files
 from .members import (
+    annotations_of,
     declared_fields,
     frameworks_of,
+    is_bare,
     is_derived,
     is_special_data,
-    is_wrapper,
+    libraries_of,
     member_content,
     package_of,
 )
+from .models import is_model
 from .named_files import strings_in
 from .origins import (
     checkout_of,
@@ -72,9 +77,17 @@ from .packages import (
     package_with,
     sources_digest,
 )
+from .texts import (
+    Language,
+    imports_in,
+    library_words,
+    stored_tables,
+    uses_in,
+    uses_in_hints,
+)
 from .uses import (
     RECORDERS,
-    in_queries,
+    handed_on,
     is_lookup,
     leads_to_input,
     may_change,
@@ -93,6 +106,7 @@ INTROSPECTED: Final = {
     "__annotations__": ("get_type_hints", "get_annotations", "annotation"),
     "__subclasses__": (),
 }
+_UNNOTICED = "will not notice changes of {}"
 _LARGE = "code of large packages"
 _MODULE_NOTES = ("__name__", "__file__", "__package__", "__spec__", "__builtins__")
 
@@ -177,6 +191,16 @@ class _Context(NamedTuple):
         return _Context(unknown, self.tracking)
 
 
+class _Texts(NamedTuple):
+    """The strings of one function. ``done``: the uses in them that the walk has followed."""
+
+    label: str
+    function: FunctionType
+    texts: set[str]
+    context: _Context
+    done: set[Use]
+
+
 class _OwnChange(NamedTuple):
     """``digest``: the fingerprint that a cached function has left a variable with. ``writers``: the
     labels of the functions that may have made the change."""
@@ -258,6 +282,7 @@ class Reach:
         assigned: The same for those that put another object in its place.
         changes: Those by cached functions that are still in effect.
         memo_options: For each helper under `functools.cache`, the options that it was reached with.
+        askers: The globals and the words of each function that runs queries.
         skimmed: What it has been through in large packages, by id.
     """
 
@@ -284,6 +309,7 @@ class Reach:
     assigned: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     changes: list[_OwnChange] = field(default_factory=list)
     memo_options: dict[Any, Tracking] = field(default_factory=dict)
+    askers: list[tuple[dict[str, Any], AbstractSet[str]]] = field(default_factory=list)
     skimmed: Mapping[int, object] = field(default_factory=dict)
     guards: Guards = field(default_factory=Guards)
 
@@ -304,6 +330,16 @@ class Reach:
     def prepares_imports(self) -> bool:
         """Whether an import before the call might give another module than one during it."""
         return any(map(may_prepare, self.functions))
+
+    def named_by(self, text: str) -> Iterator[tuple[str, bytes]]:
+        """The label and the fingerprint of each global that a query in an argument may name."""
+        tracking = self.origin.tracking
+        for known, words in self.askers:
+            for use in uses_in([text], words):
+                name = f"{module_name(known)}.{use.name}"
+                if use.name in known and not tracking.leaves_out(name, use.name):
+                    reading = Reading(Labels(), tracking.hash_by, self.origin.checkout, False)
+                    yield f"global {name}", reading.digest(known[use.name])
 
     def adds_only_constants(self, known: Sequence[Reach], older: Collection[int]) -> bool:
         """Whether nothing can have changed the inputs that are here and not in ``known``, since
@@ -411,6 +447,8 @@ class _Walk:
         self._skim = Skim(
             origin.large, origin.beside.skimmed if origin.beside else (), self._guards
         )
+        self._texts: list[_Texts] = []
+        self._spoken = set[str]()  # the words of all functions, by which a `Language` is known
         self._scripts = set[int]()  # the ids of the script's globals, and of their copies
         self._rules: list[HashBy] = []  # see `_rules_number`
         self._incremented = set[str]()  # the attributes that the code changes as with ``+=``
@@ -441,6 +479,7 @@ class _Walk:
                 described = self._definition(self._labels.hashed(label), definition, context)
                 self._found.symbols[label] = digest_of([self._found.symbols.get(label), described])
             if not self._queue:
+                self._settle_texts()
                 self._settle_doubts()
 
     def _rules_number(self, context: _Context) -> int:
@@ -509,6 +548,7 @@ class _Walk:
         beside = self._origin.beside
         self._skim.finish()
         found.skimmed = self._skim.seen
+        found.strings |= self._skim.file_names
         packages = self._origin.large.difference(beside.origin.large if beside else ())
         for package in packages | self._skim.imports:
             found.symbols[f"source of the package {package}"] = sources_digest(package)
@@ -603,11 +643,9 @@ class _Walk:
             self._found.written[use.name].add(self._visiting)
         if only_records(value, use):
             return None
-        if not use.path and derives_from(type(value), "tqdm.std:tqdm"):  # it may be iterated
-            items = f"items of the {label}"
-            self._variable(
-                owner, use.name, items, lambda: static_attribute(getter(), ("iterable",)), context
-            )
+        for part in handed_on(value, use):
+            inner = partial(_attribute_of, getter, part)
+            self._variable(owner, use.name, f"{part.strip('_')} of the {label}", inner, context)
         is_log = use.access is Access.LOG
         if (
             use.joined
@@ -626,16 +664,17 @@ class _Walk:
             self._found.directories.add(os.path.dirname(file))
         if use.name in _MODULE_NOTES or _is_untracked(context, name, getter()):
             return None
-        if is_lookup(getter(), use):
-            lookup = f"what {module_name(known)} finds with {'.'.join((use.name, *use.path[:1]))}"
-            remedy = "List that in depends_on="
-            self._found.warnings.append(
-                Caveat("will not notice changes of {}", lookup, remedy, use.name)
-            )
+        self._warn_of_lookup(known, getter(), use)
         if use.name not in known and use.name not in self._found.assigned:  # mostly a built-in
             self._guards.expect(getter, MISSING)
             return None
         return self._used(known, f"global {name}", getter, use, context.but(Unknown.WARN))
+
+    def _warn_of_lookup(self, known: Mapping[str, Any], value: Any, use: Use) -> None:
+        if is_lookup(value, use):
+            lookup = f"what {module_name(known)} finds with {'.'.join((use.name, *use.path[:1]))}"
+            warning = Caveat(_UNNOTICED, lookup, "List that in depends_on=", use.name)
+            self._found.warnings.append(warning)
 
     def _within(self, module: ModuleType, use: Use, context: _Context) -> str | None:
         """Add what the path of a use leads to in a module."""
@@ -665,14 +704,8 @@ class _Walk:
         self._found.mentioned.update(
             name for name, by in INTROSPECTED.items() if words.intersection(by)
         )
-        for name in code.assigned:
-            self._found.written[name].add(label)
-            self._found.assigned[name].add(label)
-        self._incremented |= code.incremented
-        for use in code.uses:  # such as ``self.memo[key] = ...``, or a default that is a memo
-            if use.access is Access.WRITE or {*use.path[-1:]} & {*RECORDERS, "setdefault"}:
-                for name in (use.name, *use.path):
-                    self._found.written[name].add(label)
+        self._note_writes(label, code)
+        imports = *code.imports, *imports_in(self._note_texts(function, words, context))
         self._defaults(label, function, context)
         self._attributes(label, function, context)
         self._if_introspected(label, function, context)
@@ -682,9 +715,18 @@ class _Walk:
             file_of(known) if module_name(known) == SCRIPT else None,
             list(self._closure(label, function, code.uses, context)),
             [self._global(known, use, context) for use in code.uses if use.is_global],
-            [self._global(known, use, context) for use in in_queries(function, words)],
-            [list(self._imported(function, one, code, context)) for one in code.imports],
+            [list(self._imported(function, one, code, context)) for one in imports],
         ]
+
+    def _note_writes(self, label: str, code: Code) -> None:
+        for name in code.assigned:
+            self._found.written[name].add(label)
+            self._found.assigned[name].add(label)
+        self._incremented |= code.incremented
+        for use in code.uses:  # such as ``self.memo[key] = ...``, or a default that is a memo
+            if use.access is Access.WRITE or {*use.path[-1:]} & {*RECORDERS, "setdefault"}:
+                for name in (use.name, *use.path):
+                    self._found.written[name].add(label)
 
     def _library_function(
         self, label: str, function: FunctionType, code: Code, context: _Context
@@ -694,12 +736,7 @@ class _Walk:
         is_exact = self._origin.is_argument and context.unknown is Unknown.REFUSE
         if wrapped := vars(function).get("__wrapped__"):
             self._variable(function, "", f"what {label} wraps", lambda: wrapped, context)
-            if module_name(function.__globals__).startswith("pydantic."):  # it converts arguments
-                hints, quiet = (
-                    partial(getattr, wrapped, "__annotations__", None),
-                    context.but(Unknown.PASS),
-                )
-                self._variable(function, "", f"the annotations of {label}", hints, quiet)
+            self._annotations(label, function, innermost(wrapped), context.but(Unknown.PASS))
         changed = code.assigned | {use.name for use in code.uses if may_change({}, use)}
         uses = [use for use in code.uses if use.name not in changed or (is_exact and not wrapped)]
         is_made_for_user = not wrapped and context.unknown is not Unknown.PASS
@@ -709,6 +746,15 @@ class _Walk:
             context = context.but(Unknown.WARN)
         # A factory may define several functions of one name.
         return [is_exact and code.digest, *self._closure(label, function, uses, context)]
+
+    def _annotations(
+        self, label: str, wrapper: FunctionType, inner: Any, context: _Context
+    ) -> None:
+        """A library's wrapper may check or convert the arguments by their annotations."""
+        if type(inner) is FunctionType and (hints := annotations_of(inner)):
+            self._guards.attribute(inner, "__annotations__")
+            self._variable(wrapper, "", f"the annotations of {label}", _constant(hints), context)
+            self._quoted_of(inner, context)
 
     def _closure(
         self, label: str, function: FunctionType, uses: Sequence[Use], context: _Context
@@ -781,6 +827,8 @@ class _Walk:
         for use in uses:
             if is_own or leads_to_input(module, use.path):
                 yield self._within(module, use, context)
+            else:
+                self._warn_of_lookup(function.__globals__, module or ModuleType(name), use)
 
     def _cached(self, label: str, function: Tracked, context: _Context) -> Any:
         self._guards.attribute(function, "__wrapped__")
@@ -806,6 +854,56 @@ class _Walk:
             quiet = context.but(Unknown.PASS)
             self._variable(owner, "", f"the functions in {label}", lambda: held, quiet)
 
+    # --- names in strings -----------------------------------------------------------------------
+
+    def _note_texts(
+        self, function: FunctionType, words: AbstractSet[str], context: _Context
+    ) -> set[str]:
+        """Return the strings in a function and its globals, and keep them for `_settle_texts`."""
+        known = function.__globals__
+        texts = set(analyze(function.__code__).strings)
+        texts.update(text for name in words for text in strings_in(known.get(name)))
+        words = {*words, *library_words(function)}
+        self._spoken |= words
+        self._texts.append(_Texts(self._visiting, function, texts, context, set()))
+        if any(one.value and one.is_spoken(words) for one in Language):
+            self._found.askers.append((known, words))
+        for name in sorted(stored_tables(texts, words) - _locals_of(function)):
+            if name not in known and not context.tracking.leaves_out(name):
+                remedy = (
+                    "Keep its rows in a global frame, or list what they are made of in depends_on="
+                )
+                self._found.warnings.append(Caveat(_UNNOTICED, f"the table {name}", remedy, name))
+        return texts
+
+    def _settle_texts(self) -> None:
+        """Add the globals that queries and formulas name. This waits for the rest of the walk, as a
+        string may be in one function and the use of its library in another."""
+        for label, function, texts, context, done in self._texts:
+            self._visiting = label
+            for use in uses_in(texts, self._spoken):
+                is_global = use.name in function.__globals__ and use.name not in _locals_of(
+                    function
+                )
+                if is_global and use not in done:
+                    done.add(use)
+                    self._global(function.__globals__, use, context)
+
+    def _quoted(self, known: dict[str, Any], hints: Iterable[Any], context: _Context) -> None:
+        """Add the user's classes and aliases that quoted annotations name. A class gets no symbol
+        for its global, which a worker with a copy of the annotated class does not have."""
+        for use in uses_in_hints(hints):
+            value = static_attribute(known.get(use.name), use.path)
+            if _is_untracked(context, f"{module_name(known)}.{use.name}", value):
+                continue
+            if issubclass(type(value), type):
+                self._guards.expect(partial(known.get, use.name), known.get(use.name))
+                description = Description(self._labels, {})
+                description.any_class(value)
+                self._queue += [(*one, context) for one in description.definitions.items()]
+            elif get_args(value):
+                self._global(known, use, context)
+
     # --- classes --------------------------------------------------------------------------------
 
     def _class(self, label: str, kind: type, context: _Context) -> Any:
@@ -819,27 +917,35 @@ class _Walk:
         subclasses = partial(type.__subclasses__, kind)
         add = partial(self._variable, kind, "", f"subclasses of {label}", subclasses, context)
         self._if_read("__subclasses__", add)
+        known = globals_in(sys.modules.get(module_of(kind)))
+        self._quoted(known, annotations_of(kind).values(), context)
+        self._members(label, kind, context)
+        quiet = context.but(Unknown.PASS)
+        return self._variable(kind, "", f"the definition of {label}", lambda: outline, quiet)
+
+    def _members(self, label: str, kind: type, context: _Context) -> None:
+        libraries = libraries_of(kind)
         frameworks = frameworks_of(kind)
         for name, member in sorted(vars(kind).items()):
             qualified = f"{label.removeprefix('class ')}.{name}"
             if is_derived(kind, name, member) or _is_untracked(context, qualified, None):
                 continue
             self._guards.expect(partial(vars(kind).get, name), member)
-            content = member_content(member)
-            package = package_of(type(member))
-            if package in frameworks and content is member and not is_wrapper(member):
-                if not name.startswith("_"):
+            getter = _constant(member_content(member))
+            add = partial(self._variable, kind, name, f"attribute {qualified}", getter, context)
+            held: Any = type(member)
+            is_data = bool(library_name(held)) or is_model(held)
+            package = package_of(held) if is_bare(member) and not is_data else ""
+            is_private = name.startswith("_")
+            if package in frameworks:
+                if not is_private:
                     self._warn_of_fields(package, context)
-                continue
-            add = partial(
-                self._variable, kind, name, f"attribute {qualified}", _constant(content), context
-            )
-            if type(member) in (int, float) or is_special_data(name, member):
-                self._if_read(name, add, is_number=type(member) in (int, float))
+            elif held in (int, float):
+                self._if_read(name, add, is_number=True)
+            elif is_special_data(name, member) or (is_private and package in libraries):
+                self._if_read(name, add)  # otherwise it is a library's own note
             else:
                 add()
-        quiet = context.but(Unknown.PASS)
-        return self._variable(kind, "", f"the definition of {label}", lambda: outline, quiet)
 
     def _warn_of_fields(self, framework: str, context: _Context) -> None:
         if framework not in context.tracking.untracked:
@@ -854,6 +960,11 @@ class _Walk:
             getter = partial(getattr, definition, name, None)
             how = definition, name, f"{name} of {label}", getter, context.but(Unknown.WARN)
             self._if_read(name, partial(self._variable, *how))
+        if type(definition) is FunctionType:
+            self._if_read("__annotations__", partial(self._quoted_of, definition, context))
+
+    def _quoted_of(self, function: FunctionType, context: _Context) -> None:
+        self._quoted(function.__globals__, annotations_of(function).values(), context)
 
 
 def _differing(symbols: Sequence[tuple[str, bytes]]) -> set[str]:
@@ -884,6 +995,15 @@ def _has_digest(new: Callable[[], Reading], getter: Callable[[], Any], digest: b
         return new().digest(getter()) == digest
     except TypeError:
         return False
+
+
+def _attribute_of(getter: Callable[[], Any], name: str) -> Any:
+    return static_attribute(getter(), (name,))
+
+
+def _locals_of(function: FunctionType) -> set[str]:
+    code = function.__code__
+    return {*code.co_varnames, *code.co_cellvars, *code.co_freevars}
 
 
 def _constant(value: Any) -> Callable[[], Any]:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import inspect
-import re
 import sys
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
-from tiercluster.values.classes import module_of
+from tiercluster.values.classes import derives_from, module_of
 
 from .bytecode import ITEM, Access, Use
 from .fingerprints import is_proxy
@@ -19,35 +18,27 @@ from .variables import CONTAINERS, MISSING
 
 RECORDERS = ("append", "appendleft", "extend", "add", "update", "clear")  # these return nothing
 _READERS = ("get", "items", "keys", "values", "copy", "index", "count")
+_POOLS = ("multiprocessing.pool:Pool", "concurrent.futures._base:Executor")
 _LOOKUPS = ("globals", "eval", "exec", "__import__")
 _LOADERS = frozenset(
-    ("import_module", "run_path", "run_module", "reload", "spec_from_file_location")
+    (
+        *("import_module", "run_path", "run_module", "reload", "spec_from_file_location"),
+        *("pydoc", "resolve_name", "import_string", "load_module", "entry_points", "instantiate"),
+    )
 )
-# pandas looks up "@LIMIT" in its caller's frame, and Polars and DuckDB the tables of a query.
-_QUERIES = (
-    ({"query", "eval"}, re.compile(r"@(\w+)")),
-    ({"sql", "duckdb"}, re.compile(r'(?i)\b(?:from|join)\s+"?(\w+)')),
-)
-
-
-def in_queries(function: FunctionType, words: frozenset[str]) -> Iterator[Use]:
-    """The globals that the function names in queries. ``words``: its names and strings."""
-    own = *function.__code__.co_varnames, *function.__code__.co_cellvars
-    for signs, pattern in _QUERIES:
-        if signs & words:
-            held = (one for one in map(function.__globals__.get, words) if type(one) is str)
-            names = {name for text in (*words, *held) for name in pattern.findall(text)}
-            yield from (Use(name, True) for name in sorted(names.difference(own)))
 
 
 def leads_to_input(module: Any, path: Sequence[str]) -> bool:
     """Whether these attributes of a library lead to the program's input, which must not count by
-    name like the rest of it: ``sys.argv``, ``flask.request``, ``streamlit.session_state``."""
+    name like the rest of it: ``sys.argv``, ``flask.request``, ``streamlit.session_state``, or a
+    function that the user has patched in."""
     if not path or not issubclass(type(module), ModuleType):
         return False
     if module is sys:
         return path[0] == "argv"
-    found = globals_in(module).get(path[0])
+    found: Any = globals_in(module).get(path[0])
+    if issubclass(type(found), FunctionType | type) and is_users(found):
+        return True
     if issubclass(type(found), ModuleType | type):
         return leads_to_input(found, path[1:])
     return is_proxy(type(found))
@@ -58,7 +49,8 @@ def is_lookup(value: Any, use: Use) -> bool:
     if value is sys:
         return use.path[:2] in (("modules", ITEM), ("modules", "get"))
     if type(value) in (ModuleType, FunctionType):
-        return not _LOADERS.isdisjoint((value.__name__, *use.path)) and not is_users(value)
+        names = value.__name__, type(value) is FunctionType and value.__module__, *use.path
+        return not _LOADERS.isdisjoint(names) and not is_users(value)
     return value is MISSING and use.name in _LOOKUPS
 
 
@@ -67,6 +59,15 @@ def static_attribute(value: Any, path: Sequence[str]) -> Any:
     for name in path:
         value = inspect.getattr_static(value, name, MISSING)
     return value
+
+
+def handed_on(value: Any, use: Use) -> Iterator[str]:
+    """The attributes that count of a progress bar or a pool, which do not count as a whole: what
+    the bar iterates over, and what the workers have begun with."""
+    if not use.path and derives_from(type(value), "tqdm.std:tqdm"):
+        yield "iterable"
+    if any(derives_from(type(value), one) for one in _POOLS):
+        yield from ("_initializer", "_initargs")
 
 
 def only_records(value: Any, use: Use) -> bool:

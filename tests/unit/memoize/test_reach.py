@@ -26,6 +26,22 @@ from tiercluster.memoize import origins
 from tiercluster.memoize.variables import MIN_TRUSTED_BYTES
 
 Log = pytest.LogCaptureFixture
+FRAMEWORKS = {
+    "kit.dist-info/RECORD": "kit.py,,\nduckdb.py,,",
+    "duckdb.py": "def sql(text): ...\ndef connect(): return type('C', (), {'execute': id})()",
+    "kit.py": """
+import dataclasses, functools
+class Field:
+    def __get__(self, instance, kind): return self
+@dataclasses.dataclass
+class Rate:
+    n: int
+class Model:
+    def __init__(self): type(self)._uses = Rate(id(self))
+def checked(function):
+    return functools.wraps(function)(lambda: function())
+""",
+}
 
 
 def program(above: str, body: str, options: str = "") -> str:
@@ -190,25 +206,24 @@ def test_a_result_is_not_stored_if_others_changed_a_global_meanwhile(
         ("import queue\nPOOL = [queue.Queue(), 1]", "POOL[1]", "POOL"),
         ("N = 1", "globals()['N']", "globals"),
         ("import importlib", "importlib.import_module('math').e", "importlib"),
-        (
-            "from django import forms\nclass C(forms.Widget): inner = forms.TextInput()",
-            "bool(C)",
-            "django",
-        ),
+        ("import kit\nclass C(kit.Model): age = kit.Field()", "bool(C)", "kit"),
+        ("import duckdb", "duckdb.sql('with t as (from stock) from t')", "stock"),
+        ("import pydoc", "pydoc.locate('math.e')", "pydoc"),
+        ("def h():\n import runpy\n return runpy.run_path", "bool(h())", "runpy"),
         ("class C: rows = iter([])", "bool(C())", "rows"),
     ],
 )
 def test_what_cannot_be_seen_is_named_once_with_a_way_to_accept_it(
     project: Project, caplog: Log, above: str, read: str, name: str
 ) -> None:
-    app = project.load(program(above, f"return {read}"))
+    app = project.load(program(above, f"return {read}"), FRAMEWORKS)
     assert app.f(1) == app.f(2)
     (warning,) = caplog.messages
     assert warning.startswith("app.f will not notice")
     advice = f"untracked=[{name!r}]"
     assert warning.endswith(advice)
     caller = "\n@cache.cached\ndef g(): return f()"
-    project.load(program(above, f"return {read}", advice) + caller).g()
+    project.load(program(above, f"return {read}", advice) + caller, FRAMEWORKS).g()
     assert caplog.messages == [warning]
 
 
@@ -340,6 +355,56 @@ def test_what_is_read_indirectly_counts(
         app = project.load(program(above % n, f"return {read}"))
         exec("f(globals().get('given'))", vars(app))  # noqa: S102 - Polars searches the stack
         assert (len(app.RUNS), caplog.messages) == (runs, [])
+
+
+@pytest.mark.parametrize(
+    ("above", "read"),
+    [
+        ("class C(kit.Model): _RATE = kit.Rate(%d)", "C()._RATE.n"),
+        ("class C(kit.Model): RATE = kit.Rate(%d)", "bool(C)"),
+        ("class A: n = %d\nclass B: a: 'list[A]'", "bool(B)"),
+        ("A = typing.Literal[%d]\nclass B: a: list['A']", "bool(B)"),
+        ("class A: n = %d\n@kit.checked\ndef g(a: 'A' = 0): ...", "g()"),
+        ("class A: n = %d\ndef g(a: 'A'): ...", "typing.get_type_hints(g)['a'].n"),
+        ("kit.patch = lambda: %d", "kit.patch()"),
+        ("def scaled(x): return %d", "'y ~ scaled(x)'"),
+        ("T = [%d]\nS = []", "duckdb.sql('select a from S s, T')"),
+        ("T = [%d]\ndef link(): return duckdb.connect()", "bool(link().execute('from T'))"),
+        ("T = [%d]", "duckdb.sql(x)"),
+        (
+            "from concurrent.futures import ThreadPoolExecutor as P\nPOOL = P(1, '', id, (%d,))",
+            "bool(POOL)",
+        ),
+    ],
+)
+def test_what_only_a_library_looks_at_counts(
+    project: Project, caplog: Log, above: str, read: str
+) -> None:
+    for n, runs in ((0, 1), (1, 1), (0, 0)):
+        source = program(f"import duckdb, kit\n{above % n}", f"return {read}")
+        app = project.load(source, FRAMEWORKS)
+        app.f("from T")
+        app.f("from T")
+        assert (len(app.RUNS), caplog.messages) == (runs, [])
+
+
+def test_code_that_a_string_names_counts(project: Project) -> None:
+    library = FRAMEWORKS | {
+        "kit.py": "from pkgutil import resolve_name\nfind = lambda s: resolve_name(s)"
+    }
+    source = program("import kit\nJOB = {'run': 'jobs.daily:run'}", "return kit.find(JOB['run'])()")
+    for n, runs in ((1, 1), (2, 1), (2, 0)):
+        jobs = {"jobs/__init__.py": "", "jobs/daily.py": f"def run(): return {n}"}
+        app = project.load(source, library | jobs)
+        assert (app.f(), len(app.RUNS)) == (n, runs)
+
+
+@pytest.mark.slow
+def test_a_model_with_a_forward_reference_hits_at_once(project: Project) -> None:
+    above = "from pydantic import BaseModel as M\nclass B(M): a: 'A'\nclass A(M): n: int = 1"
+    for runs in (1, 0):
+        app = project.load(program(above, "return B(a={}).a.n"))
+        assert (app.f(), len(app.RUNS)) == (1, runs)
 
 
 @pytest.mark.parametrize(
