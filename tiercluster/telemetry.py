@@ -23,6 +23,7 @@ from tiercluster.cluster.protocol.messages import Place
 from tiercluster.cluster.protocol.routing import Router, slots_of
 from tiercluster.cluster.session.operations import GetOp, MapOp, Operation
 from tiercluster.cluster.session.steps import Step
+from tiercluster.errors import TierclusterError, public_name
 
 __all__ = ["AsyncClient", "Client"]
 
@@ -72,7 +73,9 @@ def _reported(operation: Operation, namespace: str) -> Iterator[None]:
         try:
             yield
         except BaseException as error:
-            attributes["error.type"] = type(error).__name__
+            attributes["error.type"] = (
+                public_name(error) if isinstance(error, TierclusterError) else type(error).__name__
+            )
             raise
         finally:
             attributes |= _answer_of(operation)

@@ -54,6 +54,10 @@ def local(place: Path, **options: Any) -> Client:
     return tiercluster.local(place, **{"timeout": WAIT_TIMEOUT_S, "linger": 0} | options)
 
 
+def strict(place: Path) -> Client:
+    return local(place, on_error="raise")
+
+
 def told(place: Path) -> Any:
     return json.loads(LocalDirectory(place).serving.read_text())
 
@@ -365,11 +369,11 @@ def test_a_directory_that_others_could_have_prepared_is_refused(place: Path) -> 
     home.mkdir()
     home.chmod(0o750)
     with pytest.raises(Unavailable, match="accessible to other users"):
-        local(place)
+        strict(place)
     home.chmod(0o700)
     home.symlink_to(home.rename(place / "elsewhere"))
     with pytest.raises(Unavailable, match="is a link"):
-        local(place)
+        strict(place)
 
 
 def contents(folder: Path) -> dict[Path, bytes]:
@@ -417,7 +421,7 @@ def test_a_directory_of_another_user_is_refused(place: Path) -> None:
     LocalDirectory(place).path.mkdir(0o700)
     os.chown(LocalDirectory(place).path, NOBODY, NOBODY)
     with pytest.raises(Unavailable, match="another user"):
-        local(place)
+        strict(place)
 
 
 def swap(place: Path) -> Path:
@@ -439,7 +443,7 @@ def test_a_node_refuses_a_directory_that_was_swapped_after_its_client_has_checke
     run = subprocess.run
     monkeypatch.setattr(subprocess, "run", swap_and_run)
     with pytest.raises(Unavailable, match="accessible to other users"):
-        local(place)
+        strict(place)
     assert {file.name for file in LocalDirectory(place).path.iterdir()} == {"keys", *TAGS}
 
 
@@ -469,16 +473,16 @@ def test_without_proc_no_ancestor_may_be_open_to_other_users(
     monkeypatch.setattr(local_directory, "OWN_PROCESS", Path("/nowhere"))
     place.chmod(mode)
     with nullcontext() if is_safe else pytest.raises(Unavailable, match="can replace"):
-        tiercluster.async_local(place / "below")
+        tiercluster.async_local(place / "below", on_error="raise")
 
 
 def test_a_file_and_the_data_of_another_node_are_refused(place: Path) -> None:
     (place / "lock").touch()
     (place / "cold").mkdir()
     with pytest.raises(Unavailable, match="tiercluster start"):
-        local(place)
+        strict(place)
     with pytest.raises(Unavailable, match="cannot run a local node"):
-        local(place / "lock")
+        strict(place / "lock")
 
 
 def test_nfs_is_refused_and_is_not_the_default(
@@ -491,7 +495,7 @@ def test_nfs_is_refused_and_is_not_the_default(
     (place / "mounts").write_text(mount)
     monkeypatch.setattr(local_directory, "MOUNTS", place / "mounts")
     with pytest.raises(Unavailable, match=r"network file system \(nfs4\)"):
-        local(place / "new")
+        strict(place / "new")
     assert not (place / "new").exists()
     assert local_directory.default_parent() == Path("/var/tmp")
 
@@ -516,7 +520,7 @@ def test_a_node_that_is_of_no_use_and_has_clients_is_named(
     serving.write_text(json.dumps(truth | difference))
     try:
         with pytest.raises(kind, match=text):
-            local(place)
+            strict(place)
     finally:
         serving.write_text(json.dumps(truth))
 
@@ -533,19 +537,64 @@ def test_a_node_that_cannot_start_is_not_started_again_and_again(
     python.chmod(0o700)
     monkeypatch.setattr(sys, "executable", str(python))
     with pytest.raises(Unavailable, match=f"cannot start: .*{text}"):
-        local(place)
+        strict(place)
     assert len((place / "tries").read_text()) == tries
+
+
+@pytest.mark.parametrize("kind", ["local", "async_local", "pickled"])
+def test_functions_run_without_a_node_that_cannot_start(
+    place: Path, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    async def in_a_loop() -> object:
+        async with tiercluster.async_local(place / "file") as cache:
+            return await cache.get_or_set("k", lambda: 4)
+
+    (place / "file").touch()
+    if kind == "async_local":
+        assert asyncio.run(in_a_loop()) == 4
+    else:
+        with local(place / "file") as first:
+            if kind == "pickled":
+                caplog.clear()
+            with pickle.loads(pickle.dumps(first)) if kind == "pickled" else first as cache:
+                assert list(map(cache.cached(lambda n: n * n), range(3))) == [0, 1, 4]
+                with pytest.raises(Unavailable, match="cannot run a local node"):
+                    cache.get("k")
+    [warning] = caplog.messages
+    assert "cannot run a local node" in warning
+
+
+def test_functions_run_without_a_node_that_needs_credentials(
+    shared: tuple[Path, Client], caplog: pytest.LogCaptureFixture
+) -> None:
+    with Client(told(shared[0])["address"], timeout=3600.0) as stranger:
+        assert [stranger.get_or_set("k", n) for n in range(3)] == [0, 1, 2]
+    [warning] = caplog.messages
+    assert "requires credentials" in warning
+
+
+@slow
+def test_the_probe_starts_a_node_once_its_directory_can_be_used(
+    place: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (place / "later").touch()
+    with local(place / "later") as cache:
+        assert cache.get_or_set("k", 1) == 1
+        (place / "later").unlink()
+        wait_until(lambda: "is back" in caplog.text)
+        assert [cache.get_or_set("k", 2), cache.get_or_set("k", 3)] == [2, 2]
+    assert len(caplog.messages) == 2
 
 
 def test_waiting_for_a_start_counts_towards_the_timeout_and_follows_on_error(place: Path) -> None:
     async def calls() -> None:
         with pytest.raises(DeadlineExceeded, match="has not started yet"):
-            await strict.get("a")
+            await plain.get("a")
         assert await lenient.get("a", "missed") == "missed"
-        await strict.aclose()
+        await plain.aclose()
         await lenient.aclose()
 
-    strict = tiercluster.async_local(place, timeout=0.05)
+    plain = tiercluster.async_local(place, timeout=0.05)
     lenient = tiercluster.async_local(place, timeout=0.05, on_error="miss")
     with LocalDirectory(place).starting.open("w") as starting:
         fcntl.flock(starting, fcntl.LOCK_EX)
@@ -785,7 +834,7 @@ def test_a_start_that_fails_says_why(place: Path) -> None:
     tiercluster.async_local(place)
     LocalDirectory(place).data.touch()
     with pytest.raises(Unavailable, match="cannot start: cannot use --data"):
-        local(place)
+        strict(place)
 
 
 @slow
@@ -810,7 +859,7 @@ def test_a_disk_that_cannot_be_opened_fails_the_start_and_keeps_the_cache(
     aside = identity.rename(place / "aside")
     identity.mkdir()
     with pytest.raises(Unavailable, match=r"Is a directory.*The cache is kept"):
-        local(place).close()
+        strict(place).close()
     identity.rmdir()
     aside.rename(identity)
     monkeypatch.setattr(local_node, "FAILED_S", 0.0)

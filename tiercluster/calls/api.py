@@ -78,6 +78,7 @@ from tiercluster.values.serialization import (
     with_cost,
 )
 
+from .gate import FAILURES, Gate
 from .holds import Holds
 from .results import Item
 from .unconfirmed import Unconfirmed
@@ -135,6 +136,7 @@ class Api:
         self.holds = Holds() if holds is None else holds
         self.access = access or Access(options.timeout)
         self.unconfirmed = swallowed.unconfirmed
+        self.gate = swallowed.gate
         self.tags = Tags(space, self.unconfirmed)
         self._plain_flags = self.mark(0, NO_METADATA)  # of a small value, for the fast path
 
@@ -852,13 +854,16 @@ class Api:
             return fallback
 
     def or_recompute(self, procedure: Procedure[T | None]) -> Procedure[T | None]:
-        """`or_miss` for a read of a value that can be recomputed. It is also None if this client
-        cannot decode it, for example because it has the fields of an older class."""
+        """For the read of a value that can be recomputed: None if `computes_despite` a failure, or
+        if this client cannot decode it, for example because it has the fields of an older class."""
         try:
-            return (yield from self.or_miss(procedure, None))
+            return (yield from procedure)
         except SerializationError as error:
             self.swallowed.note(error, "recomputed")
-            return None
+        except TierclusterError as error:
+            if not self.computes_despite(error):
+                raise
+        return None
 
     def best_effort(
         self, procedure: Procedure[T], fallback: T, consequence: str = NOT_CACHED, subject: str = ""
@@ -868,8 +873,17 @@ class Api:
         try:
             return (yield from procedure)
         except TierclusterError as error:
+            self.gate.note(error)
             self.swallowed.note(error, consequence, subject)
             return fallback
+
+    def computes_despite(self, error: TierclusterError) -> bool:
+        """Whether a call that can compute its value does so, instead of raising this."""
+        if not self.options.computes or isinstance(error, NEVER_A_MISS):
+            return False
+        self.gate.note(error)
+        self.swallowed.note(error, "the value was computed")
+        return True
 
     def swallows(self, error: TierclusterError) -> bool:
         """Whether a call returns its fallback instead of raising this."""
@@ -1023,9 +1037,11 @@ class Unlogged(SerializationError):
 class Swallowed:
     """Counts the errors hidden from the caller, and logs the first of each kind in a burst. Shared
     by all threads of a client; only failing calls use it. ``unconfirmed``: the invalidations that
-    are pending because of such errors."""
+    are pending because of such errors. ``gate``: it warns of an outage, whose errors are therefore
+    only counted here."""
 
-    def __init__(self, unconfirmed: Unconfirmed | None = None) -> None:
+    def __init__(self, unconfirmed: Unconfirmed | None = None, gate: Gate | None = None) -> None:
+        self.gate = gate or Gate()
         self.unconfirmed = unconfirmed or Unconfirmed()
         self._counts: Counter[str] = Counter()
         self._last: dict[str, float] = {}  # by the subject and the error's name
@@ -1043,7 +1059,7 @@ class Swallowed:
                 return
             is_first = now - self._last.get(what, -QUIET_S) >= QUIET_S
             self._last[what] = now
-        if is_first:
+        if is_first and not (self.gate.is_shut and isinstance(error, FAILURES)):
             _log.warning(
                 "%s: %s (%s; further errors are only counted in client.stats() until none has "
                 "occurred for %g s)",

@@ -59,7 +59,7 @@ def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterato
     connect = (
         partial(Client, invocation.addresses, credentials=invocation.credentials)
         if invocation.local is None
-        else partial(local, invocation.local)
+        else partial(local, invocation.local, on_error="raise")
     )
     try:
         client = connect(namespace=namespace, timeout=timeout_s)

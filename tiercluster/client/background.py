@@ -1,4 +1,4 @@
-"""A client's background threads: for its locks, unconfirmed invalidations, hits and events."""
+"""A client's background threads: for locks, unconfirmed invalidations, outages, hits and events."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ import zmq
 
 from tiercluster.calls.api import Swallowed
 from tiercluster.calls.cluster import fetch_events
+from tiercluster.calls.gate import Gate, ask_every_owner
 from tiercluster.calls.holds import MAX_SLACK_S, QUICK_RELEASE_S, RENEW_S, ROUND_S, Holds
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.cluster.near_cache.near_cache import NearCache
@@ -26,13 +27,14 @@ from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.options import Options
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.session import Counts, Pool, Session
-from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
+from tiercluster.cluster.session.session import ClientClosed, Counts, Pool, Session
+from tiercluster.cluster.session.steps import Compute, Pause, Procedure, Step, run, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand
 from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.memoize.hits import Hits
 from tiercluster.tiermap import Event
+from tiercluster.values.keys import Space
 
 AGAIN_S = 0.2  # between two rounds of invalidations
 MIN_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
@@ -41,11 +43,14 @@ POLL_S = 0.01  # between checks whether they are over
 YIELD_S = 0.001  # long enough for another thread to take the interpreter
 REPORT_S = 2.0  # between two reports of hits
 LAST_REPORT_S = 1.0  # for the report when a client is closed, or the program ends
+KEPT_WAIT_SHARE = 0.1  # of their cost: how long a client that ends waits to store kept results
+MAX_KEPT_WAIT_S = 10.0
 EVENTS_POLL_S = 0.25  # between checks whether to stop following events
 EVENTS_AGAIN_S = 1.0  # pause after a failure to fetch them
 
 _log = logging.getLogger("tiercluster")
 _with_pending: weakref.WeakSet[DeleteRetrier] = weakref.WeakSet()
+_with_outage: weakref.WeakSet[Prober] = weakref.WeakSet()
 _with_hits: weakref.WeakSet[HitReporter] = weakref.WeakSet()
 
 
@@ -86,6 +91,12 @@ class Background:
             self._router = None  # the cluster was recreated, so its versions have begun anew
         self._keep(*routers)
 
+    def forget_outages(self) -> None:
+        """The members are known to be back, so the client's plain calls wait for them again."""
+        for connection in filter(None, [followed() for followed in self._followed]):
+            for session in connection.sessions():
+                session.forget_outages()
+
     def _keep(self, *routers: Router | None) -> None:
         known = filter(None, (*routers, self._router))
         self._router = max(known, key=lambda router: router.version, default=None)
@@ -109,6 +120,7 @@ class LockKeeper:
 
     def __init__(self, background: Background, swallowed: Swallowed) -> None:
         self._background = background
+        self._gate = swallowed.gate
         self.holds = Holds(self._wake, swallowed.note)
         self._thread = OnDemand("tiercluster-locks")
         self._alarms = SimpleQueue[None]()
@@ -121,7 +133,8 @@ class LockKeeper:
 
     def close(self) -> None:
         self.stop_soon()
-        self._thread.join(2 * QUICK_RELEASE_S)
+        if not self._gate.is_shut:
+            self._thread.join(2 * QUICK_RELEASE_S)
 
     def _wake(self, is_urgent: bool) -> None:
         if not self._thread.is_running:  # else its own connections follow the map
@@ -157,10 +170,16 @@ class LockKeeper:
         return monotonic() - began
 
 
-def _carry_out(pool: Pool, step: Step) -> None:
+def _carry_out(pool: Pool, step: Step, timeout_s: float = ROUND_S + MAX_SLACK_S) -> None:
+    """The default timeout is for steps that have deadlines of their own."""
+    if isinstance(step, Pause):
+        time.sleep(step.seconds)
+        return
     assert isinstance(step, Operation)
     try:
-        pool.call(step, ROUND_S + MAX_SLACK_S)  # each step has its own deadline
+        pool.call(step, timeout_s)
+    except TierclusterError:  # some are OSErrors
+        raise
     except (OSError, zmq.ZMQError) as error:  # also: out of file descriptors
         _log.info("a request in the background: %s", error)
         raise Unavailable(str(error)) from error
@@ -246,12 +265,87 @@ def _close_all() -> None:
         run(one.close(), lambda _: time.sleep(POLL_S))
 
 
+class Prober(Gate):
+    """The thread that ends an outage. It and its connections exist only during one, so it also
+    works for a client whose event loop stands still. ``revive``: starts a local node, if need be,
+    within so many seconds."""
+
+    def __init__(
+        self,
+        options: Options,
+        background: Background,
+        revive: Callable[[float], Procedure[None]] | None,
+    ) -> None:
+        super().__init__(options.timeout if options.computes else None)
+        self._background = background
+        self._revive = revive
+        self._space = Space(options.namespace)
+        self._timeout = max(options.timeout, MIN_TIMEOUT_S)
+        self._thread = OnDemand("tiercluster-probe")
+        self._alarms = SimpleQueue[None]()
+        self._is_closed = False
+
+    def recover_soon(self) -> None:
+        if not self._thread.is_running and self._has_work():
+            _with_outage.add(self)
+            with suppress(RuntimeError):  # no thread can be started; the next call tries again
+                self._thread.start(self._has_work, self._run)
+
+    def stop_soon(self) -> None:
+        """Let the thread end. Does not wait, so a finalizer may call it."""
+        self._is_closed = True
+        self._alarms.put(None)
+
+    def settle(self) -> Procedure[None]:
+        """Before the client or the program ends: wait a little for the kept results to be stored.
+        A tenth of what they have cost keeps the outage from making the job much longer."""
+        cost_s = sum(result.cost_s for result in self.kept.copy())
+        until = monotonic() + min(KEPT_WAIT_SHARE * cost_s, MAX_KEPT_WAIT_S)
+        while self.kept and self._has_work() and monotonic() < until:
+            yield Pause(POLL_S)
+
+    def forget(self) -> None:
+        super().forget()
+        self._alarms = SimpleQueue()
+
+    def _has_work(self) -> bool:
+        return (self.is_shut or bool(self.kept)) and not self._is_closed
+
+    def _run(self) -> None:
+        with suppress(Empty):
+            self._alarms.get(timeout=max(self.breaker.probe_at - monotonic(), 0.0))
+        if self._is_closed:
+            return
+        # Each probe begins anew, so that no state of a connection can outlast the outage.
+        with self._background.pool() as pool:
+            run(self.recover(self._probe()), partial(self._carry_out, pool))
+
+    def _probe(self) -> Procedure[Router]:
+        if self._revive is not None:
+            yield from self._revive(self._timeout)
+        until = monotonic() + self._timeout
+        router = yield from with_deadline(until, ask_every_owner(self._space))
+        self._background.forget_outages()
+        return router
+
+    def _carry_out(self, pool: Pool, step: Step) -> object:
+        if self._is_closed:
+            raise ClientClosed("the client is closed")
+        if isinstance(step, Compute):  # the transfer of a large result
+            return step.function()
+        _carry_out(pool, step, self._timeout)
+        return None
+
+
 class HitReporter(Hits):
     """The thread that adds a client's hits to the catalog, so that no hit waits for that. It and
-    its connections exist only while cached functions are being hit."""
+    its connections exist only while cached functions are being hit. In an outage, nobody waits
+    for it."""
 
-    def __init__(self, background: Background) -> None:
+    def __init__(self, background: Background, gate: Gate, timeout_s: float) -> None:
         super().__init__()
+        self.last_report_s = min(timeout_s, LAST_REPORT_S)
+        self._gate = gate
         self._background = background
         self._thread = OnDemand("tiercluster-hits")
         self._alarms = SimpleQueue[None]()
@@ -266,6 +360,8 @@ class HitReporter(Hits):
     def report_all(self, timeout_s: float) -> Procedure[None]:
         """`report`, and wait for the hits that the thread is reporting."""
         until = monotonic() + timeout_s
+        if self._gate.is_shut:
+            return
         yield from self.report(timeout_s)
         while self._is_reporting and not self._thread.is_here and monotonic() < until:
             yield Pause(POLL_S)
@@ -277,14 +373,13 @@ class HitReporter(Hits):
 
     def close(self) -> None:
         self.stop_soon()
-        self._thread.join(LAST_REPORT_S)
+        if not self._is_reporting and not self.pending:  # else `report_all` has given up on it
+            self._thread.join(LAST_REPORT_S)
 
     def report_at_exit(self) -> None:
-        if self.pending:
+        if self.pending or self._is_reporting:
             with self._background.pool() as pool:
-                run(self.report(LAST_REPORT_S), partial(_carry_out, pool))
-        if self._is_reporting:
-            self.close()
+                run(self.report_all(self.last_report_s), partial(_carry_out, pool))
 
     def forget(self) -> None:
         """In the child of a fork: the parent reports these hits."""
@@ -308,16 +403,25 @@ class HitReporter(Hits):
         return bool(self.pending)
 
 
-def _for_all_with_hits(action: Callable[[HitReporter], None]) -> None:
-    for one in list(_with_hits):
-        action(one)
+def _after_fork() -> None:
+    for prober in list(_with_outage):
+        prober.forget()
+    for reporter in list(_with_hits):
+        reporter.forget()
 
 
-os.register_at_fork(after_in_child=partial(_for_all_with_hits, HitReporter.forget))
+def _before_exit() -> None:
+    for prober in list(_with_outage):
+        run(prober.settle(), lambda _: time.sleep(POLL_S))
+    for reporter in list(_with_hits):
+        reporter.report_at_exit()
+
+
+os.register_at_fork(after_in_child=_after_fork)
 # Unlike `atexit`, this runs before a local node is left, and in the workers of `multiprocessing`.
 with suppress(RuntimeError):  # the program is ending already
     _at_exit = getattr(threading, "_register_atexit", atexit.register)
-    _at_exit(_for_all_with_hits, HitReporter.report_at_exit)
+    _at_exit(_before_exit)
 
 
 class EventWatcher:

@@ -55,7 +55,7 @@ class Client(Handle[Pool]):
 
     A cache key is a ``str`` or ``bytes`` of 1 to 1,024 bytes; any other key raises `InvalidKey`.
     Any call that reaches the cluster can raise `Unavailable`, `DeadlineExceeded` or another
-    `TierclusterError`, unless ``on_error`` turns the failure into a miss.
+    `TierclusterError`, unless ``on_error`` has it compute, or miss, instead.
 
     Args:
         nodes: Addresses of one or more nodes, as ``"host:port,host:port"`` or an iterable. One
@@ -66,9 +66,12 @@ class Client(Handle[Pool]):
         serializer: ``"cbor"``, ``"json"``, ``"pickle"``, ``"bytes"``, or a custom `Serializer`.
         timeout: Seconds that one call may wait for the cluster, including all retries. For a value
             above 8 MiB, the seconds allowed without progress. Serialization does not count.
-        on_error: What to do when the cluster fails. ``"raise"`` raises the error. With ``"miss"``,
-            reads return their default and writes return False; a failed delete or overwrite is
-            retried in the background, as a delete, until it is confirmed.
+        on_error: What to do when the cluster fails. With ``"compute"``, cached functions and
+            `get_or_set` run without the cache, and all other calls raise the error. With
+            ``"raise"``, all calls raise, after waiting out their ``timeout`` for nodes to return.
+            ``"miss"`` is like ``"compute"``, but reads return their default and writes return
+            False; a failed delete or overwrite is retried in the background, as a delete, until it
+            is confirmed.
         near_cache: The number of values to keep in this process; 0 turns the near cache off. Nodes
             notify the client when these values change.
         disk_cache: A directory on a local disk, in which to keep copies of the values above 8 MiB
@@ -829,6 +832,8 @@ class Client(Handle[Pool]):
                 return time.sleep(step.seconds)
             with step.context():
                 return step.function()
+        if self._is_patient:
+            step.is_patient = True
         if self._near is None and not self._pending_invalidations:
             return self._connection.call(step, self._options.timeout)
         with nullcontext() if self._near is None else self._near.around(step):

@@ -37,12 +37,12 @@ from tiercluster.values.serialization import TTL, Serializer
 from tiercluster.values.signed import HmacKey, secret_of
 
 from .background import (
-    LAST_REPORT_S,
     Background,
     Connection,
     DeleteRetrier,
     HitReporter,
     LockKeeper,
+    Prober,
 )
 from .sharing import Share, is_in_streamlit, serializer_identity
 
@@ -65,7 +65,7 @@ class Handle(StandsFor, Generic[C]):
         default_ttl: TTL = None,
         serializer: str | Serializer = "cbor",
         timeout: float = 1.0,
-        on_error: str = "raise",
+        on_error: str = "compute",
         near_cache: int = 0,
         disk_cache: str | os.PathLike[str] | None = None,
         disk_cache_size: int | str = DEFAULT_DISK_CACHE_SIZE,
@@ -86,7 +86,7 @@ class Handle(StandsFor, Generic[C]):
             persist,
         )
         options = self._adapted(replace(options, secret=secret_of(hmac_key, os.environ)))
-        curve = None if credentials is None else self._load_keys(os.fspath(credentials))
+        curve = None if credentials is None else self._load_keys(os.fspath(credentials), options)
         near = (
             NearCache(options.near_cache, options.seeds, curve, options.values)
             if near_cache
@@ -95,10 +95,16 @@ class Handle(StandsFor, Generic[C]):
         self._connection = self._connect(options, curve)
         self._background = Background(options.seeds, self._connection)
         self._retrier = DeleteRetrier(options, self._background, near)
-        swallowed = Swallowed(self._retrier)
+        self._prober = Prober(options, self._background, self._reviver(options))
+        swallowed = Swallowed(self._retrier, self._prober)
         self._keeper = LockKeeper(self._background, swallowed)
-        self._hits = HitReporter(self._background)
-        for thread in (self._keeper, self._retrier, self._hits):  # if it is never closed
+        self._hits = HitReporter(self._background, self._prober, options.timeout)
+        for thread in (
+            self._keeper,
+            self._retrier,
+            self._prober,
+            self._hits,
+        ):  # if it is never closed
             weakref.finalize(self._connection, thread.stop_soon).atexit = False
         self._access = self._access_to_parts(options)
         self._setup(options, swallowed, options.namespace, near)
@@ -114,7 +120,7 @@ class Handle(StandsFor, Generic[C]):
         options = self._options
         near = options.near_cache and (options.near_cache, serializer_identity(options.serializer))
         route = type(self), self._destination(), self._connection.keys
-        settings = route, near, options.timeout, options.swallows, options.disk_cache
+        settings = route, near, options.timeout, options.on_error, options.disk_cache
         share = Share(settings, self.namespaced(""))
         options = replace(options, seeds=share.lender._options.seeds)
         self._borrow(share.lender, options, options.namespace)
@@ -129,7 +135,10 @@ class Handle(StandsFor, Generic[C]):
     def _access_to_parts(self, options: Options) -> Access:
         return Access(options.timeout)
 
-    def _load_keys(self, directory: str) -> CurveKeys:
+    def _reviver(self, options: Options) -> Callable[[float], Procedure[None]] | None:
+        return None
+
+    def _load_keys(self, directory: str, options: Options) -> CurveKeys:
         return load_client_keys(directory)
 
     def _connect(self, options: Options, curve: CurveKeys | None) -> C:
@@ -139,6 +148,7 @@ class Handle(StandsFor, Generic[C]):
         self, options: Options, swallowed: Swallowed, name: bytes, near: NearCache | None
     ) -> None:
         self._options = options
+        self._is_patient = not options.computes
         self._swallowed = swallowed
         self._pending_invalidations = (
             swallowed.unconfirmed.pending
@@ -158,7 +168,7 @@ class Handle(StandsFor, Generic[C]):
             "default_ttl": options.default_ttl,
             "serializer": _Module(serializer) if isinstance(serializer, ModuleType) else serializer,
             "timeout": options.timeout,
-            "on_error": "miss" if options.swallows else "raise",
+            "on_error": options.on_error.value,
             "near_cache": options.near_cache,
             "persist": options.persist,
             "credentials": keys and keys.directory,
@@ -212,7 +222,7 @@ class Handle(StandsFor, Generic[C]):
             "serializer": options.values.name,
             "default_ttl": options.default_ttl,
             "timeout": options.timeout,
-            "on_error": "miss" if options.swallows else "raise",
+            "on_error": options.on_error.value,
             "hits": f"{stats.hits + stats.near_hits:,}",
             "misses": f"{stats.misses:,}",
             "errors": f"{stats.errors:,}",
@@ -247,6 +257,7 @@ class Handle(StandsFor, Generic[C]):
         self._access, self._hits, self._share = lender._access, lender._hits, lender._share
         self._setup(options, lender._swallowed, namespace, lender._near)
         self._connection, self._retrier = lender._connection, lender._retrier
+        self._prober = lender._prober
 
     def _run(self, procedure: Procedure[Any]) -> Any:
         raise NotImplementedError
@@ -263,7 +274,7 @@ class Handle(StandsFor, Generic[C]):
         """Close this client, but not what other copies still use."""
         self._owns_connection = False
         try:
-            yield from self._hits.report_all(min(self._options.timeout, LAST_REPORT_S))
+            yield from self._hits.report_all(self._hits.last_report_s)
         finally:
             if self._connection is shared:  # a twin has its own
                 self._connection = self._connect(self._options, shared.keys)
@@ -273,8 +284,10 @@ class Handle(StandsFor, Generic[C]):
 
     def _close_all(self) -> Procedure[None]:
         try:
-            yield from self._hits.report_all(min(self._options.timeout, LAST_REPORT_S))
+            yield from self._prober.settle()
+            yield from self._hits.report_all(self._hits.last_report_s)
         finally:
+            self._prober.stop_soon()
             self._hits.close()
             self._keeper.close()
             if self._near is not None:

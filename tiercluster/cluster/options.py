@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, unquote
@@ -39,6 +40,14 @@ _ENVIRONMENT = {
 }
 
 
+class OnError(StrEnum):
+    """What calls do when the cluster fails; `Client` describes it."""
+
+    COMPUTE = "compute"
+    RAISE = "raise"
+    MISS = "miss"
+
+
 @dataclass(frozen=True, slots=True)
 class DiskCacheOptions:
     """``given``: the directory with its ``~``, which may be another one for an unpickled client."""
@@ -57,12 +66,22 @@ class Options:
     default_ttl: float | None
     values: ValueCodec
     timeout: float
-    swallows: bool  # on_error="miss"
+    on_error: OnError
     near_cache: int = 0  # entries
     serializer: str | Serializer = field(default="cbor", repr=False)  # as it was given
     disk_cache: DiskCacheOptions | None = None
     persist: bool | None = None
     secret: Secret | None = None  # for the pickles of cached functions
+
+    @property
+    def swallows(self) -> bool:
+        """Whether plain reads and writes hide a failure of the cluster."""
+        return self.on_error is OnError.MISS
+
+    @property
+    def computes(self) -> bool:
+        """Whether cached functions do."""
+        return self.on_error is not OnError.RAISE
 
 
 def make_options(
@@ -77,15 +96,15 @@ def make_options(
     persist: bool | None = None,
 ) -> Options:
     """Check the arguments; ValueError or TypeError says which one is wrong, and why."""
-    if on_error not in ("raise", "miss"):
-        raise ValueError(f"on_error must be 'raise' or 'miss', not {on_error!r}")
+    if on_error not in list(OnError):
+        raise ValueError(f"on_error must be 'compute', 'raise' or 'miss', not {on_error!r}")
     return Options(
         seeds=nodes if isinstance(nodes, ChangingSeeds) else parse_nodes(nodes),
         namespace=encode_namespace(namespace),
         default_ttl=seconds(default_ttl),
         values=serializer if isinstance(serializer, ValueCodec) else ValueCodec(serializer),
         timeout=check_timeout(timeout),
-        swallows=on_error == "miss",
+        on_error=OnError(on_error),
         near_cache=integer("near_cache", near_cache, 0, MAX_ENTRIES),
         serializer=serializer,
         disk_cache=disk_cache,

@@ -62,6 +62,14 @@ SLICE_S = 1.0  # the longest that a call waits for its channels without doing an
 _NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
 
 
+class Stalled(DeadlineExceeded):
+    """A transfer has waited a whole timeout for silent members."""
+
+
+def _as_stalled(error: TierclusterError) -> TierclusterError:
+    return Stalled(str(error)) if isinstance(error, DeadlineExceeded) else error
+
+
 class DiskSizes:
     """The sizes of the members' disks, as far as a client has asked for them under its last map.
     Threads may share it: a lost update costs one more request."""
@@ -191,7 +199,7 @@ class Transfer:
         """Pause if the last round has made no progress; raise its error if the time is up."""
         if self._pause_s:
             if monotonic() + self._pause_s >= self._until:
-                raise self._error
+                raise _as_stalled(self._error)
             yield Pause(self._pause_s)
         self._pause_s = min(max(2 * self._pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
 
@@ -224,7 +232,7 @@ class Transfer:
             if ask.until < until and monotonic() >= ask.until:  # the deadline of the whole call
                 raise
             if self.has_failed(ask.node) and monotonic() >= self._until:
-                raise
+                raise _as_stalled(error) from None
             self.note_failure(ask.node, error)
             return False
         self._newest_version = max(self._newest_version, ask.map_version)
@@ -249,7 +257,12 @@ class Transfer:
         if is_stuck or not self.knows_all_members:
             newest = MapOp()
             newest.until = self._until
-            yield newest
+            try:
+                yield newest
+            except DeadlineExceeded as error:
+                if newest.until < self._until:  # the deadline of the whole call
+                    raise
+                raise _as_stalled(error) from None
             self.use_router(newest.router)
         if self.placement.map.is_stopped:
             self._error = Unavailable(self.placement.map.why_stopped)

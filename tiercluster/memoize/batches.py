@@ -119,7 +119,9 @@ class BatchedCalls(CachedCalls):
             )
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
-        return self._results(self._parameters.given(args, kwargs), switches.mode())
+        mode = switches.mode()
+        results = self._results(self._parameters.given(args, kwargs), mode)
+        return self._api.gate.guarded(results) if mode == switches.ON else results
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         given = self._parameters.given(args, kwargs)

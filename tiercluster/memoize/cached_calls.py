@@ -230,8 +230,9 @@ class CachedCalls:
         if (mode := switches.mode()) != switches.OFF:
             call = self._keys.call(args, kwargs)
             if call.key or (yield from self._can_complete(call)):
-                is_read = mode == switches.ON
-                return (yield from self._cached(call) if is_read else self._recompute(call))
+                if mode == switches.REFRESH:  # an invalidation, which no gate may hold back
+                    return (yield from self._recompute(call))
+                return (yield from self._api.gate.guarded(self._cached(call)))
         return (yield Compute(partial(self._function, *args, **kwargs)))
 
     def _can_complete(self, call: Call) -> Procedure[bool]:

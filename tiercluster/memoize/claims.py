@@ -70,6 +70,7 @@ class Claim:
         self._placeholder = claim_placeholder(os.urandom(TOKEN_BYTES))
         self._state = _State.NONE
         self._version = 0  # of the claimed entry
+        self.cluster = ("", "")  # the identity of the one that has given that version
 
     @property
     def encoded_key(self) -> bytes:
@@ -110,6 +111,8 @@ class Claim:
             mode, (self.encoded_key,), (self._placeholder,), _FLAGS, CLAIM_S, expected
         )
         yield put
+        if put.router is not None:
+            self.cluster = put.router.tier_map.identity
         if put.versions[0] not in (0, UNSTORED):
             self._state = _State.OWN
         return put.versions[0]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum
 from functools import partial
 from pathlib import PurePath
@@ -56,7 +56,7 @@ _SECRET_TEXT = re.compile(
 
 
 class Stored(NamedTuple):
-    """A result that has just been stored: the size of its value, and the flags of its entry.
+    """A result that is being stored: the size of its value, and the flags of its entry.
     ``began_at``: the Unix time before the write, so that it never seems to expire too early."""
 
     call: Call
@@ -80,7 +80,8 @@ class Explainer:
         """Only in this process: a record would cost a write at each call of such a function."""
         self._unstored.put(call.key, why)
 
-    def record(self, stored: Stored, arguments: str) -> Procedure[None]:
+    def recorder(self, stored: Stored, arguments: str) -> Callable[[], Procedure[None]]:
+        """What to run once the result is stored. It does not keep the call's arguments alive."""
         call, metadata = stored.call, stored.metadata
         record = Record(
             namespace=self._api.space.name,
@@ -95,9 +96,14 @@ class Explainer:
             tokens=in_envelope(b"", RAW, metadata._replace(trace=b"")),
             inputs=shortened(call.inputs),
         )
+        return partial(self._add, call.key, record, self._symbols(call), stored.flags)
+
+    def _add(
+        self, key: Key, record: Record, symbols: dict[str, bytes], flags: int
+    ) -> Procedure[None]:
         self._recent.append(record)
-        self._unstored.put(call.key, "")
-        return self.catalog.add(record, self._symbols(call), stored.flags)
+        self._unstored.put(key, "")
+        return self.catalog.add(record, symbols, flags)
 
     def _outdated(self, entry: Envelope | None) -> Procedure[list[str]]:
         """The inputs that have changed since this result was stored."""

@@ -3,19 +3,23 @@
     claim the key --> read the tags' tokens --> compute --> store --> tell the catalog
                                                               '--not stored--> withdraw the claim
 
-A failure of the cluster, at any of these steps, only leaves the result uncached.
+A failure of the cluster, at any of these steps, only leaves the result uncached. But if an outage
+begins after the first two, a costly result is kept, and stored under its claim when that is over.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import NOT_CACHED, Api
+from tiercluster.calls.gate import FAILURES, Kept
 from tiercluster.cluster.session.steps import Procedure
+from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
-from tiercluster.values.serialization import Large, Metadata
+from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metadata
 
 from .claims import Claim
 from .default_keys import Call
@@ -72,7 +76,8 @@ class Results:
         except BaseException:
             yield from claim.withdraw()
             raise
-        yield from claim.withdraw()
+        if result.fate is not Fate.KEPT:
+            yield from claim.withdraw()
         if result.fate in (Fate.UNPREPARED, Fate.UNSTORED):
             self._explainer.note_unstored(call, result.why or SEE_THE_LOG)
         return result
@@ -125,13 +130,65 @@ class Results:
         data, flags = api.values.encode(value, claim.encoded_key)
         size_bytes = data.size_bytes if isinstance(data, Large) else len(data)
         data, flags = api.entry(data, flags, metadata)
+        record = self._explainer.recorder(
+            Stored(call, size_bytes, flags, metadata, ttl_s, began_at), arguments
+        )
+        write = _Write(api, claim, data, flags, metadata, ttl_s, record)
+        try:
+            is_stored = yield from turn.retrying(api, lambda _: write.now(), metadata.cost_s)
+        except FAILURES:
+            if not write.keep(size_bytes, turn.end):
+                raise
+            return Fate.KEPT
+        return Fate.STORED if is_stored else Fate.SUPERSEDED
 
-        def store(_: bool) -> Procedure[bool]:
-            yield from api.persist_tokens(flags, metadata)
-            return (yield from claim.store(data, flags, ttl_s))
 
-        if not (yield from turn.retrying(api, store, metadata.cost_s)):
-            return Fate.SUPERSEDED
-        stored = Stored(call, size_bytes, flags, metadata, ttl_s, began_at)
-        yield from self._explainer.record(stored, arguments)
-        return Fate.STORED
+class _Write(NamedTuple):
+    """An encoded result, with all that it takes to store it."""
+
+    api: Api
+    claim: Claim
+    data: bytes | Large
+    flags: int
+    metadata: Metadata
+    ttl_s: float | None
+    record: Callable[[], Procedure[None]]
+
+    def now(self) -> Procedure[bool]:
+        """False if the claim is no longer intact."""
+        yield from self.api.persist_tokens(self.flags, self.metadata)
+        if not (yield from self.claim.store(self.data, self.flags, self.ttl_s)):
+            return False
+        yield from self.record()
+        return True
+
+    def keep(self, size_bytes: int, end: Callable[[], None]) -> bool:
+        """Leave a costly result with the gate, if this is an outage and there is room."""
+        gate = self.api.gate
+        cost_s = self.metadata.cost_s
+        is_costly = cost_s >= COSTLY_S or self.flags & PERSISTENT
+        if not (gate.is_shut and is_costly and gate.has_room(size_bytes)):
+            return False
+        try:
+            store = partial(self._replace(data=_copied(self.data)).late, monotonic())
+        except MemoryError:
+            return False
+        return gate.keep(Kept(size_bytes, cost_s, self.claim.cluster, store, end))
+
+    def late(self, kept_at: float) -> Procedure[bool]:
+        """Store it for the rest of its TTL, unless this client has tried to invalidate it."""
+        api = self.api
+        ttl_s = None if self.ttl_s is None else self.ttl_s - (monotonic() - kept_at)
+        tokens = api.tags.encode_keys(tag for tag, _ in self.metadata.tokens)
+        is_hidden = any(map(api.unconfirmed.hides, (self.claim.encoded_key, *tokens)))
+        if is_hidden or (ttl_s is not None and ttl_s <= 0):
+            yield from self.claim.withdraw()
+            return False
+        return (yield from self._replace(ttl_s=ttl_s).now())
+
+
+def _copied(data: bytes | Large) -> bytes | Large:
+    """The buffers of a large result are the memory of its arrays, which the caller may change."""
+    if isinstance(data, Large):
+        return data._replace(buffers=[bytes(buffer) for buffer in data.buffers])
+    return data

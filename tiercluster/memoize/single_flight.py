@@ -63,6 +63,7 @@ SINGLE_FLIGHT_LOCK_S = 10.0  # with ``lock=True``, the lock ends this long after
 MIN_SINGLE_FLIGHT_LOCK_S = 0.05  # a lock shorter than a round trip would be requested forever
 MAX_SINGLE_FLIGHT_LOCK_S = 86_400.0  # no lock is held longer, renewed or not
 RETRY_TIMEOUT_S = 10.0  # how long a caller retries while the cluster fails; longer than a failover
+PATIENCE = 10.0  # a waiting caller retries for at most so many times as long as it has waited
 PAUSE_S = 0.02  # between a waiting caller's polls, at first; it grows to MAX_PAUSE_S
 MAX_PAUSE_S = 0.2
 STORE_RETRY_S = 0.5  # between a holder's tries to store its value
@@ -80,6 +81,7 @@ class Fate(Enum):
 
     FOUND = auto()  # another caller has stored one, so ours was not computed
     STORED = auto()
+    KEPT = auto()  # to be stored when the outage is over
     SUPERSEDED = auto()  # not stored, only because its key has changed during the computation
     UNPREPARED = auto()  # not stored, because the claim or the tokens of the tags were lacking
     UNSTORED = auto()  # for any other reason
@@ -150,6 +152,11 @@ class Turn:
             with suppress(ValueError):  # an abandoned task is closed in another context
                 _enclosing_holds.reset(token)
 
+    def end(self) -> None:
+        """After `Fate.KEPT`, when the value has been stored or given up."""
+        if self.hold is not None:
+            self.hold.give_up()
+
     def retrying(
         self, api: Api, store: Callable[[bool], Procedure[bool]], cost_s: float
     ) -> Procedure[bool]:
@@ -157,16 +164,18 @@ class Turn:
         value, retry the write through a failover; otherwise each of them would recompute.
 
         The retries last no longer than the computation took (``cost_s``), since recomputing would
-        then be quicker, and at most RETRY_TIMEOUT_S. A lock of fixed duration gets no retries."""
+        then be quicker, and at most RETRY_TIMEOUT_S. A lock of fixed duration gets no retries,
+        and neither does a caller whose `Gate` is shut."""
         is_awaited = self.is_exclusive and isinstance(self.hold, RollingHold)
         timeout_s = min(cost_s, RETRY_TIMEOUT_S) if is_awaited else 0.0
         until = inf
         while True:
             try:
                 return (yield from store(until < inf))
-            except (Unavailable, DeadlineExceeded):
+            except (Unavailable, DeadlineExceeded) as error:
+                api.gate.note(error)
                 until = min(until, monotonic() + timeout_s)
-                if monotonic() + STORE_RETRY_S > until or api.is_closed:
+                if monotonic() + STORE_RETRY_S > until or api.is_closed or api.gate.is_shut:
                     raise
             yield Pause(STORE_RETRY_S)
 
@@ -209,11 +218,14 @@ def get_or_set(
     """Return the value of a key; on a miss, compute and store it. This implements
     `Client.get_or_set`. ValueError for an invalid ``lock``."""
     loader = ValueLoader(api, key, compute, ttl, checked_tags(tags), checked_persist(persist))
-    flight_lock = single_flight_lock(lock)
-    deadline = first_read_deadline(api)
+    return (yield from api.gate.guarded(_get_or_load(loader, single_flight_lock(lock))))
+
+
+def _get_or_load(loader: Loader, lock: SingleFlightLock | None) -> Procedure[Any]:
+    deadline = first_read_deadline(loader.api)
     if (found := (yield from loader.read())) is not None:
         return found.value
-    return (yield from load_missing(loader, flight_lock, deadline)).value
+    return (yield from load_missing(loader, lock, deadline)).value
 
 
 def first_read_deadline(api: Api) -> float:
@@ -221,7 +233,7 @@ def first_read_deadline(api: Api) -> float:
 
     With ``on_error="miss"``, a read that takes the whole timeout means that the cluster is not
     answering. `load_missing` then computes at once, instead of losing more time on the lock.
-    Otherwise there is no such limit, because the read would have raised."""
+    Otherwise there is no such limit: callers wait for each holder of a fixed lock in turn."""
     return api.end_of_call() if api.options.swallows else FOREVER
 
 
@@ -306,7 +318,9 @@ class SingleFlight:
         self._loader, self._api, self._encoded_key = loader, loader.api, loader.encoded_key
         self._lock, self._wait_until = lock, deadline
         self._lock_version = 0  # at the last poll; 0: the lock was free
-        self._retry_until = -inf  # see `_tolerating_outage`; inf while the cluster answers
+        self._began = monotonic()
+        self._patience_s = 0.0  # see `_tolerating_outage`
+        self._retry_until = inf  # while the cluster answers
 
     def load(self) -> Procedure[Outcome]:
         """Get the value, whoever computes it: try the lock whenever it looks free, and poll in
@@ -328,21 +342,23 @@ class SingleFlight:
     def _tolerating_outage(self, procedure: Procedure[T]) -> Procedure[T | None]:
         """Run one step of the wait, and return None if the cluster fails.
 
-        Failures are tolerated for RETRY_TIMEOUT_S; otherwise one failover would make all waiting
-        callers compute. After that time, or if no step has succeeded yet, the wait ends: the error
-        is raised, or with ``on_error="miss"`` the caller computes the value."""
+        Failures are tolerated for a while; otherwise one failover would make all waiting callers
+        compute. The longer the caller has waited, the costlier the function must be, so the longer
+        that is, up to RETRY_TIMEOUT_S. Then the wait ends: the caller computes the value, or with
+        ``on_error="raise"`` raises the error."""
         try:
             result = yield from with_deadline(self._wait_until, procedure)
         except AccessDenied:  # a caller that may only read takes no lock
             self._wait_until = -inf
             return None
         except TierclusterError as error:
-            self._retry_until = min(self._retry_until, monotonic() + RETRY_TIMEOUT_S)
+            self._retry_until = min(self._retry_until, monotonic() + self._patience_s)
             if monotonic() >= min(self._retry_until, self._wait_until) or self._api.is_closed:
-                if not self._api.swallows(error):
+                if not self._api.computes_despite(error):
                     raise
                 self._wait_until = -inf
             return None
+        self._patience_s = min(PATIENCE * (monotonic() - self._began), RETRY_TIMEOUT_S)
         self._retry_until = inf
         return result
 
@@ -373,11 +389,14 @@ class SingleFlight:
     def _try_under_lock(self, hold: Hold, turn: Turn) -> Procedure[Outcome | None]:
         """Ask for the lock once, and load the value if it is granted. None means to go on waiting:
         the lock was not granted, or expired before the computation began."""
+        outcome = None
         try:
-            is_ours = yield from self._tolerating_outage(hold.acquire(self._lock.ttl_s))
-            return (yield from self._load_under(hold, turn)) if is_ours else None
+            if (yield from self._tolerating_outage(hold.acquire(self._lock.ttl_s))):
+                outcome = yield from self._load_under(hold, turn)
+            return outcome
         finally:
-            hold.give_up()
+            if outcome is None or not _stays_locked(hold, outcome):
+                hold.give_up()
 
     def _load_under(self, hold: Hold, turn: Turn) -> Procedure[Outcome | None]:
         """Read the key again and, if it is still missing, compute the value. Then release the lock,
@@ -399,7 +418,10 @@ class SingleFlight:
             has_failed = isinstance(error, Exception) and turn.is_exclusive
             yield from self._release(hold, has_failed=has_failed)
             raise
-        yield from self._release(hold, has_failed=not is_cacheable)
+        if _stays_locked(hold, outcome):
+            hold.let_expire()
+        else:
+            yield from self._release(hold, has_failed=not is_cacheable)
         return outcome
 
     def _is_cacheable(self, fate: Fate) -> Procedure[bool]:
@@ -426,6 +448,12 @@ class SingleFlight:
             was_ours = yield from with_deadline(end, hold.release())
             if isinstance(hold, RollingHold) and (hold.has_lapsed or not was_ours):
                 self._api.swallowed.note(LockLost(LAPSED), "the value may have been computed twice")
+
+
+def _stays_locked(hold: Hold, outcome: Outcome) -> bool:
+    """Whether the lock stays until `Turn.end`, or until its short time is up. If it were released
+    before the kept value is stored, a waiting caller would compute that again."""
+    return outcome.fate is Fate.KEPT and isinstance(hold, RollingHold)
 
 
 def try_lock(name: bytes, lock_s: float) -> Procedure[int]:

@@ -13,6 +13,7 @@ import pytest
 
 from tests.harness.memory_node import Going, Memory
 from tests.harness.seeds import seeds
+from tiercluster.cluster.options import OnError
 from tiercluster.cluster.protocol.messages import Store
 from tiercluster.cluster.session.operations import GetOp, LockOp, OnceStoreOp, StoreOp
 from tiercluster.cluster.session.steps import Compute
@@ -393,7 +394,7 @@ def test_a_value_that_only_looks_like_a_claim_is_not_taken_for_one(memory: Memor
 
 
 def test_with_on_error_miss_callers_wait_for_the_holder_of_the_lock(memory: Memory) -> None:
-    object.__setattr__(memory.api.options, "swallows", True)
+    object.__setattr__(memory.api.options, "on_error", OnError.MISS)
     report = Report(memory, Freshness(), lock=True)
     holder, waiting = computing(report), Going(memory, report.calls.call((), {}))
     while memory.now < 100.0 + SINGLE_FLIGHT_LOCK_S / 2:

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any, TypedDict, Unpack
 
 from tiercluster.client.client import Client
 from tiercluster.client.setup import Handle
 from tiercluster.cluster.local_directory import LocalDirectory
-from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.net.curve_keys import KEY_CHARACTERS, CurveKeys
 from tiercluster.cluster.options import Options
 from tiercluster.cluster.session.operations import Operation
 from tiercluster.cluster.session.steps import FileWork, Procedure, Step, run
 from tiercluster.common.clock import monotonic
-from tiercluster.errors import Unavailable
+from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.large.transfer import Access
 from tiercluster.values.serialization import TTL, Serializer
 from tiercluster.values.signed import HmacKey
@@ -27,6 +27,8 @@ from .secret import LocalSecret
 
 TIMEOUT_S = 10.0  # a call may have to start the node, on a machine that is busy computing
 MAX_ENTRY_BYTES = 2**20  # a larger value is quicker as a file: benchmarks/file_threshold.py
+
+_NO_KEY = b"0" * KEY_CHARACTERS
 
 
 class ClientOptions(TypedDict, total=False):
@@ -78,9 +80,9 @@ def local(
     Raises:
         ValueError: An argument has an invalid value.
         TypeError: An argument is unknown or has the wrong type.
-        Unavailable: The directory cannot be used, or the node cannot start.
-        DeadlineExceeded: The node did not start within 120 s.
-        ProtocolError: The directory is in use by an incompatible version of tiercluster.
+        TierclusterError: Only with ``on_error="raise"``: the directory cannot be used, or the node
+            cannot start, or not within 120 s. Otherwise a warning says why, cached functions run
+            without the cache, and other calls fail as they do when a cluster is down.
     """
     node = LocalNode.of(directory, linger, hot=hot, warm=warm, cold=cold)
     client = LocalClient(node, **checked(options))
@@ -101,9 +103,19 @@ def join_first(client: LocalHandle) -> Procedure[None]:
         return
     try:
         yield from node.join()
-    except BaseException:  # a notebook keeps the traceback, and with it the client
-        node.leave()
-        raise
+    except BaseException as error:
+        node.leave()  # a notebook keeps the traceback, and with it the client
+        if not isinstance(error, TierclusterError) or not client._options.computes:
+            raise
+        client._prober.shut(error, monotonic())
+
+
+def _keys_of(directory: LocalDirectory) -> CurveKeys:
+    try:
+        return directory.client_keys()
+    except ValueError as error:
+        text = f"corrupt credentials in {directory.keys}: remove that directory"
+        raise Unavailable(text) from error
 
 
 class LocalHandle(Handle[Any]):
@@ -111,10 +123,10 @@ class LocalHandle(Handle[Any]):
 
     def __init__(self, nodes: LocalNode, **options: Any) -> None:
         node = copy(nodes)  # a copied client is closed by itself
-        node.prepare()
         options["credentials"] = node.directory.keys
         options.setdefault("persist", True)
         super().__init__(node, **options)
+        node.gate = self._api.gate
 
     def _destination(self) -> object:
         return self._node.settings
@@ -128,12 +140,22 @@ class LocalHandle(Handle[Any]):
         assert isinstance(options.seeds, LocalNode)
         return Access(options.timeout, options.seeds.directory)
 
-    def _load_keys(self, directory: str) -> CurveKeys:
+    def _reviver(self, options: Options) -> Callable[[float], Procedure[None]]:
+        assert isinstance(options.seeds, LocalNode)
+        return options.seeds.revive
+
+    def _load_keys(self, directory: str, options: Options) -> CurveKeys:
+        """If the directory is unusable, so that a join fails too, these are keys that only stand in
+        for the real ones. Each new session reloads its keys."""
+        node = options.seeds
+        assert isinstance(node, LocalNode)
         try:
-            return LocalDirectory(Path(directory).parents[1]).client_keys()
-        except ValueError as error:
-            text = f"corrupt credentials in {directory}: remove that directory"
-            raise Unavailable(text) from error
+            node.prepare()
+            return _keys_of(node.directory)
+        except TierclusterError:
+            if not options.computes:
+                raise
+        return CurveKeys(_NO_KEY, _NO_KEY, _NO_KEY, (), directory, node.directory.client_keys)
 
     @property
     def _node(self) -> LocalNode:

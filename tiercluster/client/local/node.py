@@ -23,6 +23,7 @@ from typing import Any, Self
 
 import zmq
 
+from tiercluster.calls.gate import Gate
 from tiercluster.cluster.local_directory import (
     NODE_ID,
     START_S,
@@ -35,7 +36,7 @@ from tiercluster.cluster.local_directory import (
 from tiercluster.cluster.protocol.messages import Kind, Sync
 from tiercluster.cluster.session.members import ChangingSeeds
 from tiercluster.cluster.session.operations import NodeOp
-from tiercluster.cluster.session.session import Pool
+from tiercluster.cluster.session.session import ClientClosed, Pool
 from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
 from tiercluster.common.clock import awake_time
 from tiercluster.common.codec import PROTOCOL
@@ -74,11 +75,12 @@ _unsynced: dict[Path, weakref.WeakSet[LocalNode]] = {}
 
 class LocalNode(ChangingSeeds):
     """Keeps the node alive from `join` until it is closed or collected. ``sizes``: bytes, of the
-    tiers for which the caller has given any."""
+    tiers for which the caller has given any. ``gate``: that of its client."""
 
     def __init__(self, parent: Path, sizes: Mapping[str, int], linger_s: float) -> None:
         self.directory = LocalDirectory(parent)
         self._sizes, self._linger_s = sizes, linger_s
+        self.gate = Gate()
         self._users: LockFile | None = None
         self._serving: LockFile | None = None
         self._is_closed = self._has_workers = False
@@ -158,6 +160,10 @@ class LocalNode(ChangingSeeds):
         if self._is_closed:  # meanwhile, by another thread
             self.leave()
 
+    def revive(self, timeout_s: float) -> Procedure[None]:
+        if not self.is_joined:
+            yield from self.join(timeout_s)
+
     def _find(self, directory: LocalDirectory, until: float) -> Procedure[tuple[LockFile, Serving]]:
         # A node stops for want of clients only while it has the lock of `users` to itself, and it
         # unlocks `serving` before it gives that up. So one that serves after `_enter` stays.
@@ -226,7 +232,7 @@ class LocalNode(ChangingSeeds):
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise Unavailable("the client is closed")
+            raise ClientClosed("the client is closed")
 
     def _other_sizes(self, serving: Serving) -> str:
         """The node's sizes, where they differ from those that were asked for."""
@@ -271,7 +277,10 @@ class LocalNode(ChangingSeeds):
         """Wait until what the node has accepted is durable, if one serves. A failure is logged.
         ``stays_open``: other copies of the client go on using this object.
 
-        It has a connection of its own: at exit, the client or its event loop may be gone."""
+        It has a connection of its own: at exit, the client or its event loop may be gone. A node
+        that has just made a call wait in vain is not waited for again."""
+        if any(one.gate.is_shut for one in _unsynced.get(self.directory.parent, ())):
+            return
         for other in _unsynced.pop(self.directory.parent, ()):
             if other is not self or (stays_open and self._has_workers):  # workers may write later
                 other.note_write()

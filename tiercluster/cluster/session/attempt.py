@@ -65,6 +65,10 @@ _NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.FENCED, Status.
 Reach = Callable[[str], int | None]  # epoch of the connection to a node, None: not usable now
 
 
+class Overloaded(Unavailable):
+    """A node answers, and the call gives up before its deadline so as not to add to the load."""
+
+
 class Attempt:
     """``subcalls``: those that are not done; ``error``: why the call failed, once it has."""
 
@@ -357,7 +361,7 @@ class Attempt:
     def _shed(self, subcall: Subcall, now: float, text: str) -> None:
         why = f"{subcall.node} is shedding load" + (f": {text}" if text else "")
         if subcall.shed >= MAX_SHED:
-            self.fail(Unavailable(why))
+            self.fail(Overloaded(why))
         self._retry(subcall, now, why, self._backoff(subcall))
 
     def _late(self, subcall: Subcall, now: float) -> None:
@@ -384,7 +388,7 @@ class Attempt:
     def _retry(self, subcall: Subcall, now: float, why: str, delay: float) -> None:
         """Plan a retry; fail if the budget is spent."""
         if self.error is None and not self._budget.spend(self._calls, now):
-            self.fail(Unavailable(f"{why}; no retry left (the budget is a tenth of all calls)"))
+            self.fail(Overloaded(f"{why}; no retry left (the budget is a tenth of all calls)"))
         self._replan(subcall, why, now + delay)
 
     def _backoff(self, subcall: Subcall) -> float:

@@ -25,11 +25,11 @@ from tiercluster.cluster.protocol.messages import LEFT_OUT, Fields, Get, Kind, R
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock, process
-from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
+from tiercluster.errors import DeadlineExceeded, TierclusterError
 
 from .attempt import Attempt
 from .operations import GetOp, KeyIndices, Operation, check, cut
-from .session import MAX_SESSIONS, Counts, Pool, Session, SharedCall, SharedSession
+from .session import MAX_SESSIONS, ClientClosed, Counts, Pool, Session, SharedCall, SharedSession
 
 MIN_S = 0.002  # with less time left, a merged read is not retried alone
 MAX_MERGED = 100  # reads in one request
@@ -78,7 +78,7 @@ class LoopSession:
     async def call(self, operation: Operation, timeout: float) -> None:
         """Run the operation within ``timeout`` seconds; raises its error, if any."""
         if self.session.is_closed:
-            raise Unavailable("the client is closed")
+            raise ClientClosed("the client is closed")
         call = _Call(operation, timeout, self.loop)
         self._fresh.append(call)
         self._pump_soon()
@@ -124,7 +124,7 @@ class LoopSession:
         waiting = [call for calls in self._waiting.values() for call in calls]
         for call in (*waiting, *self._fresh):
             if not self.loop.is_closed():
-                call.finish(Unavailable("the client was closed"))
+                call.finish(ClientClosed("the client was closed"))
 
     def _opened(self, link: Link) -> None:
         for descriptor in link.descriptors():
@@ -285,7 +285,7 @@ class Loops:
     def current(self) -> LoopSession | SharedLoopSession:
         """What makes the calls of the running loop. Unavailable once closed."""
         if self.is_closed:
-            raise Unavailable("the client is closed")
+            raise ClientClosed("the client is closed")
         current, loop = self._current, asyncio.get_running_loop()
         if current is None or current.loop is not loop or current.pid != os.getpid():
             current = self._current = self._session_of(loop, MAX_SESSIONS)
@@ -301,7 +301,7 @@ class Loops:
     def own(self) -> LoopSession:
         """The session of the running loop, whatever the limit. Unavailable once closed."""
         if self.is_closed:
-            raise Unavailable("the client is closed")
+            raise ClientClosed("the client is closed")
         own = self._session_of(asyncio.get_running_loop(), math.inf)
         assert own is not None
         return own
@@ -310,7 +310,7 @@ class Loops:
         """What does `FileWork`. Not the loop's default executor: the application may keep its few
         threads busy for any time, or wait in them for this very call. Unavailable once closed."""
         if self.is_closed:
-            raise Unavailable("the client is closed")
+            raise ClientClosed("the client is closed")
         return self._file_threads.get(process()) or self._file_threads.setdefault(
             process(), ThreadPoolExecutor(MAX_FILE_THREADS, "tiercluster-files")
         )
@@ -405,6 +405,7 @@ class MergedRead(Operation):
         self.reads = reads
         self.keys = [read.keys[0] for read in reads]
         self.until = min([read.until for read in reads])
+        self.is_patient = all(read.is_patient for read in reads)
         self.answered = [False] * len(reads)
         self.calls = 0
 

@@ -499,6 +499,14 @@ class Members:
         self.open_more()
         return False
 
+    @property
+    def may_return(self) -> bool:
+        """Whether members that have all failed may only be restarting. Not if none has ever
+        answered, or all refuse this client. A local node returns only if a client starts it."""
+        if self.feed.router is None or isinstance(self._seeds, ChangingSeeds):
+            return False
+        return any(link.refusal is None for link in self)
+
     def unreachable_error(self, absent: list[str]) -> TierclusterError:
         """The error of a call that does not wait for these members."""
         if absent != [ANYBODY]:
@@ -650,9 +658,9 @@ class Outages:
            ^                                                                                |
            +------------------- it answers a call, or it has reconnected -------------------+
 
-    A call that needs a member that is away fails at once. Reconnecting continues meanwhile, and
-    every PROBE_EVERY_S one call waits for the member, up to PROBE_S. So clients that call rarely
-    also notice its return."""
+    A call that needs a member that is away fails at once, unless it `is_patient`. Reconnecting
+    continues meanwhile, and every PROBE_EVERY_S one call waits for the member, up to PROBE_S. So
+    clients that call rarely also notice its return."""
 
     def __init__(self) -> None:
         self.current: dict[str, _Outage] = {}

@@ -78,6 +78,7 @@ class Operation:
     router: Router | None = None  # in use when the last answer came
     calls: int = 1  # the number of user calls that it serves
     is_transfer = False  # of a large value: its call has no deadline for the whole from here on
+    is_patient = False  # it waits until its deadline for members that are away, as they may restart
 
     def __init_subclass__(cls) -> None:
         declared = vars(cls)

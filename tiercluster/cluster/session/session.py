@@ -66,6 +66,10 @@ _MIN_TIME_S = 2 * QUICK_WAIT_MS / 1000
 _ONE: KeyIndices = (0,)
 
 
+class ClientClosed(Unavailable):
+    """A call has failed for a reason that says nothing about the cluster."""
+
+
 class Pool:
     """The sessions of one client: one for each concurrent call, each used by one thread at a time.
     Calls beyond MAX_SESSIONS share one more.
@@ -155,7 +159,7 @@ class Pool:
     def shared(self) -> SharedSession:
         """Unavailable once closed."""
         if self.is_closed:
-            raise Unavailable("the client is closed")
+            raise ClientClosed("the client is closed")
         known = self._ours().shared
         return known.get("ours") or known.setdefault("ours", SharedSession(self))
 
@@ -165,7 +169,7 @@ class Pool:
             if not self.is_closed:
                 return session
             self.discard(session)
-        raise Unavailable("the client is closed")
+        raise ClientClosed("the client is closed")
 
     def discard(self, session: Session) -> None:
         """Close a session whose state is unknown."""
@@ -605,12 +609,16 @@ class Session:
         self._step_at = max(self._step_at, now + 0.0005)
 
     def _step_one(self, attempt: Attempt, now: float) -> None:
-        if self._outages.current and (error := self._outage_error(attempt, now)) is not None:
+        is_patient = attempt.operation.is_patient
+        may_fail_fast = self._outages.current and not is_patient
+        if may_fail_fast and (error := self._outage_error(attempt, now)) is not None:
             _give_up(attempt, error)
             return
         if self.members.conflict is not None:
             _give_up(attempt, self.members.conflict)
-        elif self.members.all_failed_since(attempt.began):
+        elif self.members.all_failed_since(attempt.began) and not (
+            is_patient and self.members.may_return
+        ):
             _give_up(attempt, self.members.unreachable_error([ANYBODY]))
         elif now >= attempt.deadline and (error := self.members.refusal(attempt)) is not None:
             _give_up(attempt, error)
@@ -674,7 +682,7 @@ class Session:
     def close(self) -> None:
         self.is_closed = True
         self.members.close()
-        self._fail_all(Unavailable("the client was closed"))
+        self._fail_all(ClientClosed("the client was closed"))
 
     def _fail_all(self, error: TierclusterError) -> None:
         for attempt in self._attempts.values():

@@ -1,0 +1,252 @@
+"""Cached functions in an outage: what it costs them, and which results are stored after it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tests.harness.memory_cluster import MemoryCluster, joined
+from tests.harness.memory_node import Going, Memory, Takes, calls
+from tiercluster.calls import gate
+from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.gate import STORE_TRIES, Gate, ask_every_owner
+from tiercluster.calls.unconfirmed import Unconfirmed
+from tiercluster.cluster.session.operations import (
+    DeleteOp,
+    GetOp,
+    LockOp,
+    OnceStoreOp,
+    Operation,
+    PeekOp,
+    StoreOp,
+)
+from tiercluster.cluster.session.steps import Compute, Pause, Procedure
+from tiercluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
+from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.values.serialization import COSTLY_S
+
+KINDS = (GetOp, PeekOp, StoreOp, OnceStoreOp, DeleteOp, LockOp)
+TTL_S = 60.0
+
+
+class Job:
+    """A client with a gate, and its function of ``n``, whose key is ``r:n``."""
+
+    def __init__(self, memory: Memory, on_error: str = "compute", **options: Any) -> None:
+        plain = calls(on_error)
+        unconfirmed = Unconfirmed(remembers=plain.options.swallows)
+        self.api = Api(plain.options, plain.space, Swallowed(unconfirmed, Gate(1.0)))
+        self.memory = memory
+        self.cost_s = 1.0
+        self.runs = 0
+        caching = Caching(TTL_S, "r:{n}", True, None, Freshness(), (), None)
+        self.calls = CachedCalls(self.api, self.work, replace(caching, **options))
+
+    def work(self, n: int) -> list[int]:
+        self.memory.now += self.cost_s
+        self.runs += 1
+        return [n]
+
+    def __call__(self, n: int = 0) -> Any:
+        return self.memory.run(self.calls.call((n,), {}))
+
+    def into_an_outage(self, count: int = 1) -> list[Any]:
+        """The results of calls whose functions are running when the cluster fails."""
+        goings = [Going(self.memory, self.calls.call((n,), {})) for n in range(count)]
+        for going in goings:
+            going.step()
+            while not isinstance(self.memory.steps[-1], Compute):
+                going.step()
+        fail(self.memory)
+        for going in goings:
+            while not going.is_done:
+                going.step()
+        self.memory.fails.clear()
+        return [going.result for going in goings]
+
+    def probe(self) -> None:
+        self.memory.run(self.api.gate.recover(ask_every_owner(self.api.space)))
+
+    def stored(self, n: int = 0) -> Any:
+        return self.memory.run(self.memory.api.get(f"r:{n}", None))
+
+
+def fail(memory: Memory) -> None:
+    memory.fails = dict.fromkeys(KINDS, DeadlineExceeded("silent"))
+
+
+@pytest.mark.parametrize("step", range(12))
+@pytest.mark.parametrize("lock", [None, True])
+def test_one_request_fails_in_all_wherever_the_outage_begins(
+    memory: Memory, caplog: pytest.LogCaptureFixture, step: int, lock: Any
+) -> None:
+    job = Job(memory, lock=lock, tags=["t"])
+    going = Going(memory, job.calls.call((0,), {}))
+    while len(memory.steps) < step and not going.is_done:
+        going.step()
+    memory.steps.clear()
+    fail(memory)
+    while not going.is_done:
+        going.step()
+    assert [going.result, job(1), job(2)] == [[0], [1], [2]]
+    assert memory.run(get_or_set(job.api, "k", lambda: 3, None, lock, ["t"])) == 3
+    assert [isinstance(one, Operation | Pause) for one in memory.steps].count(True) == 1
+    job.probe()
+    assert job.api.gate.is_shut
+    memory.fails.clear()
+    job.probe()
+    assert [job(4), job(4), job.runs] == [[4], [4], 4]
+    wrong, over = caplog.messages
+    assert "DeadlineExceeded: silent" in wrong
+    assert "is back" in over
+
+
+def test_invalidations_raise_and_reach_the_cluster_while_the_gate_is_shut(memory: Memory) -> None:
+    job = Job(memory)
+    job()
+    fail(memory)
+    job()
+    for verb in (job.calls.invalidate, job.calls.refresh):
+        with pytest.raises(DeadlineExceeded):
+            memory.run(verb((0,), {}))
+    memory.fails.clear()
+    assert memory.run(job.calls.invalidate((0,), {}))
+
+
+def test_the_end_of_a_wait_for_a_fixed_lock_is_no_outage(memory: Memory) -> None:
+    job = Job(memory, "miss")
+
+    def with_deadlines(procedure: Procedure[Any]) -> Procedure[Any]:
+        answer = None
+        try:
+            while True:
+                step = procedure.send(answer)
+                while isinstance(step, Operation) and step.until <= memory.now:
+                    step = procedure.throw(DeadlineExceeded("no time was left"))
+                answer = yield step
+        except StopIteration as stop:
+            return stop.value
+
+    callers = [get_or_set(job.api, "k", lambda: Takes(30.0, 1), None, 2.0) for _ in range(4)]
+    assert [one.result for one in memory.run_all([*map(with_deadlines, callers)])] == [1] * 4
+    assert job.api.swallowed.counts()
+    assert not job.api.gate.is_shut
+
+
+def test_a_short_wait_for_a_lock_ends_with_the_first_failure(memory: Memory) -> None:
+    def outage() -> Procedure[None]:
+        yield Pause(0.01)
+        memory.is_silent = True
+
+    job = Job(memory)
+    began = memory.now
+    callers = [get_or_set(job.api, "k", lambda: Takes(0.02, 1), None, True) for _ in range(2)]
+    outcomes = memory.run_all([*callers, outage()])
+    assert [one.result for one in outcomes] == [1, 1, None]
+    assert max(one.at for one in outcomes) - began < 1.2
+
+
+# --- kept results ---------------------------------------------------------------------------------
+
+
+def test_a_costly_result_is_stored_as_it_was_returned_for_the_rest_of_its_ttl(
+    memory: Memory,
+) -> None:
+    job = Job(memory, tags=["t"])
+    [result] = job.into_an_outage()
+    result.append("changed by the caller")
+    memory.now += 20.0
+    job.probe()
+    assert [job(), job.runs] == [[0], 1]
+    assert memory.run(memory.api.ttl("r:0")) == pytest.approx(TTL_S - 20.0)
+    assert len(memory.run(job.calls.results())) == 1
+
+
+def replace_the_cluster(job: Job) -> None:
+    """Another caller gets the version that our claim had."""
+    memory = job.memory
+    before = memory.entries
+    memory.cluster = MemoryCluster([replace(joined("n1"), cluster="c2")], lambda: memory.now)
+    other = Going(memory, Job(memory).calls.call((0,), {}))
+    while not memory.entries:
+        other.step()
+    key = job.api.space.encode_key("r:0")
+    assert memory.entries[key].version == before[key].version
+
+
+def fail_to_invalidate(job: Job) -> None:
+    fail(job.memory)
+    job.memory.run(job.calls.invalidate((0,), {}))
+    job.memory.fails.clear()
+
+
+MEANWHILE: dict[str, Callable[[Job], object]] = {
+    "invalidate": lambda job: job.memory.run(Job(job.memory).calls.invalidate((0,), {})),
+    "clear": lambda job: job.memory.run(Job(job.memory).calls.clear()),
+    "delete": lambda job: job.memory.run(job.memory.api.delete("r:0", None)),
+    "tag": lambda job: job.memory.run(job.memory.api.tags.invalidate("t")),
+    "crash": lambda job: job.memory.cluster.restart("n1"),
+    "expiry": lambda job: setattr(job.memory, "now", job.memory.now + TTL_S),
+    "another cluster": replace_the_cluster,
+    "our unconfirmed invalidation": fail_to_invalidate,
+}
+
+
+@pytest.mark.parametrize("event", MEANWHILE)
+def test_no_result_is_served_that_an_invalidation_may_have_passed(
+    memory: Memory, event: str
+) -> None:
+    job = Job(memory, "miss", tags=["t"] if event == "tag" else [])
+    job.into_an_outage()
+    assert job.api.gate.kept
+    MEANWHILE[event](job)
+    job.probe()
+    assert job.stored() is None
+    assert not job.api.gate.is_shut
+
+
+def test_a_result_without_a_claim_is_not_kept_and_neither_is_a_cheap_one(memory: Memory) -> None:
+    job = Job(memory)
+    job.cost_s = COSTLY_S / 2
+    job.into_an_outage()
+    job.cost_s = 3600.0
+    job(1)
+    assert not job.api.gate.kept
+
+
+@pytest.mark.parametrize(("limit", "most"), [("MAX_KEPT", 2), ("MAX_KEPT_BYTES", 5)])
+def test_only_so_many_results_are_kept(
+    memory: Memory, monkeypatch: pytest.MonkeyPatch, limit: str, most: int
+) -> None:
+    monkeypatch.setattr(gate, limit, most)
+    job = Job(memory)
+    assert job.into_an_outage(3) == [[0], [1], [2]]
+    job.probe()
+    assert list(map(job.stored, range(3))) == [[0], [1], None]
+
+
+def test_a_result_that_cannot_be_stored_does_not_prolong_the_outage_for_ever(
+    memory: Memory,
+) -> None:
+    job = Job(memory)
+    job.into_an_outage()
+    memory.fails[OnceStoreOp] = Unavailable("not now")
+    for _ in range(STORE_TRIES):
+        assert job.api.gate.is_shut
+        job.probe()
+    assert not job.api.gate.is_shut
+
+
+def test_the_lock_stays_until_a_kept_result_is_stored(memory: Memory) -> None:
+    job = Job(memory, lock=True)
+    job.into_an_outage()
+    memory.run(job.api.holds.tend())
+    assert memory.locks, "or a waiting caller would compute"
+    job.probe()
+    memory.run(job.api.holds.tend())
+    assert job.stored() == [0]
+    assert not memory.locks

@@ -1,0 +1,70 @@
+"""The circuit breaker of a client's cached functions: pure, on the caller's monotonic clock.
+
+    CLOSED --a call has failed--> OPEN --the cooldown is over--> HALF_OPEN --probe passed--> CLOSED
+                                   ^-------------probe failed--------'
+
+Calls use the cluster only while it is CLOSED. Unlike in most breakers, no call serves as the probe,
+because each would cost its caller another timeout. See docs/decisions/0079-outages.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from math import inf
+from typing import Final
+
+COOLDOWN_S: Final = 1.0  # before the first probe, and the least between two
+COOLDOWN_SHARE: Final = 0.1  # of the outage so far; the cooldown after a failed probe
+MAX_COOLDOWN_S: Final = 10.0  # after a failed probe
+RELAPSE_S: Final = 10.0  # a failure of a call that began so soon after a probe shows it too lenient
+MAX_RELAPSE_COOLDOWN_S: Final = 300.0
+
+
+class State(Enum):
+    CLOSED = auto()
+    OPEN = auto()
+    HALF_OPEN = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Breaker:
+    """Each event returns the next breaker, which is this one if the event changes nothing.
+
+    Attributes:
+        opened_at: When the last outage began.
+        closed_at: When the one before this ended, or this one if it is CLOSED.
+        probe_at: When the next probe is due.
+        first_cooldown_s: The time from ``opened_at`` to the first probe.
+    """
+
+    state: State = State.CLOSED
+    opened_at: float = -inf
+    closed_at: float = -inf
+    probe_at: float = -inf
+    first_cooldown_s: float = COOLDOWN_S
+
+    def call_failed(self, began: float, now: float) -> Breaker:
+        """A request that was sent at ``began`` has failed.
+
+        A cluster may pass every probe and still fail the calls, as when its writes hang. Each round
+        would then cost a timeout, so the cooldown doubles with each."""
+        if self.state is not State.CLOSED or began < self.closed_at:  # that outage is known
+            return self
+        cooldown_s = COOLDOWN_S
+        if began < self.closed_at + RELAPSE_S:
+            cooldown_s = min(2 * self.first_cooldown_s, MAX_RELAPSE_COOLDOWN_S)
+        return Breaker(State.OPEN, now, self.closed_at, now + cooldown_s, cooldown_s)
+
+    def probe_began(self) -> Breaker:
+        return replace(self, state=State.HALF_OPEN) if self.state is State.OPEN else self
+
+    def probe_failed(self, now: float) -> Breaker:
+        cooldown_s = min(max(COOLDOWN_SHARE * (now - self.opened_at), COOLDOWN_S), MAX_COOLDOWN_S)
+        state = State.OPEN if self.state is State.HALF_OPEN else self.state
+        return replace(self, state=state, probe_at=now + cooldown_s)
+
+    def probe_passed(self, now: float) -> Breaker:
+        if self.state is not State.HALF_OPEN:
+            return self
+        return replace(self, state=State.CLOSED, closed_at=now)

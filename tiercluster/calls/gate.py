@@ -1,0 +1,227 @@
+"""The gate between cached functions and the cluster, by which an outage costs time only once.
+
+All requests of a cached call pass `Gate.guarded`. One that the cluster fails opens the `Breaker`.
+From then on they fail at once, so the calls compute without the cache. A thread (`Prober` in
+`client/background.py`) runs `Gate.recover`, which finds the way back, and stores the costly results
+that were kept meanwhile. See docs/decisions/0079-outages.md.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+from tiercluster.cluster.protocol.routing import SLOTS, Router
+from tiercluster.cluster.session.attempt import Overloaded
+from tiercluster.cluster.session.operations import MapOp, Operation, PeekOp
+from tiercluster.cluster.session.session import ClientClosed
+from tiercluster.cluster.session.steps import Procedure
+from tiercluster.common.clock import monotonic
+from tiercluster.common.threads import fork_lock
+from tiercluster.common.units import short_time
+from tiercluster.errors import (
+    AccessDenied,
+    DeadlineExceeded,
+    NoQuorum,
+    ProtocolError,
+    TierclusterError,
+    Unauthorized,
+    Unavailable,
+    public_name,
+)
+from tiercluster.large.transfer import Stalled
+from tiercluster.values.keys import Space
+
+from .breaker import Breaker, State
+
+T = TypeVar("T")
+
+MAX_KEPT: Final = 10_000  # results; as many as the largest batch has
+MAX_KEPT_BYTES: Final = 2**30
+STORE_TRIES: Final = 3  # for a kept result, so that one cannot hold the breaker open
+FAIR_SHARE: Final = 0.5  # of the timeout; a request that was given less may fail for that reason
+PROBE_KEYS: Final = SLOTS  # among which one of each owner is sought
+
+# The errors by which an outage shows. Others, such as a value that cannot be encoded, have causes
+# of their own.
+FAILURES: Final = (Unavailable, DeadlineExceeded, Unauthorized, ProtocolError)
+
+_log = logging.getLogger("tiercluster")
+
+
+@dataclass(slots=True)
+class Kept:
+    """A result that waits for the cluster.
+
+    Attributes:
+        cluster: The identity of the cluster in which its key was claimed.
+        store: Stores it if that claim is intact, and returns whether it was.
+        end: Called when it has been stored or given up.
+    """
+
+    size_bytes: int
+    cost_s: float
+    cluster: tuple[str, str]
+    store: Callable[[], Procedure[bool]]
+    end: Callable[[], None]
+    tries: int = 0
+
+
+class Gate:
+    """Shared by all threads of a client. ``timeout_s``: the client's; None for a gate that is never
+    shut, as with ``on_error="raise"``."""
+
+    def __init__(self, timeout_s: float | None = None) -> None:
+        self.breaker = Breaker()
+        self.kept = deque[Kept]()
+        self._kept_bytes = 0
+        self._timeout_s = timeout_s
+        self._reason = ""  # for the outage
+
+    @property
+    def is_shut(self) -> bool:
+        return self.breaker.state is not State.CLOSED
+
+    def recover_soon(self) -> None:
+        """Have `recover` run while this is shut, or keeps a result. `Prober` implements this."""
+
+    # --- in the callers' threads ------------------------------------------------------------------
+
+    def guarded(self, procedure: Procedure[T]) -> Procedure[T]:
+        """Run a procedure that can do without the cluster."""
+        return procedure if self._timeout_s is None else self._guarded(procedure, self._timeout_s)
+
+    def _guarded(self, procedure: Procedure[T], timeout_s: float) -> Procedure[T]:
+        """The same loop as `with_deadline`."""
+        try:
+            step = next(procedure)
+            while True:
+                try:
+                    if isinstance(step, Operation):
+                        answer = yield from self._pass(step, timeout_s)
+                    else:
+                        answer = yield step
+                except BaseException as error:  # noqa: BLE001 - the procedure handles it
+                    step = procedure.throw(error)
+                else:
+                    step = procedure.send(answer)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+
+    def _pass(self, operation: Operation, timeout_s: float) -> Procedure[Any]:
+        if self.is_shut:
+            self.recover_soon()  # the child of a fork has no thread yet
+            raise Unavailable(self._reason)
+        operation.is_patient = True
+        began = monotonic()
+        is_fair = operation.until - began >= FAIR_SHARE * timeout_s
+        try:
+            return (yield operation)
+        except FAILURES as error:
+            # If the request is for a certain member, the procedure may have others to ask. And a
+            # node that sheds load costs no time.
+            if is_fair and operation.node is None and not isinstance(error, Overloaded):
+                self.shut(error, began)
+            raise
+
+    def note(self, error: TierclusterError) -> None:
+        """A call goes on without the cache after this error. It may be that of no single request:
+        the transfer of a large value tries several members before its time is up."""
+        if self._timeout_s is not None and isinstance(error, Stalled | NoQuorum):
+            self.shut(error, monotonic() - self._timeout_s)
+
+    def shut(self, error: TierclusterError, began: float) -> None:
+        """Begin an outage, unless this is one. ``began``: when the failed request was made."""
+        if isinstance(error, ClientClosed):  # its copies may share this gate
+            return
+        with fork_lock():
+            was_shut = self.is_shut
+            self.breaker = self.breaker.call_failed(began, monotonic())
+            if was_shut or not self.is_shut:
+                return
+            self._reason = f"the cache cannot be used: {error}"
+        _log.warning(
+            "the cache cannot be used, so cached functions run without it for now. %s: %s",
+            public_name(error),
+            error,
+        )
+        self.recover_soon()
+
+    def has_room(self, size_bytes: int) -> bool:
+        return len(self.kept) < MAX_KEPT and self._kept_bytes + size_bytes <= MAX_KEPT_BYTES
+
+    def keep(self, result: Kept) -> bool:
+        """False if there is no room for it."""
+        with fork_lock():
+            if not self.has_room(result.size_bytes):
+                return False
+            self.kept.append(result)
+            self._kept_bytes += result.size_bytes
+        self.recover_soon()
+        return True
+
+    def forget(self) -> None:
+        """Drop the kept results. In the child of a fork, they are the parent's to store."""
+        self.kept = deque()
+        self._kept_bytes = 0
+
+    # --- in the background ------------------------------------------------------------------------
+
+    def recover(self, probe: Procedure[Router]) -> Procedure[None]:
+        """Probe the cluster once. If it serves, store the kept results and end the outage."""
+        with fork_lock():
+            self.breaker = self.breaker.probe_began()
+        try:
+            router = yield from probe
+            while self.kept:
+                yield from self._store_oldest(router)
+        except TierclusterError as error:
+            _log.info("the cache is not back yet. %s: %s", public_name(error), error)
+            with fork_lock():
+                self.breaker = self.breaker.probe_failed(monotonic())
+        else:
+            self._end_outage()
+
+    def _store_oldest(self, router: Router) -> Procedure[None]:
+        # A claim is a version, which means nothing in another cluster:
+        # 1. We claim the key, and the cluster is replaced by an empty one.
+        # 2. The key is invalidated. Another caller claims it, and gets the version that we have.
+        # 3. Our compare-and-set would replace that claim by a result from before step 2.
+        result = self.kept[0]
+        result.tries += 1
+        try:
+            if result.cluster == router.tier_map.identity:
+                yield from result.store()
+        except TierclusterError as error:
+            if isinstance(error, FAILURES) and result.tries < STORE_TRIES:
+                raise
+        with fork_lock():
+            self.kept.popleft()
+            self._kept_bytes -= result.size_bytes
+        result.end()
+
+    def _end_outage(self) -> None:
+        with fork_lock():
+            before = self.breaker
+            self.breaker = after = before.probe_passed(monotonic())
+        if after.state is not before.state:
+            lasted = short_time(after.closed_at - after.opened_at)
+            _log.warning("the cache is back after %s, and cached functions use it again", lasted)
+
+
+def ask_every_owner(space: Space) -> Procedure[Router]:
+    """The probe: a read from each member that owns keys. A map alone would prove too little, since
+    a member without a quorum has one, too. A dead member passes once others have its keys."""
+    yield (newest := MapOp())
+    assert newest.router is not None
+    keys = space.encode_keys([f"probe {number}" for number in range(PROBE_KEYS)])
+    by_owner = newest.router.by_owner(keys, range(len(keys)))
+    read = PeekOp([keys[indices[0]] for indices in by_owner.values()])
+    with suppress(AccessDenied):  # that is an answer, and each call will get it
+        yield read
+    return read.router or newest.router
