@@ -24,7 +24,6 @@ from tests.harness.pages import left_to
 from tests.harness.ports import free_ports
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster.client.setup import api_of
-from tiercluster.errors import SerializationError
 
 BIN = Path(sys.executable).parent
 ON_THE_PAGE = "test_the_flask_example_makes_a_report_once"  # for all three commands
@@ -217,8 +216,8 @@ def test_cached_endpoints_tell_users_apart_in_every_lifespan(nodes: str, namespa
             for path, user in itertools.product(("/async", "/sync"), ("ada", "bob")):
                 page = b'{"user":"%s","year":2026}' % user.encode()
                 assert await _get(app, path, user=user) == (200, page)
-            with pytest.raises(SerializationError, match="hash_by="):
-                await _get(app, "/request", user="ada")
+            for user in ("ada", "bob"):
+                assert await _get(app, "/request", user=user) == (200, b'"%s"' % user.encode())
             assert (await cache.client.stats()).connections > 0
         assert (await cache.client.stats()).connections == 0
 

@@ -227,8 +227,8 @@ class CachedFunction(_Cached, Generic[P, T]):
     """A function decorated with `Client.cached`.
 
     Call it like the original function, which is available as ``__wrapped__``. It works as a method,
-    and can be pickled. If no exact cache key can be derived from the arguments, a call raises
-    `SerializationError`; pass ``hash_by`` or ``ignore`` to the decorator in that case."""
+    and can be pickled. If no cache key can be derived from the arguments, a call runs uncached and
+    warns; pass ``hash_by`` or ``ignore`` to the decorator in that case."""
 
     def __init__(self, client: Handle[Any], function: Callable[P, T], caching: Caching) -> None:
         if inspect.iscoroutinefunction(function) or isinstance(function, AsyncCachedFunction):

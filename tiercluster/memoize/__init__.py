@@ -6,7 +6,9 @@
     function_keys   the key and the tags of a call
     default_keys    the key that covers all that a call is seen to depend on, which is built from:
       arguments       the arguments by parameter, without the ignored ones
-      fingerprints    exact hashes of values
+      fingerprints    hashes of values, by way of `states` (the general rule), `models` (its
+                      exceptions) and `references` (the files that an object names)
+      changes, roles  whether a function has changed an argument, or only filled its caches
       reach           the user's code and variables that a function can get to, by way of
                       `bytecode` (what code uses), `origins` (whose it is) and `variables`
       files, outside  the contents of paths, and the ``depends_on`` option
@@ -19,7 +21,7 @@
     explanations    why a call misses; `reports` has the types that users see
     caveats         a function's warnings
     autoreload      following the reloads of IPython
-    switches        turning cached functions off
+    switches        turning cached functions off, or making them strict
     single_flight   computing a missing value once while other callers wait; also `get_or_set`
 
 The objects that the decorator returns are in `client/functions.py`.

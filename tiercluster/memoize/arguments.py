@@ -6,13 +6,16 @@ import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from inspect import Parameter
+from itertools import pairwise
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
-from .bytecode import shifts_arguments
+from .bytecode import Use, analyze, shifts_arguments
 from .fingerprints import StandsFor
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+
+_GENERATORS = ("default_rng", "RandomState", "Random", "SeedSequence")
 
 
 class Argument(NamedTuple):
@@ -109,6 +112,18 @@ class ClassOf(NamedTuple):
     """What remains of an ignored ``self``."""
 
     kind: type
+
+
+def seed_parameters(function: Any) -> frozenset[str]:
+    """The variables that the function passes straight to the maker of a random generator."""
+    if not isinstance(function, FunctionType):
+        return frozenset()
+    uses = [one for one, _ in analyze(function.__code__).course if isinstance(one, Use)]
+    return frozenset(
+        seed.name
+        for maker, seed in pairwise(uses)
+        if (maker.name, *maker.path)[-1] in _GENERATORS and not seed.is_global and not seed.path
+    )
 
 
 def _shifts(wrapper: Any) -> bool:

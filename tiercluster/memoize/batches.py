@@ -31,10 +31,10 @@ from tiercluster.values.serialization import DEFAULT, Metadata
 from . import rows, switches
 from .batch_arguments import BatchParameters, Given
 from .bytecode import analyze
-from .cached_calls import Batching, CachedCalls, Caching, Freshness, objection
+from .cached_calls import Batching, CachedCalls, Caching, Freshness, objection, why_uncached
 from .caveats import Caveat
 from .claims import Claim
-from .default_keys import Call
+from .default_keys import Call, ChangedArgument, DefaultKeys, NoKey
 from .hits import Hits
 from .models import torch_mode
 from .origins import innermost
@@ -130,11 +130,14 @@ class BatchedCalls(CachedCalls):
         return (yield from self._results(given, mode))
 
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
-        given, was_there = self._parameters.given(args, kwargs), False
-        if self._keys.default is None:
-            for call in self._calls(given, self._shared(given), torch_mode()):
-                was_there |= yield from self._delete(call.key)
-        for group in self._groups(given):
+        """Item by item, so that one without a key does not spare the others."""
+        given = self._parameters.given(args, kwargs)
+        was_there = False
+        if (default := self._keys.default) is None:
+            for one in given.each():
+                was_there |= yield from super().invalidate(*one)
+            return was_there
+        for group in (yield from self._if_checkable(self._groups(default, given))) or ():
             was_there |= yield from self._delete_group(group)
         return was_there
 
@@ -152,9 +155,9 @@ class BatchedCalls(CachedCalls):
         if names := self._parameters.doubtful(given):
             return self._explainer.said("bypassed", f"{names[0]} is in neither split= nor shared=")
         try:
-            calls = yield from self._derived(given, shared := self._shared(given))
-        except NoValidator as error:
-            return self._explainer.said("bypassed", str(error))
+            shared, calls = yield from self._derived(given)
+        except (NoValidator, SerializationError) as error:
+            return self._explainer.said("bypassed", why_uncached(error))
         missing = []
         for at, call in enumerate(calls):
             missing += [] if (yield from self._explainer.would_hit(call)) else [at]
@@ -185,19 +188,23 @@ class BatchedCalls(CachedCalls):
         default.complete_items(shared, self._name, zip(calls, items, strict=True), mode)
         return calls
 
-    def _derived(self, given: Given, shared: Call) -> Procedure[list[Call]]:
-        """`_calls`, without blocking an event loop."""
+    def _derived(self, given: Given) -> Procedure[tuple[Call, list[Call]]]:
+        """`_shared` and `_calls`, without blocking an event loop."""
+        shared = self._shared(given)
         derive = partial(self._calls, given, shared, torch_mode())
         calls: list[Call] = (yield FileWork(derive)) if self._keys.default else derive()
-        return calls
+        return shared, calls
 
-    def _groups(self, given: Given) -> list[str]:
-        """The group of each item's key; none if the keys are custom ones."""
-        if (default := self._keys.default) is None:
-            return []
+    def _groups(self, default: DefaultKeys, given: Given) -> Procedure[list[str]]:
+        """The group of each item that has a key."""
         shared = default.group(*given.shared())
-        items = given.identities(self.tracking.ignored)
-        return [default.item_group(shared, self._name, one) for one in items]
+        groups = []
+        for one in given.identities(self.tracking.ignored):
+            try:
+                groups.append(default.item_group(shared, self._name, one))
+            except NoKey as error:
+                yield from self._go_without_key(error)
+        return groups
 
     # --- a call ---------------------------------------------------------------------------------
 
@@ -217,9 +224,10 @@ class BatchedCalls(CachedCalls):
 
     def _by_item(self, given: Given, mode: str) -> Procedure[Any]:
         calls: list[Call] = []
-        if mode != switches.OFF:
-            shared = self._shared(given)
-            calls = (yield from self._if_checkable(self._derived(given, shared))) or []
+        if mode != switches.OFF and (
+            derived := (yield from self._if_checkable(self._derived(given)))
+        ):
+            shared, calls = derived
             for call in (shared, *calls):
                 note_files([*call.files, *call.absent])
         keys: Sequence[Any] = [call.key for call in calls] or range(len(given.items))
@@ -274,13 +282,13 @@ class BatchedCalls(CachedCalls):
     def _rows(self, batch: Given, missed: list[Key], mode: str, total: int) -> Procedure[list[Row]]:
         """The rows of one batch, out of ``total`` items that the call is missing. The keys are
         derived anew, as earlier batches may have taken hours."""
-        calls = None
+        derived = None
         if mode != switches.OFF:
-            shared = self._shared(batch)
-            calls = yield from self._if_checkable(self._derived(batch, shared))
-        if calls is None:
+            derived = yield from self._if_checkable(self._derived(batch))
+        if derived is None:
             result = yield Compute(batch.applied_to(self._function))
             return self._split(result, batch)
+        shared, calls = derived
         if (yield from self._import_noted(shared, calls)):
             return (yield from self._rows(batch, missed, mode, total))
         keys, found = [call.key for call in calls], dict[Key, Row]()
@@ -344,17 +352,15 @@ class BatchedCalls(CachedCalls):
         """Call the function, and split its result among the ``calls``."""
         api, name = self._api, self._keys.name
         # Another thread or task may have mutated an argument while the keys were being claimed.
-        if self._keys.default is None:
-            is_unchanged = all(self._keys.is_unchanged(one) for one in calls)
-        else:
-            is_unchanged = self._groups(batch) == [one.group for one in calls]
+        # For default keys, `Run.after` finds that.
+        is_unchanged = self._keys.default is not None or all(map(self._keys.is_unchanged, calls))
         run, began = Run(self._keys, whole), monotonic()
         result = yield Compute(batch.applied_to(self._function), run.watching)
         cost_s = (monotonic() - began) / len(calls)
         computed = self._split(result, batch)
         tracing = _traces(run, whole, result, batch.items)
         traces = yield from api.best_effort(tracing, None, subject=name)
-        is_unchanged &= traces is not None
+        is_unchanged &= bool(traces)
         yield from run.note_imports(self._catalog, calls, self._ttl_s)
         # An embedding takes milliseconds; what is costly to lose is the call as a whole.
         persist = api.persists(self._caching.persist, cost_s * total) or self._caching.persist
@@ -389,8 +395,13 @@ def _words(function: Any) -> set[str]:
 
 
 def _traces(run: Run, whole: Call, result: Any, items: list[Any]) -> Procedure[list[bytes]]:
-    """One for each item. SerializationError unless their keys still describe the inputs."""
-    if (yield from run.after()).files != whole.files:
+    """One for each item, or none if the function has changed an argument. SerializationError unless
+    their keys still describe the other inputs."""
+    try:
+        after = yield from run.after()
+    except ChangedArgument:
+        return []
+    if after.files != whole.files:
         raise SerializationError(
             "it has written files that are in its key; pass outputs as strings"
         )

@@ -58,6 +58,7 @@ class Use(NamedTuple):
     Attributes:
         path: The attributes and subscripts (`ITEM`) that follow the name.
         joined: The literal strings that are then appended with ``/``.
+        target: For a write, the attribute or the `ITEM` at the end of the path that it goes to.
     """
 
     name: str
@@ -65,6 +66,7 @@ class Use(NamedTuple):
     path: tuple[str, ...] = ()
     access: Access = Access.READ
     joined: tuple[str, ...] = ()
+    target: str = ""
 
 
 class Import(NamedTuple):
@@ -312,6 +314,7 @@ def _use(steps: Sequence[_Step], start: int) -> Use:
     load, access = steps[start], Access.READ
     path: list[str] = []
     joined: list[str] = []
+    target = ""
     above = 0  # values on the stack above ours
     for at in range(start + 1, len(steps) - 1):
         before, step, after = steps[at - 1 : at + 2]
@@ -331,6 +334,7 @@ def _use(steps: Sequence[_Step], start: int) -> Use:
                 joined, above = [*joined, before.argument], 0
             case _ if _is_write(load, above, step, after):
                 access = Access.WRITE
+                target = _target(above, step, after)
                 break
             case _, name, _ if name in _COLLECTORS and above < 1 - (step.effect or 0):
                 access = Access.COLLECT
@@ -341,7 +345,14 @@ def _use(steps: Sequence[_Step], start: int) -> Use:
                     break
                 if (above := above + step.effect) < 1:
                     break
-    return Use(load.argument, load.name in _GLOBAL_LOADS, tuple(path), access, tuple(joined))
+    is_global = load.name in _GLOBAL_LOADS
+    return Use(load.argument, is_global, tuple(path), access, tuple(joined), target)
+
+
+def _target(above: int, step: _Step, after: _Step) -> str:
+    if above:
+        return "" if step.name == "BINARY_OP" else ITEM
+    return str(step.argument if step.name == "STORE_ATTR" else after.argument)
 
 
 def _is_write(load: _Step, above: int, step: _Step, after: _Step) -> bool:

@@ -42,8 +42,9 @@ from tiercluster.values.serialization import (
 
 from . import switches
 from .catalog import Catalog
+from .caveats import Caveat
 from .claims import Claim
-from .default_keys import Call, ImportedLate, tracking_of
+from .default_keys import Call, ImportedLate, NoKey, tracking_of
 from .explanations import Explainer
 from .fingerprints import HashBy
 from .function_keys import FunctionKeys, KeyMaker, Version
@@ -228,12 +229,24 @@ class CachedCalls:
         """Return the cached result for these arguments, renewing it if it is due. On a miss, call
         the function and cache its result."""
         if (mode := switches.mode()) != switches.OFF:
-            call = self._keys.call(args, kwargs)
-            if call.key or (yield from self._can_complete(call)):
-                if mode == switches.REFRESH:  # an invalidation, which no gate may hold back
-                    return (yield from self._recompute(call))
-                return (yield from self._api.gate.guarded(self._cached(call)))
+            try:
+                call = self._keys.call(args, kwargs)
+            except NoKey as error:
+                yield from self._go_without_key(error)
+            else:
+                if call.key or (yield from self._can_complete(call)):
+                    if mode == switches.REFRESH:  # an invalidation, which no gate may hold back
+                        return (yield from self._recompute(call))
+                    return (yield from self._api.gate.guarded(self._cached(call)))
         return (yield Compute(partial(self._function, *args, **kwargs)))
+
+    def _go_without_key(self, error: SerializationError) -> Procedure[None]:
+        """Say that the function runs uncached, and why. Under the strict switch, raise instead."""
+        if switches.is_strict():
+            raise error
+        self.caveats.add(Caveat("runs without the cache: {}", why_uncached(error)))
+        brief = error.brief if isinstance(error, NoKey) else "its files have no key"
+        yield from self._api.gate.guarded(self._catalog.note_uncached(brief))
 
     def _can_complete(self, call: Call) -> Procedure[bool]:
         """Add the files and URLs to the key; False if one cannot be checked."""
@@ -247,7 +260,12 @@ class CachedCalls:
             return (yield from derivation)
         except NoValidator as error:
             self._api.swallowed.note(error, "it ran without the cache", self._keys.name)
-            return None
+        except SerializationError as error:
+            yield from self._go_without_key(error)
+        return None
+
+    def _derived_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Call]:
+        return (yield from completed(self._keys, self._keys.call(args, kwargs)))
 
     def _cached(self, call: Call) -> Procedure[Any]:
         api, fresh = self._api, self._caching.fresh
@@ -351,19 +369,26 @@ class CachedCalls:
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         """Replace the result for these arguments, and delete those of other versions."""
-        call = self._keys.call(args, kwargs)  # only once: the function may mutate its arguments
-        if switches.mode() == switches.OFF or not (yield from self._can_complete(call)):
+        call = None  # it is derived only once: the function may mutate its arguments
+        if switches.mode() != switches.OFF:
+            call = yield from self._if_checkable(self._derived_call(args, kwargs))
+        if call is None:
             yield from self.invalidate(args, kwargs)
             return (yield Compute(partial(self._function, *args, **kwargs)))
+        note_files([*call.files, *call.absent])
         if call.group:
             yield from self._delete_group(call.group, call.key)
         return (yield from self._recompute(call))
 
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         """Delete the results of all versions for these arguments; True if there was one."""
-        if (default := self._keys.default) is None:
-            return (yield from self._delete(self.key_for(args, kwargs)))
-        return (yield from self._delete_group(default.group(args, kwargs)))
+        try:
+            if (default := self._keys.default) is None:
+                return (yield from self._delete(self._keys.key(args, kwargs)))
+            return (yield from self._delete_group(default.group(args, kwargs)))
+        except NoKey as error:  # so it has no result either
+            yield from self._go_without_key(error)
+            return False
 
     def _delete_group(self, group: str, kept: Key = "") -> Procedure[bool]:
         deleted = yield from self._api.or_miss(scans.delete_group(self._api, group, kept), [])
@@ -379,10 +404,9 @@ class CachedCalls:
         if (mode := switches.mode()) != switches.ON:
             return self._explainer.said("bypassed", f"caching is switched to {mode}")
         try:
-            call = yield from completed(self._keys, self._keys.call(args, kwargs))
-            call = yield from self._with_imports(call)
-        except NoValidator as error:
-            return self._explainer.said("bypassed", str(error))
+            call = yield from self._with_imports((yield from self._derived_call(args, kwargs)))
+        except (NoValidator, SerializationError) as error:
+            return self._explainer.said("bypassed", why_uncached(error))
         return (yield from self._explainer.explain(call))
 
     def results(self) -> Procedure[list[CachedResult]]:
@@ -455,7 +479,7 @@ class CallLoader:
         try:
             call = yield from completed(keys, keys.call(old.args, old.kwargs))
             call = yield from _with_imports(keys, self._parts.catalog, call)
-        except NoValidator:
+        except (NoValidator, SerializationError):
             return False
         if call.key == old.key:
             return False
@@ -465,9 +489,10 @@ class CallLoader:
 
     def _compute(self, turn: Turn, metadata: Metadata | None) -> Procedure[Computed | Outcome]:
         parts, call = self._parts, self.call
-        # Another thread or task may have mutated an argument since the key was derived, especially
-        # during a wait for the lock.
-        is_unchanged = parts.keys.is_unchanged(call)
+        # Another thread or task may have mutated an argument since the key was derived. For a
+        # default key, `Run.after` finds that; but a wait for the lock leaves time to undo it, too.
+        is_checked_later = parts.keys.default is not None and turn.hold is None
+        is_unchanged = is_checked_later or parts.keys.is_unchanged(call)
         run = Run(parts.keys, call)
         function = partial(parts.function, *call.args, **call.kwargs)
         began = monotonic()
@@ -496,6 +521,10 @@ class CallLoader:
 def _watching(turn: Turn, run: Run) -> Iterator[None]:
     with turn.running(), run.watching():
         yield
+
+
+def why_uncached(error: TierclusterError) -> str:
+    return error.why if isinstance(error, NoKey) else str(error)
 
 
 def objection(parts: Parts, value: Any, is_unchanged: bool) -> str:

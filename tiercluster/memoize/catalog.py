@@ -7,6 +7,7 @@ its name:
     NAMESPACE:FUNCTION:r{ARGUMENTS}:VERSION:INPUTS   a `Record`; empty once it was invalidated
     NAMESPACE:FUNCTION:vVERSION                      the `Symbols` of one version of the code
     NAMESPACE:FUNCTION:iINPUTS                       the `Imports` of a call
+    NAMESPACE:FUNCTION:u                             why a call has run `Uncached`
     NAMESPACE:FUNCTION:hits, ...:saved               counters; the second is in microseconds
 
 Any writer can store any bytes here. So all entries are read by `_read`, and one counts as missing
@@ -18,18 +19,20 @@ See docs/decisions/0065-the-catalog.md.
 from __future__ import annotations
 
 import re
+import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import compress, islice
 from math import inf
-from typing import Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS, Incr, Mode, Reply, Use
 from tiercluster.cluster.session.operations import (
+    DeleteOp,
     GetOp,
     IncrOp,
     KeyIndices,
@@ -40,18 +43,20 @@ from tiercluster.cluster.session.operations import (
 from tiercluster.cluster.session.steps import Procedure, with_deadline
 from tiercluster.common import codec
 from tiercluster.common.clock import monotonic
+from tiercluster.common.codec import Size
 from tiercluster.errors import DeadlineExceeded, TierclusterError
 from tiercluster.large.parts import Part, manifest_in
 from tiercluster.large.transfer import Transfer
 from tiercluster.values.keys import (
     CATALOG,
+    MAX_USER_NAMESPACE_BYTES,
     Key,
     Space,
     decode_text,
     encode_key,
     scope_prefix,
 )
-from tiercluster.values.limits import MAX_TTL_S
+from tiercluster.values.limits import MAX_KEY_BYTES, MAX_TTL_S
 from tiercluster.values.serialization import (
     COSTLY_S,
     ENCODING,
@@ -103,6 +108,16 @@ class Imports:
     modules: tuple[Label, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class Uncached:
+    """The latest reason for which a call had no key. ``noted_at``: a Unix time."""
+
+    namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
+    function: Annotated[str, Size(MAX_KEY_BYTES - len(":{"))]
+    why: Label
+    noted_at: float
+
+
 def shortened(digests: Mapping[str, bytes]) -> Digests:
     """Enough of each fingerprint to tell that it has changed."""
     return tuple(
@@ -123,6 +138,7 @@ class Catalog:
         self._api, self._own, self._prefix = api, _api_for(api, CATALOG), prefix
         self.start = _start(api.space.name, prefix)
         self._added = "", 0.0  # the last version, and until when not to add it again
+        self._uncached = "", 0.0  # the same for `note_uncached`
 
     def add(self, record: Record, symbols: Mapping[str, bytes], flags: int) -> Procedure[None]:
         """``flags``: those of the result's entry, with which the record lasts as long."""
@@ -152,6 +168,21 @@ class Catalog:
         with suppress(TierclusterError):
             yield write
 
+    def note_uncached(self, why: str) -> Procedure[None]:
+        """Have the listings show that a call had no key."""
+        now = monotonic()
+        if self._uncached[0] == why and now < self._uncached[1]:
+            return
+        self._uncached = why, now + REWRITE_S
+        function = self._prefix.removesuffix(":")
+        entry = Uncached(self._api.space.name, function, why[:MAX_LABEL_CHARS], time.time())
+        write = StoreOp(
+            Mode.SET, (_uncached_key(self.start),), (_packed(entry),), RAW_FLAGS, KEPT_S
+        )
+        write.until = now + MAX_WRITE_S
+        with suppress(TierclusterError):
+            yield write
+
     def imports(self, call: str) -> Procedure[Sequence[str]]:
         with suppress(TierclusterError):
             (found,) = (yield from _read([self._imports_key(call)], _imports)).values()
@@ -178,6 +209,7 @@ class Catalog:
             found = yield from with_deadline(self._api.end_of_call(), scan)
         with suppress(TierclusterError):
             yield from scans.delete_prefix(self._own, f"{self.start}r")
+            yield DeleteOp((_uncached_key(self.start),))
         yield from self._mark(found)
 
     def prune(self, version: str) -> Procedure[int]:
@@ -246,11 +278,16 @@ def functions(
     by_function = defaultdict[tuple[bytes, str], list[Record]](list)
     for record in filter(None, entries.values()):
         by_function[record.namespace, record.function].append(record)
+    notes = yield from _read([key for key in keys if key.endswith(b":u")], _uncached, until)
+    uncached = {(one.namespace, one.function): one for one in filter(None, notes.values())}
+    for function in uncached:
+        by_function.setdefault(function, [])
     found = []
     ranked = sorted(by_function.items(), key=lambda one: -sum(r.size_bytes for r in one[1]))
     try:
         for (namespace, name), records in ranked if most is None else ranked[:MAX_CHECKED]:
-            found.append((yield from _listed(_api_for(api, namespace), name, records)))
+            note = uncached.get((namespace, name))
+            found.append((yield from _listed(_api_for(api, namespace), name, records, note)))
     except DeadlineExceeded:
         if most is None:
             raise
@@ -258,11 +295,14 @@ def functions(
     return sorted(found, key=lambda one: (-one.stats.size_bytes, one.stats.name)), is_partial
 
 
-def _listed(api: Api, name: str, records: list[Record]) -> Procedure[Listed]:
+def _listed(api: Api, name: str, records: list[Record], note: Uncached | None) -> Procedure[Listed]:
+    """The ``note`` is shown until a result is stored after it."""
     catalog, stored = Catalog(api, f"{name}:"), (yield from _stored(api, records))
     counts = yield from _read(counters := _counter_keys(catalog.start), _count)
     hits, saved_us = (counts[key] for key in counters)
-    version = max(records, key=lambda one: one.stored_at).version
+    newest = max(records, key=lambda one: one.stored_at, default=None)
+    version = newest.version if newest else ""
+    is_outdated = note and newest and newest.stored_at > note.noted_at
     stats = FunctionStats(
         namespace=decode_text(api.space.name),
         name=name,
@@ -271,6 +311,7 @@ def _listed(api: Api, name: str, records: list[Record]) -> Procedure[Listed]:
         earlier_bytes=sum(one.size_bytes for one in stored if one.version != version),
         hits=hits,
         saved_s=saved_us / 1e6,
+        uncached=note.why if note and not is_outdated else "",
     )
     return Listed(stats, version, stored, catalog)
 
@@ -329,6 +370,10 @@ def _record_key(start: str, key: Key) -> bytes:
     return _SPACE.encode_key(f"{start}r{found[0]}" if found else f"{start}r{{{_hashed(text)}}}")
 
 
+def _uncached_key(start: str) -> bytes:
+    return _SPACE.encode_key(f"{start}u")
+
+
 def _counter_keys(start: str) -> list[bytes]:
     return _SPACE.encode_keys((f"{start}hits", f"{start}saved"))
 
@@ -337,7 +382,7 @@ def _extended(ttl_s: float | None, by_s: float) -> float | None:
     return None if ttl_s is None else min(ttl_s + by_s, MAX_TTL_S)
 
 
-def _packed(entry: Record | Symbols | Imports) -> bytes:
+def _packed(entry: Record | Symbols | Imports | Uncached) -> bytes:
     return codec.dumps(codec.to_plain(entry))
 
 
@@ -361,6 +406,15 @@ def _symbols(encoded_key: bytes, data: bytes | None) -> Symbols | None:
 
 def _imports(encoded_key: bytes, data: bytes | None) -> Imports | None:
     return unpacked(Imports, data)
+
+
+def _uncached(encoded_key: bytes, data: bytes | None) -> Uncached | None:
+    """As with a record, it must name the function that its key does."""
+    note = unpacked(Uncached, data)
+    if note is None or note.namespace.startswith(b"\0"):
+        return None
+    start = _start(note.namespace, f"{note.function}:")
+    return note if _uncached_key(start) == encoded_key else None
 
 
 def _count(encoded_key: bytes, data: bytes | None) -> int:

@@ -29,15 +29,17 @@ from tiercluster.values.classes import module_of
 from tiercluster.values.keys import Key
 
 from . import environment, files
-from .arguments import Argument, ClassOf, Parameters
-from .bytecode import digest_of
+from .arguments import Argument, ClassOf, Parameters, seed_parameters
+from .bytecode import analyze, digest_of
 from .caveats import Caveat, Caveats
-from .fingerprints import Description, HashBy, Labels
+from .changes import Fingerprint, is_changed, note_fills
+from .fingerprints import LEAVES, Description, HashBy, Labels
 from .imports import import_ahead
 from .models import torch_mode
 from .origins import checkout_of, globals_in, innermost, is_users, module_name, portable
 from .outside import Dependency, Outside
 from .reach import INTROSPECTED, Reach, Tracking, UnknownVariable, log_parameters, reach_of
+from .references import DataPath
 from .traces import Surroundings
 from .watching import Watch
 
@@ -47,6 +49,9 @@ MAX_NAMED: Final = 3  # files or variables in one message
 
 _TORCH_MODE = "no_grad or autocast of PyTorch"
 _NONE: Mapping[str, bytes] = MappingProxyType({})
+_CHANGES = "has changed its argument {}, which a hit would not do, so its result is not stored"
+_UNSEEDED = "seeds a random generator with {}, which is None, so all hits return the same draw"
+_RETURN_IT = "Let it change a copy and return that; instead of a random generator, pass a seed"
 _INNER_ARGUMENTS = Caveat(
     "calls a cached function whose depends_on= takes arguments, and will not notice what that does",
     remedy="Give it a depends_on= of its own",
@@ -66,6 +71,23 @@ class ImportedLate(SerializationError):
         self.changed = frozenset(changed)
 
 
+class NoKey(SerializationError):
+    """No key can be derived for a call. ``brief`` holds nothing of the arguments' values."""
+
+    def __init__(self, function: str, brief: str, detail: str = "") -> None:
+        super().__init__(f"{function} cannot be cached: {brief}{detail}")
+        self.brief = brief
+        self.why = brief + detail
+
+
+class ChangedArgument(SerializationError):
+    """The function has changed an argument. A `Caveat` has said so already."""
+
+
+# Arguments that one `Description` has gone through, in that order, with what it has found.
+_Hashed = Sequence[tuple[Argument, Fingerprint]]
+
+
 class Call:
     """One call of a cached function, and what its key is made of. With a custom key, only the first
     three attributes are set.
@@ -74,6 +96,7 @@ class Call:
         key: Empty until `DefaultKeys.complete` has read the files and URLs, if there are any.
         reaches: That of the function, then those of the code in the arguments.
         inputs: The fingerprints of the arguments and of what is outside the program, by label.
+        hashed: The arguments that can change. In a batch, each item has a list of its own.
         paths: Those in the arguments.
         has_tensors: The arguments do, as in `Description`.
         files: The hash of each file in the key, by path.
@@ -83,6 +106,7 @@ class Call:
     group = version = ""
     has_tensors = False
     arguments: Sequence[Argument] = ()
+    hashed: Sequence[_Hashed] = ()
     reaches: Sequence[Reach] = ()
     paths: Sequence[str] = ()
     absent: Sequence[str] = ()
@@ -97,6 +121,7 @@ class Call:
         whole, calls = copy(self), [self, *items]
         whole.arguments = [*self.arguments, *(one for call in items for one in call.arguments[:1])]
         whole.reaches = list(dict.fromkeys(one for call in calls for one in call.reaches))
+        whole.hashed = [one for call in calls for one in call.hashed]
         whole.paths = [path for call in calls for path in call.paths]
         whole.absent = [path for call in calls for path in call.absent]
         whole.files = {path: one for call in reversed(calls) for path, one in call.files.items()}
@@ -161,6 +186,7 @@ class DefaultKeys:
         self._parameters = Parameters(function, tracking.ignored)
         self._checkout, inner = checkout_of(function), innermost(function)
         self._logs = log_parameters(inner)
+        self._seeds = seed_parameters(inner) - tracking.untracked
         self.surroundings = Surroundings(self._checkout, tracking.untracked, self._settings)
         self._caveats = caveats
         self._current: tuple[Reach, str] | None = None
@@ -232,7 +258,7 @@ class DefaultKeys:
         checked."""
         inputs, found, labels = dict(call.inputs), dict[str, bytes](), Labels()
         # A directory in a global is mostly a project's root, or the place of its output.
-        paths = {path: False for reach in call.reaches for path in reach.paths}
+        paths = {path: type(path) is DataPath for reach in call.reaches for path in reach.paths}
         paths |= dict.fromkeys(call.paths, True)
         for outside in _outsides(call):
             for path in outside.paths():
@@ -299,7 +325,7 @@ class DefaultKeys:
     def item_group(self, shared: str, name: str, item: Any) -> str:
         """The `group` of one item of the argument ``name``. ``shared``: that without any items."""
         call = Call((), {})
-        self._add_item(call, shared, name, item)
+        self._add_item(call, shared, name, item, is_for_key=False)
         return call.group
 
     def complete_items(
@@ -328,14 +354,20 @@ class DefaultKeys:
             call.inputs = {**shared.inputs, **call.inputs}
 
     def _add_item(
-        self, call: Call, shared: str, name: str, item: Any
+        self, call: Call, shared: str, name: str, item: Any, *, is_for_key: bool = True
     ) -> tuple[dict[str, bytes], Mapping[str, Any]]:
         """Like `_add_arguments`."""
-        description = Description(Labels(), self._tracking.hash_by, self._checkout)
-        digest = self._digest(argument := Argument(name, name, item), description, None)
-        inputs = {f"argument {name}": digest}
-        call.group = f"{self._prefix}{{{digest_of([shared, digest]).hex()}}}"
-        call.arguments, call.inputs, call.paths = [argument], inputs, description.paths
+        description = self._description()
+        argument = Argument(name, name, item)
+        found = self._fingerprint(argument, description, None)
+        if found.refusal and is_for_key:
+            raise self._refusal(argument, found.refusal)
+        inputs = {f"argument {name}": found.digest}
+        call.group = f"{self._prefix}{{{digest_of([shared, found.settled]).hex()}}}"
+        call.arguments = [argument]
+        call.hashed = () if type(item) in LEAVES else [[(argument, found)]]
+        call.inputs = inputs
+        call.paths = description.paths
         call.has_tensors = description.has_tensors
         return inputs, description.definitions
 
@@ -344,26 +376,44 @@ class DefaultKeys:
     def _add_arguments(
         self, call: Call, reach: Reach | None
     ) -> tuple[dict[str, bytes], Mapping[str, Any]]:
-        """Returns the call's ``inputs``, and the definitions in its arguments."""
-        description = Description(Labels(), self._tracking.hash_by, self._checkout)
+        """Returns the call's ``inputs``, and the definitions in its arguments. ``reach``: None if
+        only the group is wanted. That leaves out the arguments' caches, so that an invalidation
+        finds an object's results however it has been used."""
+        description = self._description()
         call.arguments = self._parameters.arguments(call.args, call.kwargs)
-        inputs, given = dict[str, bytes](), []
+        inputs: dict[str, bytes] = {}
+        given = []
+        hashed = []
         for one in call.arguments:
-            digest = inputs[f"argument {one.name}"] = self._digest(one, description, reach)
+            found = self._fingerprint(one, description, reach)
+            if found.refusal and reach is not None:
+                raise self._refusal(one, found.refusal)
+            if one.value is None and one.name in self._seeds and reach is not None:
+                self._caveats.add(Caveat(_UNSEEDED, repr(one.name), "Pass a number", one.name))
+            inputs[f"argument {one.name}"] = found.digest
+            if type(one.value) not in LEAVES:
+                hashed.append((one, found))
             # Without its defaults, a call stays in its group when one is edited or added.
-            if one.default is Parameter.empty or not self._is_default(one, digest):
-                given.append((one.slot, digest))
+            if one.default is Parameter.empty or not self._is_default(one, found):
+                given.append((one.slot, found.settled))
+        call.hashed = [hashed]
         call.group = f"{self._prefix}{{{digest_of(given).hex()}}}"
         call.inputs, call.paths = inputs, description.paths
         call.has_tensors = description.has_tensors
         return inputs, description.definitions
 
-    def _digest(self, argument: Argument, description: Description, reach: Reach | None) -> bytes:
+    def _description(self) -> Description:
+        return Description(Labels(), self._tracking.hash_by, self._checkout)
+
+    def _fingerprint(
+        self, argument: Argument, description: Description, reach: Reach | None
+    ) -> Fingerprint:
         value, known = argument.value, len(description.paths)
         if type(value) is ClassOf:
-            return digest_of(description.any_class(value.kind))
+            digest = digest_of(description.any_class(value.kind))
+            return Fingerprint(digest, digest)
         try:
-            return description.argument_digest(value)
+            return description.argument(value)
         except TypeError as error:
             if value is not argument.default:
                 raise self._refusal(argument, error) from error
@@ -372,29 +422,30 @@ class DefaultKeys:
                 if "<" in self._name:  # this may be all that tells a factory's functions apart
                     raise self._refusal(argument, error) from error
                 self._caveats.add(reach.unseen_defaults[argument.name])
-            return b""
+            return Fingerprint(b"", b"")
         finally:
             if argument.name in self._logs:
                 del description.paths[known:]
 
-    def _is_default(self, argument: Argument, digest: bytes) -> bool:
+    def _is_default(self, argument: Argument, found: Fingerprint) -> bool:
         value, default = argument.value, argument.default
         if value is default or type(value) is not type(default):
             return value is default
         with suppress(TypeError):
-            description = Description(Labels(), self._tracking.hash_by, self._checkout)
-            return description.argument_digest(default) == digest
+            return self._description().argument(default).settled == found.settled
         return False
 
-    def _refusal(self, argument: Argument, why: object) -> SerializationError:
+    def _refusal(self, argument: Argument, why: object) -> NoKey:
         kind = type(argument.value)
         is_container = module_of(kind) == "builtins"
-        method = " or a __cache_key__ method" if is_users(kind) else ""
-        return SerializationError(
-            f"{self._name} cannot be cached: its argument {argument.name!r} has no exact key "
-            f"({why}); say what identifies it with hash_by="
-            f"{{{'its class' if is_container else kind.__name__}: a function}}{method}, or, only "
-            f"if the result does not depend on it, pass ignore=[{argument.name!r}] to cached()"
+        reason = str(why).partition("\n")[0]
+        return NoKey(
+            self._name,
+            f"its argument {argument.name!r} has no key",
+            f" ({reason}). Say what identifies it with hash_by="
+            f"{{{'its class' if is_container else kind.__name__}: a function}} or a __cache_key__ "
+            f"method, or, only if the result does not depend on it, pass ignore=[{argument.name!r}]"
+            " to cached()",
         )
 
     # --- code, and the outside ------------------------------------------------------------------
@@ -406,9 +457,11 @@ class DefaultKeys:
             reach = reach_of(root, tracking, self._checkout, is_argument=is_argument, beside=beside)
         except UnknownVariable as error:
             way_out = f", or, only if the result does not depend on it, untracked=[{error.name!r}]"
-            raise SerializationError(
-                f"{self._name} cannot be cached: there is no exact key for {error}; give cached() "
-                f"hash_by= to say what identifies it{way_out if error.name else ''}"
+            raise NoKey(
+                self._name,
+                f"its variable {error.name!r} has no key" if error.name else "it has no key",
+                f" ({error}). Give cached() hash_by= to say what identifies it"
+                + (way_out if error.name else ""),
             ) from error
         self._caveats.add(*reach.warnings)
         return reach
@@ -457,8 +510,7 @@ class DefaultKeys:
                 try:
                     found[labels.of(object(), label)] = description.digest(value)
                 except TypeError as error:
-                    text = f"{self._name} cannot be cached: the {label} has no exact key ({error})"
-                    raise SerializationError(text) from error
+                    raise NoKey(self._name, f"the {label} has no key", f" ({error})") from error
                 call.paths = [*call.paths, *description.paths]
         return found
 
@@ -493,10 +545,33 @@ class DefaultKeys:
 
     # --- after the function has run -------------------------------------------------------------
 
+    def check_arguments(self, call: Call) -> None:
+        """`ChangedArgument` if one is no longer as the key describes it. A hit would not change it,
+        and the program would go on with other data. This hashes the arguments a second time."""
+        pairs = [pair for hashed in call.hashed for pair in self._hashed_again(hashed)]
+        code = getattr(innermost(self.function), "__code__", None)
+        assigned = analyze(code).assigned if code and pairs else ()
+        changed = {name: None for name, old, new in pairs if is_changed(old, new, assigned)}
+        if changed:
+            self._caveats.add(*(Caveat(_CHANGES, repr(name), _RETURN_IT) for name in changed))
+            raise ChangedArgument(f"it has changed its argument {listed([*map(repr, changed)])}")
+        for _, before, after in pairs:
+            note_fills(before, after)
+
+    def _hashed_again(self, hashed: _Hashed) -> Iterator[tuple[str, Fingerprint, Fingerprint]]:
+        """Each name, with the old and the new fingerprint. A default is a variable of the reach."""
+        description = self._description()
+        for argument, before in hashed:
+            try:
+                after = self._fingerprint(argument, description, None)
+            except NoKey:
+                after = Fingerprint(b"", b"")
+            if argument.value is not argument.default:
+                yield argument.name, before, after
+
     def after(self, call: Call) -> Call:
-        """The call with the outside as it is now, to be completed like a new one. Its arguments
-        count as they were: the function may have changed them. SerializationError if something
-        else has changed the code or the variables."""
+        """The call with the outside as it is now, to be completed like a new one.
+        SerializationError if something else has changed the code or the variables."""
         try:
             changed = [label for reach in call.reaches for label in reach.adopt_changes()]
         except UnknownVariable as error:

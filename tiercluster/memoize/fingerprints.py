@@ -5,29 +5,33 @@ get the result of another. A value has the same fingerprint in every process; ot
 would miss each other's results and invalidations. A value for which this cannot be guaranteed is
 refused with TypeError.
 
-A fingerprint covers types, the order of a dict, time zones and every attribute. It ignores object
-identity (``is``, ``id``) and the order of a set, which Python does not keep stable. Arrays and
-tables are described by the components that they are serialized as, not by their layout in memory.
+A fingerprint covers types, the order of a dict, time zones and every attribute. It ignores the
+order of a set, which Python does not keep stable, and whether two equal values are one object,
+unless they are compared by identity. The exact rules come first: for built-in types, for code, and
+for arrays and tables, which are described by the components that they are serialized as. Any other
+object consists of what `states` says.
 
 Code and files appear only by name here. A `Description` collects them, so that `reach` and `files`
-can add their contents. See docs/decisions/0030-cached-functions.md.
+can add their contents. See docs/decisions/0081-a-general-rule-for-keys.md.
 """
 
 from __future__ import annotations
 
+import gc
 import io
 import logging
 import re
 import sys
-from array import array
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum, Flag
-from functools import WRAPPER_ASSIGNMENTS, cache, partial
+from enum import Enum, Flag, auto
+from functools import cache, lru_cache, partial
+from itertools import islice, repeat
+from operator import is_
 from pathlib import Path, PurePath, PureWindowsPath
 from types import (
     BuiltinFunctionType,
@@ -35,55 +39,62 @@ from types import (
     CodeType,
     EllipsisType,
     FunctionType,
-    MappingProxyType,
+    GetSetDescriptorType,
     MethodDescriptorType,
     MethodType,
     ModuleType,
     NoneType,
-    SimpleNamespace,
     WrapperDescriptorType,
 )
-from typing import Any, Final, get_args, get_origin
-from zoneinfo import ZoneInfo
+from typing import Any, Final, NamedTuple, get_args, get_origin
 
 from tiercluster.values.classes import (
     ALIAS,
+    MAX_CLASSES,
     attributes,
-    calendar_of,
     class_named,
     module_of,
     native_base,
     note_copy,
 )
 from tiercluster.values.sections import Section
-from tiercluster.values.shapes import (
-    exact_text,
-    has_true_key,
-    library_name,
-    library_shape,
-    registered_shape,
-)
+from tiercluster.values.shapes import library_name, library_shape, registered_shape
 
 from .bytecode import analyze, digest_of
+from .changes import Entry, Fingerprint, Position, is_fill
 from .models import is_model, is_module, model_state
 from .origins import class_identity, globals_in, is_users, module_name, portable
+from .references import DataPath, path_in, texts_in, variables_in
+from .roles import Role, is_written, roles
+from .states import (
+    State,
+    is_compared_by_identity,
+    is_proxy,
+    is_standard,
+    package_of,
+    state_of,
+    without_notes,
+)
 
 HashBy = Mapping[type, Callable[[Any], Any]]
 
-MAX_DEPTH: Final = 100
+MAX_DEPTH: Final = 50  # of the recursion; what lies deeper waits in a queue
+MAX_OBJECTS: Final = 200_000  # in that queue, for one value; they take a few seconds
+MAX_PATHS: Final = 10_000  # that the libraries' objects in one value may name
+MAX_INLINE: Final = 16  # primitive items of a container that is described anew at each occurrence
+OUTLINE_DEPTH: Final = 3  # to which the members of a set are compared, to put them in order
 LEAVES: Final = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
 # These get a shortcut, as tables hold millions. Their constructor's arguments are all their state.
 SCALARS: Final = frozenset((date, datetime, time, timedelta, Decimal))
 MEMO: Final[type] = type(cache(len))  # also what `functools.lru_cache` returns
 _BUILT_IN = LEAVES | {tuple, list, dict, set, frozenset}
+_MEMOS = (dict, OrderedDict, defaultdict)
 _DESCRIPTORS = (MethodDescriptorType, WrapperDescriptorType, ClassMethodDescriptorType)
 _WRAPPED = ("__wrapped__", "py_func", "pyfunc")  # where a decorator's object keeps the function
-_PICKLE = re.compile(rb"\x80[\x04\x05]\x95|\xcc\x80[\x04\x05]\xcc\x95")  # its start, in MessagePack
 # Holds the `pattern` or `max_digits` of a `Field`. It is a local class, without `==`.
 _PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata")
-# An address in the vectorizers of scikit-learn, and what a sparse matrix has noted about itself.
-_NOTES = ("_stop_words_id", "_has_sorted_indices", "_has_canonical_format")
-_FORWARDING = ("__class__", "__getattr__", "__setattr__")
+_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_LOCK = re.compile(r"_thread\.(lock|RLock)|threading\.(_RLock|Semaphore|BoundedSemaphore)")
 _OF_WRAPT = ("_FunctionWrapperBase", "CallableObjectProxy", "PartialCallableObjectProxy")
 _TYPING = ("typing", "typing_extensions")
 # What defines each form of typing apart from its name, which many in one module may share.
@@ -144,6 +155,69 @@ class MergingLabels(Labels):
         return self._names.get(label, label)
 
 
+class Holder(Enum):
+    """Whose state a part of a value is."""
+
+    USER = auto()
+    LIBRARY = auto()  # its strings may refer to files and to the environment
+    WRAPPER = auto()  # of a library's decorator: what has no fingerprint there is its machinery
+
+
+class _Context(NamedTuple):
+    """Where a part lies. ``owner``: the outermost of the library's objects that hold it, among
+    those that are compared by identity. If the part is a socket or a lock, that is a client."""
+
+    holder: Holder = Holder.USER
+    owner: Any = None
+
+
+class _Cached(NamedTuple):
+    """What a cache holds. ``place``: its object's number, the attribute, and the key in a memo."""
+
+    place: tuple[int, str, Any]
+    role: Role
+    value: Any
+    context: _Context
+
+
+class _TooLarge(TypeError):
+    """No part of the value is to blame, so none can be left out."""
+
+
+_OUTSIDE = _Context()
+
+
+class _Graph:
+    """The objects in one value. Each is described once, however they refer to each other.
+
+    Mostly an object stands for itself by the hash of its state. But one that is compared by
+    identity, contains itself or lies too deep gets a number, and is described later. The numbers
+    follow the order of the walk, so they are the same in every process."""
+
+    def __init__(self) -> None:
+        self.known: dict[int, tuple[Any, Any]] = {}  # with the object, so that its id stays its own
+        self.open: set[int] = set()
+        self.numbered: list[Any] = []
+        self.waiting: deque[tuple[Any, _Context]] = deque()
+        self.current: Any = None  # the one that was taken from ``waiting``
+        self.classes: dict[int, tuple[list[Any], type]] = {}
+        self.objects = 0
+        self.cached: list[_Cached] = []
+        self.with_caches: dict[int, int] = {}  # by id, how many ``objects`` came before
+        self.repeats: list[tuple[int, int]] = []  # where those occur again
+        self.positions: list[Position] = []
+        self.variables: list[tuple[str, str | None]] = []  # of the environment
+
+    def number(self, value: Any, context: _Context) -> list[Any]:
+        if len(self.numbered) >= MAX_OBJECTS:
+            raise _TooLarge(f"it consists of more than {MAX_OBJECTS:,} objects")
+        described = ["number", len(self.numbered)]
+        self.known[id(value)] = described, value
+        self.numbered.append(value)
+        self.waiting.append((value, context))
+        return described
+
+
 class Description:
     """Converts values to nested lists of primitive values, and hashes those. Each list begins with
     the kind of thing that it describes, so different types never look alike.
@@ -158,96 +232,281 @@ class Description:
 
     classes_count = True
     has_tensors = False
-    _outer: Description | None = None
     _leaves = LEAVES
-    _is_in_estimator = False
+    _context = _OUTSIDE
+    _graph: _Graph
+    _enclosing: Sequence[_Graph] = ()  # those of the values in whose caches this one lies
 
     def __init__(self, labels: Labels, hash_by: HashBy, checkout: str = "") -> None:
-        self._labels, self._hash_by, self._checkout = labels, hash_by, checkout
+        self._labels = labels
+        self._hash_by = hash_by
+        self._checkout = checkout
         self.definitions: dict[str, Any] = {}
         self.paths: list[str] = []
+        self._earlier: dict[int, tuple[Any, Any]] = {}  # the numbered objects of earlier values
+        self._clients: dict[int, tuple[Exception, Any]] = {}  # owners of what has no fingerprint
 
     def digest(self, value: Any) -> bytes:
-        """The fingerprint of a value. TypeError says which part of it has none."""
+        """The hash of a value. TypeError says which part of it has no fingerprint."""
+        found = self.fingerprint(value)
+        if found.refusal:
+            raise TypeError(found.refusal)
+        return found.digest
+
+    def argument(self, value: Any) -> Fingerprint:
+        """Like `fingerprint`, but ``hash_by`` also applies to a built-in type. It must not do so
+        further down, where such types make up the state of all other objects."""
+        if type(value) in self._hash_by and type(value) in _BUILT_IN:
+            identity = self._hash_by[type(value)](value)
+            digest = digest_of(["identified", type(value).__name__, self.digest(identity)])
+            return Fingerprint(digest, digest)
+        return self.fingerprint(value)
+
+    def fingerprint(self, value: Any) -> Fingerprint:
+        """TypeError if a part other than a cache has none."""
+        if type(value) in self._leaves:
+            digest = digest_of(value)
+            return Fingerprint(digest, digest)
         try:
-            return digest_of(self.of(value, MAX_DEPTH))
+            settled = self._settled(value)
+            found = self._with_caches(settled)
         except TypeError:
             raise
         except Exception as error:  # raised by the value's own methods
             raise TypeError(f"{type(error).__name__}: {error}") from error
+        for one in self._graph.numbered:
+            self._earlier[id(one)] = ["earlier", len(self._earlier)], one
+        return found
 
-    def argument_digest(self, value: Any) -> bytes:
-        """Like `digest`, but ``hash_by`` also applies to a built-in type. It must not do so further
-        down, where such types make up the state of all other objects."""
-        if type(value) in self._hash_by and type(value) in _BUILT_IN:
-            identity = self._hash_by[type(value)](value)
-            return digest_of(["identified", type(value).__name__, self.digest(identity)])
-        return self.digest(value)
+    # --- the walk -------------------------------------------------------------------------------
+
+    def _settled(self, value: Any) -> bytes:
+        """The hash of all but the caches. A client counts by its class alone, since the rest of it
+        changes with use. That an object is one turns out only within it, so walk once more."""
+        definitions = dict(self.definitions)
+        paths = len(self.paths)
+        clients = len(self._clients)
+        digest = self._walk(value)
+        if len(self._clients) == clients:
+            return digest
+        self.definitions = definitions
+        del self.paths[paths:]
+        return self._walk(value)
+
+    def _walk(self, value: Any) -> bytes:
+        self._graph = graph = _Graph()
+        outer = self._context
+        described = [self.of(value, MAX_DEPTH)]
+        try:
+            while graph.waiting:
+                graph.current, self._context = graph.waiting.popleft()
+                if id(self._context.owner) not in self._clients:
+                    described.append(digest_of(self._tolerantly(graph.current, MAX_DEPTH)))
+        finally:
+            self._context = outer
+        return digest_of(described)
 
     def of(self, value: Any, levels: int) -> Any:
         """Describe a value, descending at most ``levels`` deep. TypeError if it is refused."""
         kind: type = type(value)
         if kind in LEAVES:
             return value
-        if not levels:
-            raise TypeError(f"it is nested more than {MAX_DEPTH} levels deep, or contains itself")
-        levels -= 1
+        if kind in SCALARS or (kind in (tuple, list, dict) and _is_small(value)):
+            return self._tolerantly(value, levels)
+        graph = self._graph
+        address = id(value)
+        if known := self._known(address):
+            return known
+        if address in graph.open or levels <= 0:
+            return graph.number(value, self._context)
+        objects = graph.objects
+        cached = len(graph.cached)
+        graph.open.add(address)
+        try:
+            described = self._tolerantly(value, levels)
+        finally:
+            graph.open.discard(address)
+        if len(graph.cached) > cached:
+            graph.with_caches[address] = objects
+        if address not in graph.known:  # otherwise it has got a number meanwhile
+            graph.known[address] = ["value", digest_of(described)], value
+        return graph.known[address][0]
+
+    def _known(self, address: int) -> Any:
+        """What stands for an object that was met before; None for a new one."""
+        graph = self._graph
+        if address in graph.with_caches:  # its hash is also that of a copy with other caches
+            graph.repeats.append((graph.objects, graph.with_caches[address]))
+        if found := graph.known.get(address) or self._earlier.get(address):
+            return found[0]
+        for depth, outer in enumerate(self._enclosing):
+            if found := outer.known.get(address):
+                return ["enclosing", depth, found[0]]
+        return None
+
+    def _tolerantly(self, value: Any, levels: int) -> Any:
+        try:
+            return self._described(value, levels - 1)
+        except Exception as error:  # also from the value's own methods
+            if type(error) is _TooLarge or not self._leaves_out(error):
+                raise
+            if (owner := self._context.owner) is not None:
+                self._clients.setdefault(id(owner), (error, owner))
+            return ["unseen", self.any_class(type(value))]
+
+    def _leaves_out(self, error: Exception) -> bool:
+        """Whether to go on without a part that has no fingerprint."""
+        return self._context.holder is Holder.WRAPPER
+
+    def _note_volatile(self) -> None:
+        """Called for a part that can change although it holds the same objects."""
+
+    def _described(self, value: Any, levels: int) -> Any:
+        kind: type = type(value)
         if kind is tuple or kind is list:
             return [kind.__name__, *self._each(value, levels)]
         if kind is dict:
+            if self._context.holder is not Holder.USER and "__builtins__" in value:
+                raise TypeError("it holds all globals of a module")
             return ["dict", self._each(value, levels), self._each(value.values(), levels)]
         if kind is set or kind is frozenset:
-            return [kind.__name__, *sorted(map(digest_of, self._each(value, levels)))]
+            return [kind.__name__, *sorted(map(digest_of, self._each(_in_order(value), levels)))]
         if self._hash_by and (listed := self._listed_class(value)):
             others = {one: how for one, how in self._hash_by.items() if one is not listed}
-            return self._identified(value, self._hash_by[listed](value), others, levels)
+            return self._identified(value, self._hash_by[listed](value), others)
         if kind in SCALARS:
             return [kind.__name__, *self._each(value.__reduce_ex__(4)[1], levels)]
         if name := library_name(kind):
             return self._table(name, value, levels)
         if hasattr(kind, "__cache_key__"):
-            return self._identified(value, value.__cache_key__(), self._hash_by, levels)
+            return self._identified(value, value.__cache_key__(), self._hash_by)
         if shape := registered_shape(kind):
-            return self._identified(value, shape.components(value), {}, levels)
+            return self._identified(value, shape.components(value), {})
         return self._code(value, levels) or self._object(value, levels)
 
     def _each(self, items: Collection[Any], levels: int) -> list[Any]:
         """Describe each item, with a fast path for collections of primitive values."""
+        if self._context.holder is Holder.LIBRARY:
+            self._note_references(texts_in(items))
+        elif self._context.holder is Holder.WRAPPER:  # which often draws itself a random name
+            items = [_UUID.sub("", one) if type(one) is str else one for one in items]
         if self._leaves.issuperset(map(type, items)):
             return list(items)
         return [self.of(item, levels) for item in items]
 
-    def _exact(self, hash_by: HashBy) -> Description:
-        """A plain description that adds what it finds to this one."""
-        other = Description(self._labels, hash_by, self._checkout)
-        other.definitions, other.paths = self.definitions, self.paths
-        other._is_in_estimator = self._is_in_estimator
-        other.classes_count, other._outer = self.classes_count, self._outer or self
-        return other
+    def _note_references(self, texts: Sequence[str]) -> None:
+        for text in texts:
+            if "$" in text and (variables := variables_in(text)):
+                self._graph.variables += [one for one in variables if one[1] is not None]
+                self._note_volatile()
+            elif path := path_in(text):
+                self.paths.append(path)
+        if texts and len(self.paths) > MAX_PATHS:
+            raise _TooLarge(f"it names more than {MAX_PATHS:,} files")
 
-    def _note_tensors(self) -> None:
-        (self._outer or self).has_tensors = True
+    def _inner(self, hash_by: HashBy) -> Description:
+        """A plain description for a part, with numbers of its own."""
+        inner = Description(self._labels, hash_by, self._checkout)
+        inner.classes_count = self.classes_count
+        return inner
+
+    def _adopt(self, inner: Description) -> None:
+        self.definitions.update(inner.definitions)
+        self.paths += inner.paths
+        self.has_tensors |= inner.has_tensors
+
+    def _exactly(self, value: Any, hash_by: HashBy) -> bytes:
+        inner = self._inner(hash_by)
+        digest = inner.digest(value)
+        self._adopt(inner)
+        return digest
+
+    # --- caches ---------------------------------------------------------------------------------
+
+    def _without_caches(self, value: Any, held: dict[str, Any]) -> dict[str, Any]:
+        """The attributes that are the object's state. Its caches are put aside."""
+        kind: type = type(value)
+        self._graph.objects += 1
+        if not (special := roles(kind, tuple(held))):
+            return held
+        state = {}
+        for name, one in held.items():
+            role = _role_with(kind, special.get(name, Role.STATE), one)
+            if role is Role.STATE or (role is not Role.SCRATCH and self._keeps_caches_inline()):
+                state[name] = one
+            elif role is not Role.SCRATCH:
+                self._put_aside(name, role, one)
+        return state
+
+    def _keeps_caches_inline(self) -> bool:
+        return self._context.holder is Holder.WRAPPER
+
+    def _put_aside(self, name: str, role: Role, value: Any) -> None:
+        graph = self._graph
+        if role is Role.MEMO and type(value) in _MEMOS:
+            items = [((key,), one) for key, one in list(value.items())]
+        else:
+            items = [((), value)] if value is not None or role is Role.PROPERTY else []
+        for key, one in items:
+            graph.cached.append(_Cached((graph.objects, name, key), role, one, self._context))
+
+    def _with_caches(self, settled: bytes) -> Fingerprint:
+        """Add what the caches hold, unless a cached function has filled that in."""
+        graph = self._graph
+        entries: dict[bytes, Entry] = {}
+        counted: list[Any] = []
+        refusal = ""
+        for cached in graph.cached:
+            inner = self._inner(self._hash_by)
+            key, found = inner._in_cache(cached, [graph, *self._enclosing])
+            place = digest_of([settled, *cached.place[:2], key])
+            entries[place] = Entry(cached.place[1], cached.role, found.settled)
+            entries.update(found.entries)
+            if not is_fill(place, entries[place]):
+                counted.append([place, found.digest])
+                refusal = refusal or found.refusal
+                self._adopt(inner)
+        offsets = [one.offset for one in graph.positions]
+        extras = [counted and [counted, graph.repeats], graph.variables, offsets]
+        digest = digest_of([settled, extras]) if any(extras) else settled
+        return Fingerprint(digest, settled, entries, graph.positions, refusal)
+
+    def _in_cache(self, cached: _Cached, enclosing: Sequence[_Graph]) -> tuple[bytes, Fingerprint]:
+        """The fingerprints of the key and of the value. Each entry is described on its own, so that
+        it looks the same whichever others there are."""
+        self._enclosing = enclosing
+        self._context = cached.context
+        key = b""
+        try:
+            key = self.digest(cached.place[2])
+            return key, self.fingerprint(cached.value)
+        except TypeError as error:
+            return key, Fingerprint(b"", b"", refusal=str(error))
+
+    # --- the exact rules ------------------------------------------------------------------------
 
     def _listed_class(self, value: Any) -> type | None:
         """The most specific class in ``hash_by`` that the value is an instance of."""
         listed = [one for one in self._hash_by if isinstance(value, one)]
         return max(listed, key=lambda one: len(one.__mro__), default=None)
 
-    def _identified(self, value: Any, identity: Any, hash_by: HashBy, levels: int) -> list[Any]:
+    def _identified(self, value: Any, identity: Any, hash_by: HashBy) -> list[Any]:
         """Describe an object by what its class, or ``hash_by``, says identifies it."""
-        kind = self.any_class(value.__class__)
-        return ["identified", kind, self._exact(hash_by).of(identity, levels)]
+        self._note_volatile()
+        return ["identified", self.any_class(value.__class__), self._exactly(identity, hash_by)]
 
-    def _table(self, name: str, value: Any, levels: int) -> list[Any]:
-        """Describe a value that has a shape in `values.arrays`."""
-        if name == "pandas.DataFrame" and "name" in vars(value):  # a group in ``groupby().apply``
-            bare = object.__new__(type(value))
-            vars(bare).update(vars(value))
-            return ["group", *self._exact({})._each((vars(bare).pop("name"), bare), levels)]
+    def _table(self, name: str, value: Any, levels: int) -> Any:
+        """Describe a value that has a shape in `values.arrays`, if that shape can hold it all."""
         if name.startswith("torch.") and hasattr(value, "requires_grad"):
-            self._note_tensors()
+            self.has_tensors = True
         shape = library_shape(type(value))
-        return [name, *self._exact({})._each((shape.key or shape.components)(value), levels)]
+        try:
+            components = list((shape.key or shape.components)(value))
+        except TypeError:  # such as a frame with an attribute
+            if name.startswith("torch."):  # its pickle lacks the same, such as the graph
+                raise
+            return self._object(value, levels)
+        return [name, self._exactly(components, {})]
 
     def _code(self, value: Any, levels: int) -> list[Any] | None:
         """Describe a function, class or module; None for anything else."""
@@ -269,6 +528,8 @@ class Description:
         if imported := _imported_name(value):
             return ["imported", imported]
         if kind is FunctionType:
+            if self._context.owner is not None and _is_callback(value):
+                raise TypeError(f"it holds the callback {value.__qualname__}")
             return ["function", self._defined(value, _function_name(value))]
         if kind not in (MethodType, partial) and (wrapped := _wrapped_by_library(value)):
             return self._wrapper(value, wrapped, levels)
@@ -276,13 +537,19 @@ class Description:
 
     def _wrapper(self, value: Any, wrapped: Any, levels: int) -> list[Any]:
         """Describe what a library's decorator has made of a function, by that function and the
-        options. Its private attributes are caches and compiled code."""
-        if type(value) is MEMO:
+        options. A private attribute that its class changes later is a cache, or compiled code."""
+        kind: type = type(value)
+        if kind is MEMO:
             self._defined(value, f"the memo of {getattr(value, '__name__', 'a function')}")
-        held = own_attribute(value, "__dict__", {}).items()
-        options = {name: one for name, one in held if name[0] != "_" and _is_option(one)}
-        around = own_attribute(value, "_self_wrapper")  # a decorator that was written with wrapt
-        return ["wrapper", type(value).__name__, *self._each((wrapped, around, options), levels)]
+        inside = self._each((wrapped, own_attribute(value, "_self_wrapper")), levels)  # of wrapt
+        state = _wrapper_state(value)
+        held = {
+            name: one
+            for name, one in state.held.items()
+            if not (name.startswith("_") and is_written(kind, name))
+        }
+        options = self._within(_Context(Holder.WRAPPER), value, state._replace(held=held), levels)
+        return ["wrapper", kind.__name__, inside, options]
 
     def _defined(self, definition: Any, name: str) -> str:
         label = self._labels.of(definition, name)
@@ -290,12 +557,23 @@ class Description:
         return self._labels.hashed(label)
 
     def _class(self, kind: type) -> list[Any]:
-        return [*class_identity(kind, self.classes_count), *self.any_class(kind)]
+        classes = self._graph.classes
+        if id(kind) not in classes:
+            classes[id(kind)] = [*self._identity(kind), *self.any_class(kind)], kind
+        return classes[id(kind)][0]
+
+    def _identity(self, kind: type) -> Sequence[str | None]:
+        try:
+            return class_identity(kind, self.classes_count)
+        except TypeError:  # it has no name to be found by, so only its code can tell it from others
+            if self.classes_count and is_users(kind):
+                return []
+            raise
 
     def any_class(self, kind: type) -> list[Any]:
         """Describe a class, even one that cannot be looked up by its name."""
         if is_module(kind):
-            self._note_tensors()
+            self.has_tensors = True
         # Not ``__qualname__``, which the copy in a worker has lost.
         name = f"class {module_of(kind)}.{kind.__name__}"
         if is_users(kind):
@@ -319,23 +597,19 @@ class Description:
         if isinstance(value, Section):
             return ["section", self.of(value.content(), levels)]
         if kind.__name__ == "memmap" and kind is class_named("numpy:memmap"):
-            return self.of(value.view(kind.__base__), levels)  # what joblib makes of a large array
+            return self._described(value.view(kind.__base__), levels)  # as joblib passes arrays
         if module_of(kind) == "pandas.core.frame" and issubclass(kind, tuple):  # of ``itertuples``
             return ["row", kind.__name__, self.of(value._asdict(), levels)]
         if isinstance(value, PurePath):
             return self._path(value, levels)
-        was_in_estimator = self._is_in_estimator
-        self._is_in_estimator = was_in_estimator or _is_estimator(kind) or is_model(kind)
-        try:
-            state = _state(value, self._counts_by_state(kind))
-            return ["object", self._class(kind), *self._each(state, levels)]
-        finally:
-            self._is_in_estimator = was_in_estimator
+        if (parts := _known_parts(value)) is not None:
+            return ["object", self._class(kind), *self._each(parts, levels)]
+        return self._any_object(value, levels)
 
     def _path(self, path: PurePath, levels: int) -> list[Any]:
         name = str(path)
         if isinstance(path, Path):
-            self.paths.append(name)
+            self.paths.append(DataPath(name) if self._context.holder is Holder.LIBRARY else name)
             name = portable(name, self._checkout)
         # pathlib's own slots are caches.
         added = {name: one for name, one in attributes(path).items() if not hasattr(Path, name)}
@@ -344,9 +618,114 @@ class Description:
             added["parts"] = segments  # Python 3.11 prints some different paths alike
         return ["path", self._class(type(path)), name, self.of(added, levels)]
 
-    def _counts_by_state(self, kind: type) -> bool:
-        """Whether to accept an object of this class even if it is compared by identity."""
-        return self._is_in_estimator
+    # --- the general rule -----------------------------------------------------------------------
+
+    def _any_object(self, value: Any, levels: int) -> Any:
+        kind: type = type(value)
+        if id(value) in self._clients:
+            raise self._clients[id(value)][0]
+        if self._context.owner is None and _is_lock(kind):
+            return ["inert"]
+        if self._context.holder is not Holder.USER and (name := singleton_name(value)):
+            return ["imported", name]
+        if is_compared_by_identity(kind) and value is not self._graph.current:
+            return self._graph.number(value, self._context)
+        state = self._state(value)
+        described = self._within(self._context_in(value), value, state, levels)
+        alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
+        hint = alias and self.of(type_structure(alias), levels)
+        # A pickle says how the object is made. Its class may have no name, like a zone of pytz.
+        is_named = state.is_direct or is_users(kind)
+        return ["object", self._class(kind) if is_named else self.any_class(kind), described, hint]
+
+    def _state(self, value: Any) -> State:
+        if issubclass(type(value), io.BytesIO | io.StringIO):
+            return self._stream(value)
+        state = model_state(value) or state_of(value)
+        if state.is_direct and not state.held and _is_sentinel(type(value)):
+            return self._sentinel(value)
+        return state
+
+    def _stream(self, stream: Any) -> State:
+        if isinstance(stream, io.BytesIO):
+            content: Any = io.BytesIO.getvalue(stream)
+            newline = None
+        else:
+            content, newline = io.StringIO.__getstate__(stream)[:2]  # type: ignore[index]
+        offset = stream.tell()
+        self._graph.positions.append(Position(offset, offset >= len(content)))
+        return State(attributes(stream), (content, newline))
+
+    def _sentinel(self, value: Any) -> State:
+        """Only a library's own sentinel has a place that says what it stands for."""
+        if self._context.holder is Holder.USER:
+            raise TypeError(f"{type(value).__qualname__} objects are compared by identity")
+        return State({})
+
+    def _context_in(self, value: Any) -> _Context:
+        kind: type = type(value)
+        holder, owner = self._context
+        if is_users(kind):
+            return _OUTSIDE
+        if holder is Holder.USER and not is_standard(kind):
+            holder = Holder.LIBRARY
+        is_client = is_compared_by_identity(kind) and not (callable(value) or is_model(kind))
+        return _Context(holder, value if owner is None and is_client else owner)
+
+    def _within(self, context: _Context, value: Any, state: State, levels: int) -> list[Any]:
+        outer = self._context
+        self._context = context
+        try:
+            held = state.held
+            if context.holder is Holder.WRAPPER:  # its pickle has the options; the rest is compiled
+                held = {
+                    n: one for n, one in held.items() if n not in state.omitted or _is_plain(one)
+                }
+            held = self._without_caches(value, held)
+            self.paths += state.paths
+            described = self._each(held.values(), levels)
+            return [self._each(held, levels), described, self._each(state.rest, levels)]
+        finally:
+            self._context = outer
+
+
+def _is_small(container: Any) -> bool:
+    if len(container) > MAX_INLINE or not LEAVES.issuperset(map(type, container)):
+        return False
+    return type(container) is not dict or LEAVES.issuperset(map(type, container.values()))
+
+
+def _in_order(members: Collection[Any]) -> Collection[Any]:
+    """The order of a set follows addresses, but objects must get the same numbers everywhere. A tie
+    between two that differ further down can only cause a miss."""
+    if LEAVES.issuperset(map(type, members)):
+        return members
+    return sorted(members, key=lambda one: digest_of(_outline(one, OUTLINE_DEPTH)))
+
+
+def _outline(value: Any, levels: int) -> Any:
+    kind: type = type(value)
+    if kind in LEAVES:
+        return value
+    if not levels or callable(value) or _is_disguised(value):
+        return kind.__name__
+    items = value if kind in (tuple, list) else attributes(value).values()
+    return [kind.__name__, *(_outline(one, levels - 1) for one in islice(items, MAX_INLINE))]
+
+
+def _role_with(kind: type, role: Role, value: Any) -> Role:
+    """The role of an attribute, now that its value is known."""
+    held: type = type(value)
+    if role is Role.NOTE:
+        return role if held in (bool, int, float) else Role.STATE
+    if role is Role.PROPERTY and not is_users(held) and _is_of_package(kind, package_of(held)):
+        return Role.SCRATCH  # a view or an accessor, which nobody assigns
+    is_store = role is Role.MEMO and "Cache" in held.__name__  # it has bookkeeping of its own
+    return Role.NOTE if is_store or (role is Role.LAZY and value is False) else role
+
+
+def _is_of_package(kind: type, package: str) -> bool:
+    return package != "builtins" and any(package_of(base) == package for base in kind.__mro__)
 
 
 # --- functions ----------------------------------------------------------------------------------
@@ -356,6 +735,13 @@ def _function_name(function: FunctionType) -> str:
     code = function.__code__
     name = f"function {module_name(function.__globals__)}.{code.co_qualname}"
     return f"{name} {analyze(code).digest.hex()[:8]}" if code.co_name == "<lambda>" else name
+
+
+def _is_callback(function: FunctionType) -> bool:
+    """Whether a library has made this closure for itself. No pickle can hold one, and it leads to
+    all that is running, such as the application behind a request."""
+    is_wrapper = "__wrapped__" in vars(function)
+    return bool(function.__closure__) and not is_wrapper and not is_users(function)
 
 
 def _imported_name(value: Any) -> str | None:
@@ -384,25 +770,32 @@ def _wrapped_by_library(value: Any) -> Any:
     # Not by `__getattr__`, with which the client of a remote service has any name.
     held = own_attribute(value, "__dict__", ())
     names = [name for name in _WRAPPED if name in held or hasattr(type(value), name)]
-    return next(filter(callable, (getattr(value, name) for name in names)), None)
+    found = next(filter(callable, (getattr(value, name) for name in names)), None)
+    if found is None and type(value).__name__ == "ufunc":  # it shows its function to no one else
+        return next(filter(callable, gc.get_referents(value)), None)
+    return found
 
 
-def _is_option(value: Any) -> bool:
-    if type(value) in (tuple, list, set, frozenset, dict):
-        items = [*value, *value.values()] if type(value) is dict else value
-        return bool(value) and all(map(_is_option, items))
-    is_code = type(value) is type or (type(value) is FunctionType and is_users(value))
-    return is_code or type(value) in LEAVES or module_of(type(value)) == "numpy.dtypes"
+def _wrapper_state(wrapper: Any) -> State:
+    """If an extension class has no pickle, its options are what its properties show."""
+    kind: type = type(wrapper)
+    if module_of(kind) == "joblib.memory":  # the rest is about its store
+        return State({})
+    if not any(base.__name__ in _OF_WRAPT for base in kind.__mro__):
+        with suppress(Exception):  # raised by its own methods
+            return state_of(wrapper)
+    members = vars(native_base(kind)).items()
+    shown = [name for name, one in members if type(one) is GetSetDescriptorType]
+    held = {name: own_attribute(wrapper, name) for name in shown}
+    held |= own_attribute(wrapper, "__dict__", {})
+    return State({name: one for name, one in held.items() if not name.startswith("_")})
+
+
+def _is_plain(value: Any) -> bool:
+    return type(value) in LEAVES or type(value) in (FunctionType, partial)
 
 
 # --- objects ------------------------------------------------------------------------------------
-
-
-def _is_estimator(kind: type) -> bool:
-    """Whether this is a class of scikit-learn, or follows its protocol. Such an object has no
-    ``==``, but is nothing more than its parameters and what it has learned."""
-    is_theirs = any(module_of(base).startswith("sklearn.") for base in kind.__mro__)
-    return is_theirs or (hasattr(kind, "get_params") and hasattr(kind, "fit"))
 
 
 def own_attribute(value: Any, name: str, default: Any = None) -> Any:
@@ -423,20 +816,34 @@ def _is_disguised(value: Any) -> bool:
     return not any(base is StandsFor or base.__name__ in _OF_WRAPT for base in bases)
 
 
-def is_proxy(kind: type) -> bool:
-    """Whether the objects of this library's class forward to state that may live elsewhere, such
-    as the current request, session or settings."""
-    if str(module_of(kind)).partition(".")[0] in sys.stdlib_module_names or is_users(kind):
-        return False
-    held = {name for base in kind.__mro__[:-1] for name in _FORWARDING if name in vars(base)}
-    forwards = "__class__" in held or held >= {"__getattr__", "__setattr__"}
-    return forwards or kind.__name__.endswith("Proxy")
+@lru_cache(MAX_CLASSES)
+def _is_lock(kind: type) -> bool:
+    return bool(_LOCK.fullmatch(f"{module_of(kind)}.{kind.__name__}"))
 
 
-def _state(value: Any, counts_by_state: bool) -> tuple[Any, ...]:
-    """Everything that distinguishes an object from other instances of its class. TypeError for an
-    object that is compared by identity, unless it ``counts_by_state``: it may represent something
-    external, such as a socket."""
+def _is_sentinel(kind: type) -> bool:
+    """Whether an object of this class that has no attributes has nothing but its identity."""
+    names = [name for base in kind.__mro__[:-1] for name in vars(base)]
+    has_behavior = any(name == "__call__" or not name.startswith("__") for name in names)
+    return is_compared_by_identity(kind) and not has_behavior
+
+
+def singleton_name(value: Any) -> str | None:
+    """The name of an object that a library has made for everybody, such as ``polars.col`` or the
+    global generator of NumPy."""
+    kind: type = type(value)
+    if not is_compared_by_identity(kind) or is_users(kind) or module_of(kind) == "builtins":
+        return None
+    known = globals_in(sys.modules.get(module_of(kind))).copy()
+    if not any(map(is_, known.values(), repeat(value))):
+        return None
+    if is_proxy(kind):  # such as the flags of Abseil, which the user defines
+        return None
+    return next(f"{module_of(kind)}.{name}" for name, one in known.items() if one is value)
+
+
+def _known_parts(value: Any) -> tuple[Any, ...] | None:
+    """The state of what the pickle protocol would give only by name."""
     match value:
         case StandsFor():
             return (value._stands_for(),)
@@ -451,86 +858,10 @@ def _state(value: Any, counts_by_state: bool) -> tuple[Any, ...]:
         case BuiltinFunctionType():
             return (value.__module__, value.__qualname__, value.__self__)
         case partial():
-            return (value.func, value.args, value.keywords, _without_notes(attributes(value)))
-        case ZoneInfo() if has_true_key(value):
-            return (value.key, attributes(value))
-        case io.BytesIO():
-            return (io.BytesIO.getvalue(value), value.tell(), attributes(value))
-        case io.StringIO():
-            return (io.StringIO.__getstate__(value)[:3], attributes(value))  # type: ignore[index]
+            return (value.func, value.args, value.keywords, without_notes(attributes(value)))
         case logging.Logger():
             return (value.name,)
-    kind: Any = type(value)
-    if (state := _library_state(value) or model_state(value)) is not None:
-        return state
-    if kind.__eq__ is object.__eq__ and not is_dataclass(kind) and not counts_by_state:
-        raise TypeError(f"{kind.__qualname__} objects are compared by identity")
-    alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
-    state = (_native_state(native_base(kind), value), _without_notes(attributes(value)))
-    if state[0] is None and not state[1] and is_proxy(kind):
-        raise TypeError(f"a {kind.__qualname__} keeps its state elsewhere")
-    return state if alias is None else (*state, type_structure(alias))
-
-
-def _without_notes(held: dict[str, Any]) -> dict[str, Any]:
-    for name in _NOTES:
-        held.pop(name, None)
-    if "__wrapped__" in held:  # `functools.wraps` has copied the docstring and so on
-        return {name: one for name, one in held.items() if name not in WRAPPER_ASSIGNMENTS}
-    return held
-
-
-def _library_state(value: Any) -> tuple[Any, ...] | None:
-    """The state of an expression, a schema or a type, in its library's own serialization."""
-    kind = type(value)
-    names = {base.__name__ for base in kind.__mro__}
-    match module_of(kind).partition(".")[0]:
-        case "builtins" if kind.__name__ in ("dict_keys", "dict_values", "dict_items"):
-            return (list(value), value.mapping)
-        case "sklearn" if names & {"KDTree", "BallTree"}:  # without the counters of its queries
-            state = value.__getstate__()
-            return (*state[:7], *state[11:])
-        case "scipy" if "rv_frozen" in names:
-            return _distribution_state(value)
-        case "streamlit" if "Mapping" in names:  # of the current session, in no stable order
-            read = value.get_all if hasattr(kind, "get_all") else value.__getitem__
-            return tuple((name, read(name)) for name in sorted(value))
-        case "streamlit" if "Message" in names:  # a protocol buffer, as in an uploaded file
-            return (value.SerializeToString(deterministic=True),)
-        case "ipaddress":  # its attributes include caches, and methods that refer back to it
-            with suppress(TypeError, ValueError):  # a modified one counts by its attributes
-                return (exact_text(value),)
-        case "operator":
-            return tuple(value.__reduce__())
-        case "polars" if "Expr" in names:
-            if _PICKLE.search(data := value.meta.serialize()):
-                raise TypeError("the Python function in a polars expression cannot be inspected")
-            return (data,)
-        case "polars" if "LazyFrame" in names:
-            raise TypeError("the sources of a LazyFrame cannot be inspected; collect() it")
-        case "polars" if "Categories" in names:
-            return (value.name(), value.namespace(), value.physical())
-        case "pandas" if "ExtensionDtype" in names:  # its other attributes are caches
-            return (repr(value), *(getattr(value, name) for name in value._metadata))
-        case "pyarrow" if "Schema" in names:
-            return (value.serialize().to_pybytes(),)
-        case "pyarrow" if names & {"Field", "DataType"}:
-            return (sys.modules["pyarrow"].schema([value if "Field" in names else ("", value)]),)
-        case "pyarrow" if "Scalar" in names:
-            return (sys.modules["pyarrow"].repeat(value, 1),)
-        case "pyarrow" if "Expression" in names:
-            return (value.__reduce__()[1][0].to_pybytes(),)
     return None
-
-
-def _distribution_state(frozen: Any) -> tuple[Any, ...] | None:
-    """The state of one of SciPy's named distributions, such as ``loguniform(1, 10)``. NumPy's
-    global generator is left out, as it differs in every process."""
-    named: Any = getattr(sys.modules["scipy.stats"], frozen.dist.name, None)
-    if type(named) is not type(frozen.dist):
-        return None
-    own = None if frozen.random_state is named.random_state else frozen.random_state
-    return (attributes(frozen) | {"dist": frozen.dist.name}, own)
 
 
 def type_structure(hint: Any, within: tuple[int, ...] = ()) -> Any:
@@ -567,57 +898,3 @@ def _is_typing_constant(hint: object) -> bool:
         return False
     module, _, name = repr(hint).partition(".")
     return module in _TYPING and getattr(sys.modules.get(module), name, None) is hint
-
-
-def _native_state(base: Any, value: Any) -> Any:
-    """The state that an object keeps in its built-in or extension ``base`` class, outside its
-    attributes. TypeError for an unknown base, whose hidden state could make two different objects
-    share a key."""
-    if base.__basicsize__ == object.__basicsize__ and not base.__itemsize__:
-        return None  # it has no room for state
-    if base in _CONTENTS:
-        return _CONTENTS[base](value)
-    if _FULLY_PICKLED.fullmatch(f"{base.__module__}.{base.__qualname__}"):
-        return base.__reduce__(value)
-    if base.__module__.startswith(("sklearn.", "numpy.random.", "_loss")):
-        return value.__reduce__()[1:]  # saved models consist of these pickles
-    if base.__module__ == "_random":
-        return base.getstate(value)
-    if base.__module__ == "pandas._libs.tslibs.offsets":
-        return (base.__reduce__(value), calendar_of(value))
-    if base.__module__ == "pydantic_core._pydantic_core" and base.__name__.endswith("Url"):
-        return base.__str__(value)
-    raise TypeError(f"{base.__qualname__} is an extension class whose state cannot be inspected")
-
-
-# Classes whose ``__reduce__`` is known to return all of their state. Other classes may omit some.
-_FULLY_PICKLED = re.compile(
-    r"builtins\.(range|slice)|datetime\.(date|timedelta|timezone)|time\.struct_time"
-    r"|os\.(stat_result|terminal_size)|sys\.version_info|types\.GenericAlias"
-    r"|numpy\.(ndarray|void|c?longdouble|dtypes\.\w+)"
-    r"|pydantic_core\._pydantic_core\.TzInfo"
-)
-# How to read each built-in type. These call the base's methods, as an override could hide state.
-_CONTENTS: dict[type, Callable[[Any], Any]] = {
-    SimpleNamespace: lambda value: None,
-    int: int.__int__,
-    float: float.__float__,
-    complex: complex.__complex__,
-    Decimal: lambda value: tuple(Decimal.as_tuple(value)),
-    datetime: lambda value: datetime.__reduce_ex__(value, 4)[1],
-    time: lambda value: time.__reduce_ex__(value, 4)[1],
-    str: str.__str__,
-    bytes: bytes.hex,
-    bytearray: bytearray.hex,
-    array: lambda value: (value.typecode, array.tobytes(value)),
-    deque: lambda value: (value.maxlen, list(deque.__iter__(value))),
-    tuple: lambda value: list(tuple.__iter__(value)),
-    list: list.copy,
-    MappingProxyType: lambda value: list(value.items()),
-    dict: lambda value: list(dict.items(value)),
-    OrderedDict: lambda value: list(OrderedDict.items(value)),
-    defaultdict: lambda value: (value.default_factory, list(dict.items(value))),
-    set: lambda value: set(set.__iter__(value)),
-    frozenset: lambda value: set(frozenset.__iter__(value)),
-    re.Pattern: lambda value: (value.pattern, value.flags),
-}

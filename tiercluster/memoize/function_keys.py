@@ -29,7 +29,7 @@ from tiercluster.values.serialization import checked_tags
 from .arguments import signature_of
 from .bytecode import analyze, digest_of
 from .caveats import Caveats
-from .default_keys import Call, DefaultKeys
+from .default_keys import Call, DefaultKeys, NoKey
 from .origins import innermost
 from .reach import Tracking, fingerprint
 
@@ -146,10 +146,8 @@ class FunctionKeys:
         try:
             return self.template.filled(bound.args, bound.arguments, self._suffix)
         except (TypeError, ValueError, LookupError, AttributeError) as error:
-            raise SerializationError(
-                f"{self.name} cannot be cached: its arguments do not fit the key {self._key!r} "
-                f"({error})"
-            ) from error
+            brief = f"its arguments do not fit the key {self._key!r}"
+            raise NoKey(self.name, brief, f" ({error})") from error
 
     def is_unchanged(self, call: Call) -> bool:
         """Whether the arguments are still as they were when the key was derived. Always True for a

@@ -35,6 +35,7 @@ from tiercluster.values.shapes import library_name
 
 from .bytecode import Access, Code, Import, Use, analyze, digest_of
 from .caveats import Caveat
+from .changes import Fingerprint, adopt_fills
 from .fingerprints import (
     LEAVES,
     MEMO,
@@ -181,6 +182,7 @@ class _Variable(NamedTuple):
     paths: Sequence[str]
     has_tensors: bool
     is_mutable: bool
+    fingerprint: Fingerprint
 
 
 class _Context(NamedTuple):
@@ -381,11 +383,20 @@ class Reach:
         ]
         if _LARGE in changed:  # a package has imported more of itself; its source counts, too
             changed.remove(_LARGE)
+        changed = [label for label in changed if not self._adopt_fills(label, now)]
         own = {label: writers for label in changed if (writers := self._writers(label, now))}
         for label, writers in own.items():
             before = self.variables[label]
             _own_changes.put(before.place, _OwnChange(now.symbols[label], before, writers))
         return [label for label in changed if label not in own]
+
+    def _adopt_fills(self, label: str, now: Reach) -> bool:
+        """Whether a variable differs only in the caches of a library, which then do not count."""
+        before = self.variables.get(label)
+        after = now.variables.get(label)
+        if not before or not after or before.address != after.address:
+            return False
+        return adopt_fills(before.fingerprint, after.fingerprint)
 
     def _writers(self, label: str, now: Reach) -> frozenset[str]:
         """A method can change its object, but only an assignment puts another in its place."""
@@ -593,9 +604,10 @@ class _Walk:
         reading.values = {}
         value = getter()
         try:
-            digest = b"" if value is MISSING else reading.digest(value)
+            whole = Fingerprint(b"", b"") if value is MISSING else reading.fingerprint(value)
         except TypeError as error:
             raise UnknownVariable(name, label, error) from error
+        digest = whole.digest
         # The user's data takes the time that it takes. Only reading it again is work of the walk.
         repeated = sum(map(self._values.__contains__, reading.values))
         self._budget.spend(self._package, WORK_OF_VARIABLE + repeated)
@@ -616,7 +628,7 @@ class _Walk:
                 self._found.warnings.append(warning)
         is_mutable = reading.is_volatile or not reading.guards.is_empty
         found = reading.definitions, reading.paths, reading.has_tensors
-        return _Variable(place, id(value), digest, *found, is_mutable)
+        return _Variable(place, id(value), digest, *found, is_mutable, whole)
 
     def _before_own_change(self, label: str, variable: _Variable, context: _Context) -> _Variable:
         change, name = _own_changes.get(variable.place), variable.place[1]

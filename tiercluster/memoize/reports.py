@@ -94,6 +94,7 @@ class FunctionStats:
         earlier_bytes: How much of that is from other code or globals than its newest result.
         hits: Calls that were answered from the cache. Processes report them every few seconds.
         saved_s: The seconds that it would have taken to compute those.
+        uncached: Why a call has run without the cache since its newest result; mostly empty.
     """
 
     namespace: str
@@ -103,6 +104,7 @@ class FunctionStats:
     earlier_bytes: int
     hits: int
     saved_s: float
+    uncached: str = ""
 
 
 R = TypeVar("R", bound=CachedResult | FunctionStats)
@@ -115,7 +117,8 @@ def cells(row: CachedResult | FunctionStats) -> tuple[str, ...]:
         code = "current" if row.is_current else "earlier"
         return visible(row.arguments) or "-", size, short_time(row.age_s), _time(row.cost_s), code
     earlier = short_size(row.earlier_bytes) if row.earlier_bytes else "-"
-    return visible(row.name), f"{row.results:,}", size, earlier, f"{row.hits:,}", _time(row.saved_s)
+    name = f"{row.name} (runs uncached: {row.uncached})" if row.uncached else row.name
+    return visible(name), f"{row.results:,}", size, earlier, f"{row.hits:,}", _time(row.saved_s)
 
 
 def visible(text: str) -> str:

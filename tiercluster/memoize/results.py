@@ -22,7 +22,7 @@ from tiercluster.errors import TierclusterError
 from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metadata
 
 from .claims import Claim
-from .default_keys import Call
+from .default_keys import Call, ChangedArgument
 from .explanations import Explainer, Stored, preview
 from .function_keys import FunctionKeys
 from .single_flight import Fate, Outcome, Turn
@@ -114,7 +114,8 @@ class Results:
 
     def failed(self, value: Any, error: TierclusterError) -> Outcome:
         """Report the error that keeps a result from being stored."""
-        self._api.swallowed.note(error, NOT_CACHED, self._keys.name)
+        if not isinstance(error, ChangedArgument):
+            self._api.swallowed.note(error, NOT_CACHED, self._keys.name)
         return Outcome(value, Fate.UNSTORED, str(error))  # the log has only the first of a burst
 
     def _store(

@@ -64,10 +64,11 @@ class Run:
     # --- the key --------------------------------------------------------------------------------
 
     def after(self) -> Procedure[Call]:
-        """The call with the files as the function has left them. SerializationError if any other
-        input has changed meanwhile."""
+        """The call with the files as the function has left them. SerializationError if an argument
+        or any other input has changed meanwhile."""
         if (default := self._keys.default) is None:
             return self._call
+        default.check_arguments(self._call)
         after = yield from completed(self._keys, default.after(self._call))
         default.check_files(self._call, after, self._watch)
         self._check_imports(after)

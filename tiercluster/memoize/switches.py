@@ -1,4 +1,4 @@
-"""Switches that turn all cached functions off, or make them recompute."""
+"""Switches that turn all cached functions off, make them recompute, or make them strict."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ VARIABLE: Final = "TIERCLUSTER_CACHED"
 ON: Final = "on"
 OFF: Final = "off"
 REFRESH: Final = "refresh"
+STRICT: Final = "strict"  # like `ON`, but a call that has no key raises
 
 _mode = ContextVar("tiercluster_cached", default="")
 
@@ -19,9 +20,13 @@ _mode = ContextVar("tiercluster_cached", default="")
 def mode() -> str:
     """`ON`, `OFF` or `REFRESH`. ValueError if the environment variable holds anything else."""
     found = _mode.get() or os.environ.get(VARIABLE, "").lower() or ON
-    if found not in (ON, OFF, REFRESH):
-        raise ValueError(f"{VARIABLE} must be on, off or refresh, not {found!r}")
-    return found
+    if found not in (ON, OFF, REFRESH, STRICT):
+        raise ValueError(f"{VARIABLE} must be on, off, refresh or strict, not {found!r}")
+    return ON if found == STRICT else found
+
+
+def is_strict() -> bool:
+    return os.environ.get(VARIABLE, "").lower() == STRICT
 
 
 def cached_off() -> AbstractContextManager[None]:

@@ -15,9 +15,10 @@ from types import FunctionType, ModuleType
 from typing import Any, get_args
 
 from .bytecode import Import, Use, analyze
-from .fingerprints import is_proxy, own_attribute
+from .fingerprints import own_attribute
 from .origins import globals_in, is_users_package, module_name
 from .packages import locations_of
+from .states import is_proxy
 
 _NAME = re.compile(r"(?<![\w.])[^\W\d]\w*(?:\.\w+)*")
 _TABLE = r'"?\w+"?(?:\s+(?:as\s+)?\w+)?'  # with its alias

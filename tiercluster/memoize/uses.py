@@ -12,8 +12,8 @@ from typing import Any
 from tiercluster.values.classes import derives_from, module_of
 
 from .bytecode import ITEM, Access, Use
-from .fingerprints import is_proxy
 from .origins import globals_in, is_users
+from .states import is_proxy
 from .variables import CONTAINERS, MISSING
 
 RECORDERS = ("append", "appendleft", "extend", "add", "update", "clear")  # these return nothing

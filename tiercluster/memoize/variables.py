@@ -1,7 +1,7 @@
 """The fingerprint of a variable that a function reads, and a quick test of whether it still holds.
 
-An argument that has no exact fingerprint is refused, but a global cannot be: most programs have a
-connection in one. So a `Reading` describes as much of a value as it can, and reports the rest.
+A call runs uncached if an argument has no fingerprint, but not if a global has none: most programs
+have a connection in one. So a `Reading` describes as much as it can, and reports the rest.
 """
 
 from __future__ import annotations
@@ -20,12 +20,14 @@ from operator import call, is_
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
-from tiercluster.values.classes import attributes, module_of, native_base
+from tiercluster.values.classes import module_of, native_base
 
 from .bytecode import digest_of
-from .fingerprints import LEAVES, Description, HashBy, Labels, StandsFor, is_proxy
-from .models import is_model
-from .origins import globals_in, is_users, portable
+from .changes import Fingerprint
+from .fingerprints import LEAVES, Description, HashBy, Holder, Labels, StandsFor, singleton_name
+from .origins import is_users, portable
+from .roles import Role
+from .states import State, is_proxy
 
 MISSING: Final = object()  # the value of a variable that is not assigned
 CONTAINERS: Final = frozenset((list, set, deque, dict, OrderedDict, defaultdict, Counter))
@@ -39,18 +41,6 @@ _INERT = re.compile(
     r"|_thread\.(lock|RLock)|threading\.(_RLock|Semaphore|Condition|Barrier|Event)"
     r"|concurrent\.futures\._base\.Executor|multiprocessing\.pool\.Pool|joblib\.parallel\.Parallel"
     r"|tiercluster\.contrib\..*"
-)
-# Libraries whose objects are nothing but their state, even without ``==``.
-_VALUE_LIBRARIES = (
-    "numpy",
-    "scipy",
-    "pandas",
-    "random",
-    "string",
-    "textwrap",
-    "json",
-    "pytz",
-    "configparser",
 )
 # Native classes with no state that can change, apart from the objects that they refer to.
 _FIXED = LEAVES | {
@@ -118,31 +108,61 @@ class Reading(Description):
         super().__init__(labels, hash_by, checkout)
         self._is_strict = is_strict
         self._leaves = LEAVES - {str} if checkout else LEAVES
-        self._seen: dict[int, tuple[Any, Any]] = {}  # with the value, so that its id is not reused
-        self.unseen, self.guards, self.is_volatile = "", Guards(), False
+        self._begin()
+
+    def _begin(self) -> None:
+        self.unseen = ""
+        self.guards = Guards()
+        self.is_volatile = False
+
+    def fingerprint(self, value: Any) -> Fingerprint:
+        try:
+            found = super().fingerprint(value)
+        except TypeError as error:  # it is too large
+            self._begin()
+            if not self._leaves_out(error):
+                raise
+            self.definitions.clear()
+            self.paths.clear()
+            digest = digest_of(["unseen", self.any_class(type(value))])
+            return Fingerprint(digest, digest)
+        if found.refusal and not self._leaves_out(TypeError(found.refusal)):
+            raise TypeError(found.refusal)
+        self.is_volatile |= bool(found.entries)
+        return found._replace(refusal="")
+
+    def _walk(self, value: Any) -> bytes:
+        self._begin()
+        return super()._walk(value)
 
     def of(self, value: Any, levels: int) -> Any:
-        kind = type(value)
-        if kind is str and (name := portable(value, self._checkout)) is not value:
+        if type(value) is str and (name := portable(value, self._checkout)) is not value:
             self.paths.append(value)  # it was built from ``__file__``
             return ["in the checkout", name]
-        if kind in LEAVES:
-            return value
-        if (address := id(value)) not in self._seen:
-            self._seen[address] = ["cycle", levels], value
-            self._seen[address] = ["value", digest_of(self._tolerantly(value, levels))], value
-        return self._seen[address][0]
+        return super().of(value, levels)
 
-    def _tolerantly(self, value: Any, levels: int) -> Any:
+    def _described(self, value: Any, levels: int) -> Any:
         if type(value) in CONTAINERS:
             self._guard_container(value)
-        try:
-            return super().of(value, levels)
-        except Exception as error:  # also from the value's own methods
-            if self._is_strict:
-                raise
-            self.unseen = self.unseen or str(error).partition("\n")[0] or type(error).__name__
-            return ["unseen", self.any_class(type(value))]
+        return super()._described(value, levels)
+
+    def _leaves_out(self, error: Exception) -> bool:
+        if super()._leaves_out(error):
+            return True
+        self.unseen = self.unseen or str(error).partition("\n")[0] or type(error).__name__
+        return not self._is_strict
+
+    def _note_volatile(self) -> None:
+        self.is_volatile = True
+
+    def _keeps_caches_inline(self) -> bool:
+        """Guards are quicker for the user's own objects, and `reach` reports changes of those."""
+        return self._context.holder is not Holder.LIBRARY
+
+    def _put_aside(self, name: str, role: Role, value: Any) -> None:
+        if type(value) in CONTAINERS:
+            self._guard_container(value)
+        super()._put_aside(name, role, value)
 
     def _guard_container(self, container: Any) -> None:
         self.guards.contents(container)
@@ -156,11 +176,7 @@ class Reading(Description):
         is_code = issubclass(type(value), FunctionType | MethodType | type | ModuleType | StandsFor)
         return None if is_code else super()._listed_class(value)
 
-    def _identified(self, value: Any, identity: Any, hash_by: HashBy, levels: int) -> list[Any]:
-        self.is_volatile = True
-        return super()._identified(value, identity, hash_by, levels)
-
-    def _table(self, name: str, value: Any, levels: int) -> list[Any]:
+    def _table(self, name: str, value: Any, levels: int) -> Any:
         if name == "numpy.ndarray" and value.nbytes >= MIN_TRUSTED_BYTES and _is_frozen(value):
             layout = value.shape, value.dtype
             self.guards.expect(
@@ -170,28 +186,37 @@ class Reading(Description):
             self.is_volatile = True
         return super()._table(name, value, levels)
 
-    def _class(self, kind: type) -> list[Any]:
-        return self.any_class(kind)
-
-    def _counts_by_state(self, kind: type) -> bool:
-        is_value = module_of(kind).partition(".")[0] in _VALUE_LIBRARIES
-        return is_value or is_users(kind) or super()._counts_by_state(kind)
+    def _identity(self, kind: type) -> list[str | None]:
+        return []
 
     def _object(self, value: Any, levels: int) -> Any:
         kind: Any = type(value)
-        if _is_inert(value) or (issubclass(kind, StandsFor) and not self._is_strict):
+        is_client = issubclass(kind, StandsFor) and not self._is_strict
+        if is_client or (self._context.owner is None and _is_inert(value)):
             return ["inert", is_users(kind) and self.any_class(kind)]
-        if name := _singleton_name(value):
+        if name := "os.environ" if value is os.environ else singleton_name(value):
             return ["imported", name]
-        if kind is object and not self._is_strict:
-            return ["sentinel", self._labels.of(value, "object")]
         is_guarded = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_users(kind)
         is_guarded = is_guarded or self._guard_attributes(value)
         described = super()._object(value, levels)
-        self.is_volatile |= not is_guarded or is_proxy(kind) or is_model(kind)
-        if kind.__eq__ is object.__eq__ and is_users(kind) and not attributes(value):
-            return ["sentinel", described, self._labels.of(value, kind.__name__)]
+        if described[0] != "number" and (not is_guarded or is_proxy(kind)):
+            self._note_unguarded()
         return described
+
+    def _state(self, value: Any) -> State:
+        state = super()._state(value)
+        if not state.is_direct:
+            self._note_unguarded()
+        return state
+
+    def _note_unguarded(self) -> None:
+        """The options of a decorator do not change, and are not worth reading at each call."""
+        self.is_volatile |= self._context.holder is not Holder.WRAPPER
+
+    def _sentinel(self, value: Any) -> State:
+        if self._is_strict and type(value) is object:
+            return super()._sentinel(value)
+        return State({}, (self._labels.of(value, type(value).__name__),), is_direct=True)
 
     def _guard_attributes(self, value: Any) -> bool:
         """Guard all state of an object; False if that is impossible."""
@@ -218,15 +243,3 @@ def _is_inert(value: Any) -> bool:
     if kind in (io.TextIOWrapper, io.BufferedWriter):
         return not value.closed and not value.readable()
     return any(_INERT.fullmatch(f"{module_of(one)}.{one.__name__}") for one in kind.__mro__)
-
-
-def _singleton_name(value: Any) -> str | None:
-    """The name of an object that a library has made for everybody, such as ``polars.col``."""
-    kind: Any = type(value)
-    if (kind.__eq__ is not object.__eq__ and value is not os.environ) or is_users(kind):
-        return None
-    if is_proxy(kind):  # such as the flags of Abseil, which the user defines
-        return None
-    home = module_of(kind)
-    known = {} if home == "builtins" else globals_in(sys.modules.get(home))
-    return next((f"{home}.{name}" for name, one in list(known.items()) if one is value), None)

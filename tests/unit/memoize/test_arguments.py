@@ -96,6 +96,10 @@ MAKERS: dict[str, Callable[[int], Any]] = {
     "BytesIO": lambda n: io.BytesIO(bytes(n)),
     "its position": at,
     "StringIO": lambda n: io.StringIO("a" * n),
+    "LazyFrame": lambda n: polars.LazyFrame({"a": [1]}).head(n),
+    "generator": numpy.random.default_rng,
+    "function in a ufunc": lambda n: numpy.frompyfunc((at, abs)[n], 1, 1),
+    "options of a ufunc": lambda n: numpy.frompyfunc(at, 1, 1 + n),
     "own key": lambda n: [Branch(n)],
 }
 
@@ -111,13 +115,12 @@ def test_everyday_arguments_share_a_key_only_if_they_are_alike(what: str) -> Non
     "value",
     [
         polars.col("a").map_batches(fitted),
-        polars.LazyFrame(),
-        numpy.random.default_rng(),
-        numpy.frompyfunc(at, 1, 1),
+        polars.scan_csv("https://example.com/a.csv"),
+        polars.scan_csv(io.BytesIO(b"a")),
         Ridge(iter(())),
         Shop(1),
     ],
-    ids=range(6),
+    ids=range(5),
 )
 def test_an_argument_with_hidden_state_is_refused(value: Any) -> None:
     with pytest.raises(SerializationError, match="argument 'x'"):
@@ -236,7 +239,7 @@ def test_the_switches(cache: Client, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("TIERCLUSTER_CACHED", mode)
         assert following() == expected
     monkeypatch.setenv("TIERCLUSTER_CACHED", "of")
-    with pytest.raises(ValueError, match="on, off or refresh"):
+    with pytest.raises(ValueError, match="on, off, refresh or strict"):
         following()
 
 

@@ -24,13 +24,18 @@ def test_tables_differ_from_each_other_but_not_from_what_is_read_back():
     assert {name: fingerprint(codec.decode(*codec.encode(values[name]))) for name in marks} == marks
 
 
+def differ(one, other):
+    return fingerprint(one) != fingerprint(other)
+
+
 @pytest.mark.parametrize("name", ["_metadata", "_name", "_typ", "_cache"])
 @pytest.mark.parametrize("note", ["metres", ["metres"], {"unit": "metres"}])
-def test_a_note_under_a_name_that_pandas_reserves_is_refused(name, note):
+def test_a_note_under_a_name_that_pandas_reserves_counts(name, note):
     frame = pandas.DataFrame(GRID)
     setattr(frame, name, note)
-    with pytest.raises(TypeError, match=f"'{name}' would be lost"):
-        fingerprint(frame)
+    other = pandas.DataFrame(GRID)
+    setattr(other, name, "feet")
+    assert differ(frame, other)
 
 
 @pytest.mark.parametrize("table", [pandas.DataFrame(GRID), pandas.Series([1], name="a")])
@@ -40,11 +45,11 @@ def test_what_unpickling_sets_is_not_a_note(table):
 
 @pytest.mark.parametrize("name", ["_source", "sortorder"])
 @pytest.mark.parametrize("labels", [range(2), ["a", "b"], numpy.arange(2).astype("M8[s]")])
-def test_a_note_on_an_index_is_refused_whatever_its_name(name, labels):
-    series = pandas.Series([1, 2], labels)
+def test_a_note_on_an_index_counts_whatever_its_name(name, labels):
+    series, other = pandas.Series([1, 2], labels), pandas.Series([1, 2], labels)
     setattr(series.index, name, "survey")
-    with pytest.raises(TypeError, match=f"'{name}' would be lost"):
-        fingerprint(series)
+    setattr(other.index, name, "census")
+    assert differ(series, other)
 
 
 @pytest.mark.parametrize(
@@ -57,11 +62,11 @@ def test_a_note_on_an_index_is_refused_whatever_its_name(name, labels):
         lambda: pandas.Period("2020"),
     ],
 )
-def test_a_note_on_an_array_or_a_scalar_of_pandas_is_refused(make):
-    item = make()
+def test_a_note_on_an_array_or_a_scalar_of_pandas_counts(make):
+    item, other = make(), make()
     item.source = "survey"
-    with pytest.raises(TypeError, match="'source' would be lost"):
-        fingerprint(item)
+    other.source = "census"
+    assert differ(item, other)
 
 
 def padded(filler):

@@ -293,7 +293,7 @@ def test_a_rerun_finds_the_batches_that_followed_a_change_of_an_argument(memory:
     f = Batched(memory, predict)
     f(range(11), {"training": True})
     assert f(range(12), {"training": True}) == [*range(12)]
-    assert f.batches == [[3, 4, 5], [11]]
+    assert f.batches == [[0, 1, 2], [11]], "the batch that changes it must run each time"
 
 
 # How to make an argument of some numbers, and how to read them from it.

@@ -254,7 +254,7 @@ def test_a_result_is_not_stored_if_its_arguments_changed_before_the_function_beg
     assert finished(late) == 2
     assert not memory.entries
     assert memory.run(calls.call(([1],), {})) == 1
-    assert memory.entries, "the function itself may change them"
+    assert bool(memory.entries) == bool(key), "only with a custom key may the function change them"
 
 
 def test_a_function_may_count_its_calls(memory: Memory) -> None:

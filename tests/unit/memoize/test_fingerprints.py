@@ -33,7 +33,6 @@ import typing_extensions
 
 from tiercluster import Client
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.fingerprints import MAX_DEPTH
 from tiercluster.memoize.function_keys import FunctionKeys
 from tiercluster.memoize.reach import fingerprint
 from tiercluster.values.serialization import ValueCodec
@@ -314,7 +313,7 @@ def test_an_alias_may_refer_to_itself() -> None:
 
 def test_dates_and_decimals_are_not_inspected_as_objects(monkeypatch: pytest.MonkeyPatch) -> None:
     """That takes many times longer, for every row of a column."""
-    monkeypatch.delattr("tiercluster.memoize.fingerprints._state")
+    monkeypatch.delattr("tiercluster.memoize.fingerprints.state_of")
     assert fingerprint([date.min, datetime.min, time_of_day.min, timedelta.min, Decimal(1)])
 
 
@@ -341,23 +340,14 @@ def test_a_wrapper_has_its_own_defaults() -> None:
     assert keys.key((), {}) != keys.key((), {"language": "en"})
 
 
-def endless() -> list[Any]:
-    value: list[Any] = []
-    value += [value, value]
-    return value
-
-
 @pytest.mark.parametrize(
     ("value", "why"),
     [
         (object(), "by identity"),
-        (threading.Lock(), "by identity"),
-        (iter([1]), "by identity"),
+        (iter([1]), "consuming"),
         (memoryview(b""), "memoryview"),
-        (type("Local", (), {}), "at module level"),
-        (endless(), f"{MAX_DEPTH} levels"),
     ],
-    ids=range(6),
+    ids=range(3),
 )
 def test_a_value_without_a_fingerprint_is_refused_with_advice(value: Any, why: str) -> None:
     with pytest.raises(
@@ -386,7 +376,7 @@ class TypeSpec(ctypes.Structure):
     )
 
 
-NAME = f"{__name__}.Extension".encode()  # the class keeps a pointer to it
+NAME = b"bindings.Extension"  # the class keeps a pointer to it
 
 
 def extension_class() -> Any:
@@ -424,7 +414,7 @@ def test_an_object_with_state_in_an_extension_class_is_refused(kind: type) -> No
 def test_a_zone_from_a_file_is_not_taken_for_the_zone_whose_name_it_has() -> None:
     tokyo = files("tzdata").joinpath("zoneinfo/Asia/Tokyo").read_bytes()
     zone = ZoneInfo.from_file(io.BytesIO(tokyo), key="UTC")
-    with pytest.raises(TypeError, match="by identity"):
+    with pytest.raises(TypeError, match="from a file"):
         fingerprint(zone)
     with pytest.raises(SerializationError, match="from a file"):
         ValueCodec("cbor").encode(zone)

@@ -60,7 +60,11 @@ def functions(
         found, _ = run(catalog.functions(api_of(client), everywhere=namespace is None))
         found = found if name is None else _named(name, found)
         if prune:
-            count = sum(run(one.catalog.prune(one.version)) for one in found)
+            count = sum(
+                run(one.catalog.prune(one.version))
+                for one in found
+                if one.stored or not one.stats.uncached
+            )
             if as_json:
                 print_json({"deleted": count})
             print_note(f"results of earlier code deleted: {count}")

@@ -1,0 +1,301 @@
+"""Any object has a key by its state, or the call runs uncached."""
+
+from __future__ import annotations
+
+import copy
+import sys
+import threading
+from multiprocessing import shared_memory
+from pathlib import Path
+from typing import Any
+
+import pandas
+import polars
+import pytest
+
+from tests.harness.process import python_output
+from tests.harness.projects import Project
+from tiercluster import Client
+from tiercluster.errors import SerializationError
+from tiercluster.memoize import fingerprints
+from tiercluster.memoize.function_keys import FunctionKeys
+from tiercluster.memoize.reach import fingerprint
+
+from .test_reach import program
+
+Log = pytest.LogCaptureFixture
+KIT = """
+import functools, os, threading, uuid
+class Plain:
+    def __init__(self, held): self.held = held
+class Packed:
+    '''Its pickle has the value, and neither its handle nor its pool.'''
+    def __init__(self, n): self._handle, self.pool = iter([n]), Plain(iter(()))
+    def __getstate__(self): return {'n': self._handle.__reduce__()[1][0][0]}
+class Session:
+    def __init__(self, n): self._lock, self.n, self.pid = threading.Lock(), n, object()
+def request(app): return Plain(lambda: app)
+class Named:
+    def __init__(self, n): self.n = n
+    def __reduce__(self): return 'NAMED'
+NAMED = Named(0)
+class Partly:
+    def __init__(self, function): self._call = functools.partial(function)
+    def __reduce__(self): return str, (self._call.func.__name__,)
+    def __call__(self): return self._call()
+class Retrying:
+    def __init__(self, function, option):
+        self.__wrapped__, self._options, self._local = function, {'n': option}, threading.local()
+        self._name, self._calls = f'task-{uuid.uuid4()}', 0
+    def __call__(self):
+        self._calls += 1
+        return self.__wrapped__() + self._options['n']
+class Precision:
+    def __init__(self, digits): self.digits, self._local = digits, threading.local()
+    def __enter__(self): self.before = os.urandom(8)
+    def __exit__(self, *_): ...
+    def __call__(self):
+        with self: return self.digits
+"""
+LIBRARY = {"kit.py": KIT, "kit.dist-info/RECORD": "kit.py,,"}
+
+
+class Node:
+    def __init__(self, name: object, *others: Node) -> None:
+        self.name = name
+        self.others = set(others)
+
+
+def key(*args: Any) -> Any:
+    return FunctionKeys(lambda *given: given, None, (), None).key(args, {})
+
+
+def given(project: Project, value: str, above: str = "", body: str = "return 0") -> Any:
+    return project.load(program(f"import kit\n{above}\ngiven = {value}", body), LIBRARY)
+
+
+@pytest.mark.parametrize("name", ["x", "given"])
+@pytest.mark.parametrize(
+    ("above", "value"),
+    [
+        ("class C:\n def __init__(self, n): self._n, self._lock = n, threading.Lock()", "C(%d)"),
+        ("class C:\n def __init__(self, n): self.n = n\n def __getstate__(self): ...", "C(%d)"),
+        ("def made(n):\n class C: size = n\n return C()", "made(%d)"),
+        ("", "kit.Plain(%d)"),
+        ("", "kit.Packed(%d)"),
+        ("def noted(n):\n one = kit.Packed(0)\n one.unit = n\n return one", "noted(%d)"),
+        ("", "kit.Partly(lambda: %d)"),
+        ("", "kit.Retrying(lambda: %d, 0)"),
+        ("", "kit.Retrying(lambda: 0, %d)"),
+    ],
+)
+def test_an_object_counts_by_its_state(
+    project: Project, caplog: Log, above: str, value: str, name: str
+) -> None:
+    for n, runs in ((1, 1), (2, 1), (1, 0)):
+        app = given(project, value % n, above, f"return bool({name})")
+        app.f(app.given if name == "x" else 0)
+        assert (len(app.RUNS), caplog.messages) == (runs, [])
+
+
+@pytest.mark.parametrize("value", ["kit.Retrying(int, 1)", "kit.Precision(1)"])
+def test_what_a_decorator_notes_while_it_runs_does_not_count(project: Project, value: str) -> None:
+    app = given(project, value, body="return given()")
+    before = app.f.key_for()
+    app.given()
+    app.given = copy.copy(app.given)  # so that it is read again
+    assert app.f.key_for() == before
+
+
+@pytest.mark.parametrize(
+    ("above", "value"),
+    [
+        ("", "object()"),
+        ("class Missing:\n def __repr__(self): return 'missing'", "Missing()"),
+        ("", "kit.NAMED"),
+        ("", "kit.Session(1)"),
+        ("", "kit.request(1)"),
+        ("class C:\n def __getstate__(self): ...\nc = C()\nc._rows = iter([])", "c"),
+    ],
+)
+def test_a_name_an_identity_or_a_handle_has_no_key(
+    project: Project, above: str, value: str
+) -> None:
+    app = given(project, value, above)
+    with pytest.raises(SerializationError, match="argument 'x' has no key"):
+        app.f.key_for(app.given)
+
+
+@pytest.mark.processes
+def test_what_is_pickled_as_the_way_to_find_it_has_no_key() -> None:
+    memory = shared_memory.SharedMemory(create=True, size=1)
+    try:
+        with pytest.raises(SerializationError, match="elsewhere"):
+            key(memory)
+    finally:
+        memory.close()
+        memory.unlink()
+
+
+def test_a_client_in_a_global_counts_by_its_class_alone(project: Project, caplog: Log) -> None:
+    apps = [given(project, f"[kit.Session({n}), 1]", body="return given[1]") for n in (1, 2)]
+    assert apps[0].f.key_for() == apps[1].f.key_for()
+    assert "will not notice all changes of the global app.given" in caplog.text
+    apps[1].given[1] = 2
+    assert apps[0].f.key_for() != apps[1].f.key_for()
+
+
+def test_one_object_twice_differs_from_two_only_if_they_are_compared_by_identity() -> None:
+    one, other = Node(1), Node(1)
+    assert key([one, one]) == key([other, other]) != key([one, other])
+    assert key(one, one) != key(one, other) == key(other, one)
+    assert key([one], [one]) != key([one], [other])
+    row = [[0] * 99]
+    assert key([row, row]) == key([row, copy.deepcopy(row)])
+
+
+def clique(size: int) -> Node:
+    nodes = [Node(f"n{at}") for at in range(size)]
+    for one in nodes:
+        one.others = set(nodes)
+    return nodes[0]
+
+
+def test_cycles_chains_and_shared_parts_are_walked_once() -> None:
+    def shapes(end: int) -> list[Any]:
+        chain, nested, doubled, endless = Node(end), [end], [end], [end]
+        for _ in range(sys.getrecursionlimit()):
+            chain = Node(0, chain)
+            nested = [nested]
+        for _ in range(99):
+            doubled = [doubled, doubled]
+        endless += [endless, endless]
+        return [chain, nested, doubled, endless, clique(10 + end)]
+
+    for one, same, other in zip(shapes(0), shapes(0), shapes(1), strict=True):
+        assert fingerprint(one) == fingerprint(same) != fingerprint(other)
+
+
+@pytest.mark.slow
+def test_a_graph_has_the_same_key_in_another_process() -> None:
+    code = f"from {__name__} import *; print(fingerprint(clique(30)))"
+    assert python_output("-c", code).strip() == fingerprint(clique(30))
+
+
+def test_a_graph_that_is_too_large_has_no_key(
+    project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fingerprints, "MAX_OBJECTS", 3)
+    app = given(project, "[kit.Plain(n) for n in range(4)]", body="return len(given)")
+    assert app.f(app.given) == app.f(app.given) == 4
+    assert len(app.RUNS) == 2
+    assert caplog.text.count("more than 3 objects") == 2, "as a global and as an argument"
+
+
+@pytest.mark.parametrize("name", ["x", "given"])
+@pytest.mark.parametrize(
+    "value",
+    [
+        "kit.Plain({'files': [f'{DATA}/a.csv']})",
+        "kit.Plain(pathlib.Path(DATA))",
+        "polars.scan_csv(f'{DATA}/*.csv')",
+        "polars.scan_csv(DATA)",
+    ],
+)
+def test_the_files_that_a_library_s_object_names_count(
+    project: Project, tmp_path_factory: pytest.TempPathFactory, value: str, name: str
+) -> None:
+    (file := tmp_path_factory.mktemp("data") / "a.csv").write_text("a\n1")
+    above = f"import pathlib, polars\nDATA = {str(file.parent)!r}"
+    app = given(project, value, above, f"return {name} is None")
+    argument = app.given if name == "x" else 0
+    before = app.f.key_for(argument)
+    file.write_text("a\n22")
+    assert app.f.key_for(argument) != before
+
+
+def test_the_number_of_such_files_is_limited(
+    project: Project, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(fingerprints, "MAX_PATHS", 1)
+    (file := tmp_path / "a.csv").touch()
+    app = given(project, f"kit.Plain([{str(file)!r}] * 2)")
+    assert "names more than 1 files" in str(app.f.explain(app.given))
+
+
+def test_a_new_file_counts_for_the_pattern_of_a_lazy_frame(tmp_path: Path) -> None:
+    before = key(frame := polars.scan_csv(tmp_path / "*.csv"))
+    (tmp_path / "a.csv").write_text("a\n1")
+    assert key(frame) != before
+
+
+@pytest.mark.parametrize("name", ["x", "given"])
+def test_a_variable_in_a_placeholder_counts(
+    project: Project, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    app = given(project, "kit.Plain('${env:KIT_RATE,1}')", body=f"return {name} is None")
+    keys = set()
+    for rate in "121":
+        monkeypatch.setenv("KIT_RATE", rate)
+        keys.add(app.f.key_for(app.given if name == "x" else 0))
+    assert len(keys) == 2
+
+
+def test_the_cells_of_a_table_name_no_files(tmp_path: Path) -> None:
+    (file := tmp_path / "a.csv").write_text("1")
+    before = key(frame := pandas.DataFrame({"name": [str(file)]}))
+    file.write_text("22")
+    assert key(frame) == before
+
+
+# --- a call without a key -------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("options", [{}, {"lock": True}, {"key": "k:{rows}"}])
+def test_a_call_without_a_key_runs_uncached_and_says_so(
+    cache: Client, caplog: Log, options: Any
+) -> None:
+    first = cache.cached(**options)(lambda rows: next(rows))
+    assert [first(iter([1])), first(iter([2])), first.refresh(iter([3]))] == [1, 2, 3]
+    assert not first.invalidate(iter([]))
+    explanation = first.explain(iter([]))
+    (listed,) = cache.functions()
+    assert (explanation.reason, listed.results) == ("bypassed", 0)
+    assert listed.uncached in explanation.detail
+    assert f"runs uncached: {listed.uncached}" in repr(cache.functions())
+    if not options:
+        (warning,) = caplog.messages
+        assert all(one in warning for one in ("'rows'", "ignore=", "hash_by=", "__cache_key__"))
+
+
+def test_the_listing_forgets_that_once_a_result_is_stored(cache: Client) -> None:
+    same = cache.cached(lambda x: bool(x))
+    same(object())
+    same(1)
+    assert [one.uncached for one in cache.functions()] == [""]
+
+
+def test_an_item_without_a_key_spares_no_other_from_an_invalidation(cache: Client) -> None:
+    truths = cache.batched(lambda items: [bool(one) for one in items])
+    assert truths([0, 1]) == truths([0, threading.Event()]) == [False, True]
+    assert truths.explain([object()]).reason == "bypassed"
+    assert truths.invalidate([object(), 1])
+    assert [bool(truths.explain([n])) for n in (0, 1)] == [True, False]
+
+
+def test_under_the_strict_switch_it_raises(cache: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TIERCLUSTER_CACHED", "strict")
+    truth, truths = cache.cached(lambda x: bool(x)), cache.batched(lambda items: [*items])
+    assert truth(1)
+    assert truth.explain(1)
+    for call in (truth, truths):
+        with pytest.raises(SerializationError, match="has no key"):
+            call([object()])
+
+
+def test_a_seed_that_is_none_is_named(project: Project, caplog: Log) -> None:
+    app = project.load(program("import random", "return random.Random(x).random()"))
+    app.f(1)
+    assert not caplog.messages
+    app.f(None)
+    assert "'x', which is None" in caplog.text
