@@ -91,7 +91,7 @@ with tiercluster.local({str(tmp_path)!r}, linger=0, timeout={WAIT_TIMEOUT_S}) as
 def test_local_refuses_a_newer_directory_and_changes_nothing(tmp_path: Path) -> None:
     before = contents_of(tmp_path)
     with pytest.raises(Unavailable) as refused:
-        tiercluster.local(tmp_path, linger=0)
+        tiercluster.local(tmp_path, linger=0, on_error="raise")
     assert REFUSAL in str(refused.value)
     assert contents_of(tmp_path) == before
 
