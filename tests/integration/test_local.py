@@ -574,6 +574,19 @@ def test_functions_run_without_a_node_that_needs_credentials(
 
 
 @slow
+def test_a_close_does_not_wait_for_a_frozen_node_that_a_function_has_waited_for(
+    place: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with local(place):  # so that the other client is not the last, which would see the node out
+        with local(place, timeout=2.0) as cache:
+            cache.set("k", 1)
+            os.kill(told(place)["pid"], signal.SIGSTOP)
+            assert cache.get_or_set("k", 2) == 2
+        os.kill(told(place)["pid"], signal.SIGCONT)
+    assert len(caplog.messages) == 1, "a sync would have failed, and said so"
+
+
+@slow
 def test_the_probe_starts_a_node_once_its_directory_can_be_used(
     place: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
