@@ -25,7 +25,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from tiercluster.cluster.local_directory import default_parent
 from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of
 from tiercluster.common.interpreter import interpreter
 from tiercluster.common.recent import Recent
@@ -153,6 +152,8 @@ class _Hasher:
 def _spawn(descriptor: int) -> int:
     """Start the process in a group of its own, which ctrl-c does not reach, and return its id. This
     neither copies the program's memory, nor runs its handlers for a fork."""
+    from tiercluster.cluster.local_directory import default_parent  # noqa: PLC0415 - slow to import
+
     python = interpreter()
     table = str(default_parent() / f"{TABLE}-{os.geteuid()}")
     environment = {
