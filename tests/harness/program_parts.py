@@ -19,7 +19,7 @@ class Part(NamedTuple):
 
 HEAD = """\
 import abc, argparse, collections, contextlib, dataclasses, enum, functools, logging, operator
-import re, string, threading, types, typing
+import os, pathlib, re, string, threading, types, typing
 from caches import cache
 log = logging.getLogger(__name__)
 """
@@ -116,6 +116,38 @@ PARTS = {
     "enum": Part("class X(enum.Enum):\n NOTE\n A = VALUE", "X.A.value"),
     "flag": Part("class X(enum.IntFlag):\n A = VALUE\n B = 2**30", "int(X.A | X.B)"),
     "member of an enum": Part("class X_(enum.StrEnum):\n A = 'VALUE'\nX = X_.A", "X.value"),
+}
+
+# Here the number is in no key. The top of the module puts it into a file in the working directory
+# or into the environment, and only a run shows that it is read from there.
+WRITTEN = "pathlib.Path('X.txt').write_text('VALUE')\n"
+OUTSIDE_PARTS = {
+    "file": Part(WRITTEN, "pathlib.Path('X.txt').read_text()"),
+    "file of a computed name": Part(
+        WRITTEN + "def X(name):\n NOTE\n with open(name[::-1]) as file: return file.read(), BELOW",
+        "X('txt.' + 'X'[::-1])",
+    ),
+    "file in a thread": Part(
+        WRITTEN + "def X(found):\n read = lambda: found.append(pathlib.Path('X.txt').read_text())\n"
+        " (thread := threading.Thread(target=read)).start()\n thread.join()\n return found",
+        "X([])",
+    ),
+    "file of another process": Part(
+        WRITTEN + "import subprocess", "subprocess.getoutput('cat X.txt')"
+    ),
+    "listing": Part(
+        "import shutil\nshutil.rmtree('X_', True)\nos.makedirs('X_/VALUE')", "os.listdir('X_')"
+    ),
+    "file in a cached helper": Part(
+        WRITTEN + "@cache.cached\ndef X(): return pathlib.Path('X.txt').read_text()", "X()"
+    ),
+    "variable": Part("os.environ['EDITED_X'] = 'VALUE'", "os.getenv('EDITED_X')"),
+    "variable in a copy": Part("os.environ['EDITED_X'] = 'VALUE'", "dict(os.environ)['EDITED_X']"),
+    "changed argument": Part(
+        "@cache.cached\ndef X_(rows):\n NOTE\n rows.append(VALUE)\n"
+        "def X(rows):\n X_(rows)\n return rows, BELOW",
+        "X([])",
+    ),
 }
 
 # These need libraries that take long to import.

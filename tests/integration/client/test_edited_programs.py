@@ -16,12 +16,14 @@ from typing import Any
 import pytest
 
 from tests.harness.process import WAIT_TIMEOUT_S, environment
-from tests.harness.program_parts import HEAD, PARTS, Part, filled
+from tests.harness.program_parts import HEAD, OUTSIDE_PARTS, PARTS, Part, filled
 from tests.harness.projects import Project
 from tests.harness.seeds import seeds
 from tiercluster import Client
 
 EDITS = 25  # of each program
+DRAWN = [*PARTS.values(), *2 * [*OUTSIDE_PARTS.values()]]
+EXPECTED = "its argument 'rows'"  # in the warning about the one part that changes it
 NOTES = ("", "# a comment", "'A docstring.'", "'''Another\n\ndocstring.'''  # and more")
 # The cached result, the plain one, and whether the first had to be computed.
 OUTCOME = "(RUNS.clear(), f(), bool(RUNS), f.__wrapped__())[1:]"
@@ -31,7 +33,10 @@ OUTCOME = "(RUNS.clear(), f(), bool(RUNS), f.__wrapped__())[1:]"
 def caches(cluster_address: str, namespace: str) -> str:
     """The source of the module ``caches``."""
     client = f"Client({cluster_address!r}, namespace={namespace!r}, timeout={WAIT_TIMEOUT_S})"
-    return f"from tiercluster import Client\ncache = {client}\n"
+    quiet = (
+        f"logging.getLogger('tiercluster').addFilter(lambda r: {EXPECTED!r} not in r.getMessage())"
+    )
+    return f"import logging\nfrom tiercluster import Client\ncache = {client}\n{quiet}\n"
 
 
 def run_script(script: Path, *args: str, hash_seed: int = 0) -> str:
@@ -104,7 +109,7 @@ class Program:
 
     def __init__(self, seed: int) -> None:
         self.chance, self.pieces = (chance := random.Random(seed)), list[Piece]()
-        for at, part in enumerate(chance.choices(list(PARTS.values()), k=10)):
+        for at, part in enumerate(chance.choices(DRAWN, k=10)):
             count = min(at, 2) if "BELOW" in part.definition else 0
             self.pieces.append(Piece(f"p{at}", part, chance.sample(self.pieces, count)))
         top = "RUNS = []\n@cache.cached\ndef f():\n"
@@ -139,15 +144,19 @@ def test_random_edits_of_modules(
     namespace: str,
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each run is from another checkout."""
+    monkeypatch.chdir(tmp_path)
+    for at in range(10):
+        monkeypatch.setenv(f"EDITED_p{at}", "")  # so that it is removed afterwards
     program = Program(seed)
     with (
         Client(cluster_address, namespace=namespace, timeout=WAIT_TIMEOUT_S) as cache,
         Project(tmp_path, cache) as project,
     ):
         program.check_edits(lambda *_: eval(OUTCOME, vars(project.load(*program.files()))))  # noqa: S307
-    assert not caplog.messages
+    assert all(EXPECTED in one for one in caplog.messages)
 
 
 @pytest.mark.parametrize("seed", seeds(0, 10, first=100))
