@@ -6,10 +6,10 @@ would miss each other's results and invalidations. A value for which this cannot
 refused with TypeError.
 
 A fingerprint covers types, the order of a dict, time zones and every attribute. It ignores the
-order of a set, which Python does not keep stable, and whether two equal values are one object,
-unless they are compared by identity. The exact rules come first: for built-in types, for code, and
-for arrays and tables, which are described by the components that they are serialized as. Any other
-object consists of what `states` says.
+order of a set, which Python does not keep stable, and whether two equal values are one object if
+they are hashed by value, as tuples are. The exact rules come first: for built-in types, for code,
+and for arrays and tables, which are described by the components that they are serialized as. Any
+other object consists of what `states` says.
 
 Code and files appear only by name here. A `Description` collects them, so that `reach` and `files`
 can add their contents. See docs/decisions/0081-a-general-rule-for-keys.md.
@@ -205,6 +205,7 @@ class _Graph:
         self.cached: list[_Cached] = []
         self.with_caches: dict[int, int] = {}  # by id, how many ``objects`` came before
         self.repeats: list[tuple[int, int]] = []  # where those occur again
+        self.shared: list[tuple[int, int]] = []  # see `Description._note_mutable`
         self.positions: list[Position] = []
         self.variables: list[tuple[str, str | None]] = []  # of the environment
 
@@ -235,6 +236,7 @@ class Description:
     _leaves = LEAVES
     _context = _OUTSIDE
     _graph: _Graph
+    _mutables: dict[int, tuple[int, Any]] | None = None  # of the arguments, by id, with a number
     _enclosing: Sequence[_Graph] = ()  # those of the values in whose caches this one lies
 
     def __init__(self, labels: Labels, hash_by: HashBy, checkout: str = "") -> None:
@@ -260,6 +262,8 @@ class Description:
             identity = self._hash_by[type(value)](value)
             digest = digest_of(["identified", type(value).__name__, self.digest(identity)])
             return Fingerprint(digest, digest)
+        if self._mutables is None:
+            self._mutables = {}
         return self.fingerprint(value)
 
     def fingerprint(self, value: Any) -> Fingerprint:
@@ -308,14 +312,17 @@ class Description:
 
     def of(self, value: Any, levels: int) -> Any:
         """Describe a value, descending at most ``levels`` deep. TypeError if it is refused."""
-        kind: type = type(value)
+        kind: Any = type(value)
         if kind in LEAVES:
             return value
+        if kind.__hash__ is None and self._mutables is not None:
+            self._note_mutable(value, self._mutables)
         if kind in SCALARS or (kind in (tuple, list, dict) and _is_small(value)):
             return self._tolerantly(value, levels)
         graph = self._graph
         address = id(value)
-        if known := self._known(address):
+        may_be_known = address in graph.known or self._earlier or self._enclosing
+        if may_be_known and (known := self._known(address)):
             return known
         if address in graph.open or levels <= 0:
             return graph.number(value, self._context)
@@ -331,6 +338,16 @@ class Description:
         if address not in graph.known:  # otherwise it has got a number meanwhile
             graph.known[address] = ["value", digest_of(described)], value
         return graph.known[address][0]
+
+    def _note_mutable(self, value: Any, mutables: dict[int, tuple[int, Any]]) -> None:
+        """Code can tell one list or array that it gets twice from two equal ones. What a library
+        shares within its objects is its own business."""
+        if self._context is not _OUTSIDE:
+            return
+        if known := mutables.get(id(value)):
+            self._graph.shared.append((len(mutables), known[0]))
+        else:
+            mutables[id(value)] = len(mutables), value
 
     def _known(self, address: int) -> Any:
         """What stands for an object that was met before; None for a new one."""
@@ -386,13 +403,18 @@ class Description:
 
     def _each(self, items: Collection[Any], levels: int) -> list[Any]:
         """Describe each item, with a fast path for collections of primitive values."""
-        if self._context.holder is Holder.LIBRARY:
-            self._note_references(texts_in(items))
-        elif self._context.holder is Holder.WRAPPER:  # which often draws itself a random name
-            items = [_UUID.sub("", one) if type(one) is str else one for one in items]
+        if self._context is not _OUTSIDE:
+            items = self._with_texts_read(items)
         if self._leaves.issuperset(map(type, items)):
             return list(items)
         return [self.of(item, levels) for item in items]
+
+    def _with_texts_read(self, items: Collection[Any]) -> Collection[Any]:
+        if self._context.holder is Holder.LIBRARY:
+            self._note_references(texts_in(items))
+        if self._context.holder is Holder.WRAPPER:  # which often draws itself a random name
+            return [_UUID.sub("", one) if type(one) is str else one for one in items]
+        return items
 
     def _note_references(self, texts: Sequence[str]) -> None:
         for text in texts:
@@ -467,7 +489,7 @@ class Description:
                 refusal = refusal or found.refusal
                 self._adopt(inner)
         offsets = [one.offset for one in graph.positions]
-        extras = [counted and [counted, graph.repeats], graph.variables, offsets]
+        extras = [counted and [counted, graph.repeats], graph.shared, graph.variables, offsets]
         digest = digest_of([settled, extras]) if any(extras) else settled
         return Fingerprint(digest, settled, entries, graph.positions, refusal)
 

@@ -36,6 +36,7 @@ from .roles import names_in_library
 _PROTOCOL = 4  # the next one hands out buffers instead of values
 _ARGUMENTS = ("__getnewargs_ex__", "__getnewargs__")
 _PICKLING = ("__reduce_ex__", "__reduce__", "__getstate__", *_ARGUMENTS)
+_PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 _FORWARDING = ("__class__", "__getattr__", "__setattr__")
 _CODE = (FunctionType, MethodType, partial)
 # An address in the vectorizers of scikit-learn, and what a sparse matrix has noted about itself.
@@ -168,6 +169,8 @@ def _reduced(value: Any) -> State:
     if isinstance(reduction, str):
         return _constant(value, reduction)
     make, arguments, state, items, pairs = (*reduction, None, None, None)[:5]
+    if _has_no_room(base) and any(map(_is_pickle, (*(arguments or ()), state))):
+        return State(_attributes(value), is_direct=True)
     if state is None and items is None and pairs is None:
         _check_no_handle(value)
     is_named = type(state) is dict and all(type(name) is str for name in state)
@@ -175,6 +178,11 @@ def _reduced(value: Any) -> State:
     rest = make, arguments, None if is_named else state, list(items or ()), list(pairs or ())
     omitted = _omitted(value, kept)
     return State(without_notes(kept | omitted), rest, omitted=omitted.keys())
+
+
+def _is_pickle(part: Any) -> bool:
+    """A pickle inside the pickle hides what it holds, and has addresses and line numbers."""
+    return type(part) is bytes and part.startswith(_PICKLE_STARTS) and part.endswith(b".")
 
 
 def _reduction(kind: Any, value: Any) -> Any:

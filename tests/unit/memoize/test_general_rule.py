@@ -25,7 +25,7 @@ from .test_reach import program
 
 Log = pytest.LogCaptureFixture
 KIT = """
-import functools, os, threading, uuid
+import functools, os, pickle, threading, uuid
 class Plain:
     def __init__(self, held): self.held = held
 class Packed:
@@ -43,6 +43,9 @@ class Partly:
     def __init__(self, function): self._call = functools.partial(function)
     def __reduce__(self): return str, (self._call.func.__name__,)
     def __call__(self): return self._call()
+class Opaque:
+    def __init__(self, function): self._function = function
+    def __reduce__(self): return pickle.loads, (pickle.dumps(id(self)),)
 class Retrying:
     def __init__(self, function, option):
         self.__wrapped__, self._options, self._local = function, {'n': option}, threading.local()
@@ -85,6 +88,7 @@ def given(project: Project, value: str, above: str = "", body: str = "return 0")
         ("", "kit.Packed(%d)"),
         ("def noted(n):\n one = kit.Packed(0)\n one.unit = n\n return one", "noted(%d)"),
         ("", "kit.Partly(lambda: %d)"),
+        ("", "kit.Opaque(lambda: %d)"),
         ("", "kit.Retrying(lambda: %d, 0)"),
         ("", "kit.Retrying(lambda: 0, %d)"),
     ],
@@ -145,13 +149,16 @@ def test_a_client_in_a_global_counts_by_its_class_alone(project: Project, caplog
     assert apps[0].f.key_for() != apps[1].f.key_for()
 
 
-def test_one_object_twice_differs_from_two_only_if_they_are_compared_by_identity() -> None:
+def test_one_object_twice_differs_from_two_unless_it_is_hashed_by_value() -> None:
     one, other = Node(1), Node(1)
     assert key([one, one]) == key([other, other]) != key([one, other])
     assert key(one, one) != key(one, other) == key(other, one)
     assert key([one], [one]) != key([one], [other])
-    row = [[0] * 99]
-    assert key([row, row]) == key([row, copy.deepcopy(row)])
+    for row in ([0], [[0] * 99], pandas.Series([0])):
+        assert key([row, row]) != key([row, copy.deepcopy(row)])
+        assert key(row, row) != key(row, copy.deepcopy(row))
+    pair = (0, tuple(range(99)))
+    assert key([pair, pair]) == key([pair, (0, tuple(range(99)))])
 
 
 def clique(size: int) -> Node:
