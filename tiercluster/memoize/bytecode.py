@@ -86,6 +86,7 @@ class Code(NamedTuple):
     Attributes:
         digest: The hash of its instructions and signature, without docstrings and positions.
         assigned: The globals, closure variables and attributes that it assigns.
+        rebound: The closure variables among those.
         incremented: The attributes that it changes with an operator such as ``+=``.
         words: The attributes and globals that it reads.
         strings: Its literal strings, and its f-strings with fields as `_piece` writes them.
@@ -98,6 +99,7 @@ class Code(NamedTuple):
     uses: tuple[Use, ...]
     imports: tuple[Import, ...]
     assigned: frozenset[str]
+    rebound: frozenset[str]
     incremented: frozenset[str]
     words: frozenset[str]
     strings: frozenset[str]
@@ -130,6 +132,7 @@ def analyze(code: CodeType) -> Code:
     imports = [one for one, _ in course if isinstance(one, Import)]
     stores = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")
     assigned = {step.argument for step in steps if step.name in stores}
+    rebound = {step.argument for step in steps if step.name == "STORE_DEREF"}
     incremented = {step.argument for before, step in pairwise(steps) if _is_target(before, step)}
     size = len(steps)
     words = set(_attributes(steps))
@@ -140,6 +143,7 @@ def analyze(code: CodeType) -> Code:
         uses += inner.uses
         imports += inner.imports
         assigned |= inner.assigned
+        rebound |= inner.rebound
         incremented |= inner.incremented
         words |= inner.words
         strings.update(one.replace(PARAMETER, "") for one in inner.strings)  # it has its own
@@ -150,6 +154,7 @@ def analyze(code: CodeType) -> Code:
         uses=tuple(dict.fromkeys(uses)),
         imports=tuple(imports),
         assigned=frozenset(assigned),
+        rebound=frozenset(rebound),
         incremented=frozenset(incremented),
         words=frozenset(words),
         strings=frozenset(strings),

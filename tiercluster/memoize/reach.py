@@ -44,8 +44,9 @@ from .fingerprints import (
     Labels,
     MergingLabels,
     StandsFor,
+    own_attribute,
 )
-from .imports import absolute_name, first_unimported, may_prepare, source_files
+from .imports import absolute_name, closure_of, first_unimported, may_prepare, source_files
 from .members import (
     annotations_of,
     declared_fields,
@@ -93,7 +94,9 @@ from .uses import (
     leads_to_input,
     may_change,
     only_records,
+    options_in,
     static_attribute,
+    written_parts,
 )
 from .variables import MISSING, Guards, Reading
 
@@ -744,20 +747,31 @@ class _Walk:
         self, label: str, function: FunctionType, code: Code, context: _Context
     ) -> Any:
         """A function that a library has made, mostly the wrapper of a decorator. It holds the
-        user's function and options; the variables that it changes are the library's own."""
+        user's function and options; what it changes is the library's own."""
         is_exact = self._origin.is_argument and context.unknown is Unknown.REFUSE
         if wrapped := vars(function).get("__wrapped__"):
             self._variable(function, "", f"what {label} wraps", lambda: wrapped, context)
             self._annotations(label, function, innermost(wrapped), context.but(Unknown.PASS))
-        changed = code.assigned | {use.name for use in code.uses if may_change({}, use)}
-        uses = [use for use in code.uses if use.name not in changed or (is_exact and not wrapped)]
+        written = {} if is_exact and not wrapped else written_parts(code)
+        uses = [use for use in code.uses if use.name not in written]
         is_made_for_user = not wrapped and context.unknown is not Unknown.PASS
         context = context if is_exact and not wrapped else context.but(Unknown.PASS)
         self._defaults(label, function, context)
+        self._partly_written(label, function, written, context)
         if is_made_for_user and not is_exact:  # as by ``predict = load_model(name)``
             context = context.but(Unknown.WARN)
         # A factory may define several functions of one name.
         return [is_exact and code.digest, *self._closure(label, function, uses, context)]
+
+    def _partly_written(
+        self, label: str, function: FunctionType, written: Mapping[str, set[str]], context: _Context
+    ) -> None:
+        """A decorator's object often holds its statistics beside its options."""
+        for name, value in closure_of(function).items():
+            for option in options_in(value, written[name]) if name in written else ():
+                getter = partial(own_attribute, value, option, MISSING)
+                self._found.written[option].add(self._visiting)
+                self._variable(value, option, f"option {name}.{option} of {label}", getter, context)
 
     def _annotations(
         self, label: str, wrapper: FunctionType, inner: Any, context: _Context

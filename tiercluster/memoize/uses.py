@@ -5,14 +5,15 @@ from __future__ import annotations
 import inspect
 import sys
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
-from tiercluster.values.classes import derives_from, module_of
+from tiercluster.values.classes import attributes, derives_from, module_of
 
-from .bytecode import ITEM, Access, Use
+from .bytecode import ITEM, Access, Code, Use
 from .origins import globals_in, is_users
+from .roles import is_written
 from .states import is_proxy
 from .variables import CONTAINERS, MISSING
 
@@ -68,6 +69,25 @@ def handed_on(value: Any, use: Use) -> Iterator[str]:
         yield "iterable"
     if any(derives_from(type(value), one) for one in _POOLS):
         yield from ("_initializer", "_initargs")
+
+
+def written_parts(code: Code) -> dict[str, set[str]]:
+    """For each variable that a library's function changes, the attributes that it changes. `ITEM`
+    stands for an item, and "" for the variable itself."""
+    parts = {name: {""} for name in code.rebound}
+    for use in code.uses:
+        if not use.is_global and may_change({}, use):
+            parts.setdefault(use.name, set()).add((*use.path, use.target)[0])
+    return parts
+
+
+def options_in(value: Any, written: Collection[str]) -> list[str]:
+    """The attributes that count of an object whose ``written`` parts a library's function changes.
+    Nothing counts of a memo or a counter, which changes as a whole."""
+    kind = type(value)
+    is_whole = "" in written or ITEM in written or issubclass(kind, Collection | FunctionType)
+    names = () if is_whole else attributes(value)
+    return [name for name in names if name not in written and not is_written(kind, name)]
 
 
 def only_records(value: Any, use: Use) -> bool:

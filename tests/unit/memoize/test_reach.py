@@ -38,6 +38,18 @@ class Rate:
     n: int
 class Model:
     def __init__(self): type(self)._uses = Rate(id(self))
+class Retry:
+    def __init__(self, tries): self.tries, self.calls, self.log = tries, 0, []
+    def __call__(self, function):
+        mode = self.tries
+        def counting():
+            self.calls += 1
+            self.log.append(id(self))
+            return function() * self.tries
+        def noting():
+            noting.mode = mode
+            return function() * mode
+        return functools.wraps(function)(counting if function.__name__ == 'g' else noting)
 def checked(function):
     return functools.wraps(function)(lambda: function())
 """,
@@ -366,6 +378,9 @@ def test_what_is_read_indirectly_counts(
         ("A = typing.Literal[%d]\nclass B: a: list['A']", "bool(B)"),
         ("class A: n = %d\n@kit.checked\ndef g(a: 'A' = 0): ...", "g()"),
         ("class A: n = %d\ndef g(a: 'A'): ...", "typing.get_type_hints(g)['a'].n"),
+        ("@kit.Retry(%d)\ndef g(): return 1", "g()"),
+        ("@kit.Retry(%d)\ndef h(): return 1", "h()"),
+        ("@contextlib.contextmanager\ndef c(n): yield\n@c(%d)\ndef g(): ...", "g()"),
         ("kit.patch = lambda: %d", "kit.patch()"),
         ("def scaled(x): return %d", "'y ~ scaled(x)'"),
         ("T = [%d]\nS = []", "duckdb.sql('select a from S s, T')"),
