@@ -258,7 +258,7 @@ class Skim:
         self._guards.contents(vars(kind).values())
         title = f"{module_of(kind)}.{kind.__name__}"
         yield from self._examine(kind, title, "__bases__", lambda: (type(kind), *kind.__bases__))
-        for name in list(vars(kind)):
+        for name in sorted(vars(kind)):  # a class may have been filled from a set
             yield from self._examine(kind, title, name, partial(vars(kind).get, name, MISSING))
 
     def _examine(
@@ -282,7 +282,7 @@ class Skim:
                 self._guards.contents(value.values() if isinstance(value, dict) else value)
             yield Setting(owner, qualified, partial(_same, others))
         if is_public and depth < MAX_LEVELS and self._has_settings(value) and self._is_new(value):
-            for inner in attributes(value):
+            for inner in sorted(attributes(value)):
                 getter = partial(own_attribute, value, inner, MISSING)
                 yield from self._examine(value, qualified, inner, getter, depth + 1)
 
@@ -291,14 +291,18 @@ class Skim:
         kind: Any = type(value)
         if kind in LEAVES or kind in SCALARS or _is_definition(value):
             return True
-        if kind in _COLLECTIONS and kind is not defaultdict:  # which grows when it is read
+        is_collection = kind in _COLLECTIONS or issubclass(kind, tuple)
+        if is_collection and kind is not defaultdict:  # which grows when it is read
             return levels > 0 and all(self._is_data(one, levels - 1) for one in _contents(value))
         if is_model(kind) or library_name(kind) or issubclass(kind, PurePath | Enum | StandsFor):
             return True
         return _home_of(kind) not in self._large and is_users(kind)
 
     def _has_settings(self, value: Any) -> bool:
+        """An immutable that ``__new__`` makes has none. SymPy's hold a random number."""
         kind = type(value)
+        if hasattr(kind, "__getnewargs__"):
+            return False
         is_namespace = kind.__name__ in ("Namespace", "SimpleNamespace")
         return not _is_definition(value) and (is_namespace or _home_of(kind) in self._large)
 

@@ -88,6 +88,20 @@ def test_its_settings_count_and_its_caches_do_not(project: Project, change: str)
     assert app.f() == app.big.near() != 101
 
 
+def test_what_differs_among_processes_without_a_meaning_does_not_count(project: Project) -> None:
+    more = (
+        "for name in %r: setattr(Options, name, make(ord(name)))\n"
+        "class Dummy:\n def __getnewargs__(self): ...\n"
+        "Options.dummy = Dummy()\nOptions.dummy.index = id(Options)"
+    )
+    keys = set()
+    for order in ("ab", "ba"):
+        app = project.load(APP, FILES)
+        exec(more % order, vars(app.big.core))  # noqa: S102
+        keys.add(app.f.key_for())
+    assert len(keys) == 1
+
+
 def test_a_package_counts_that_it_imports_inside_a_function(project: Project) -> None:
     files = edited("big/core.py", "def near(): return far()", "def near(): return far() + lazy()")
     results = [project.load(APP, files | {"other.py": f"N = {n}"}).f() for n in (1, 2)]
