@@ -12,8 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from tiercluster.common.ports import reserved_ports
+
 from .cluster import ClusterUnderTest, NodePorts, wait_until
-from .ports import free_block
 from .process import WAIT_TIMEOUT_S
 
 MAX_SHARDS = 8
@@ -32,7 +33,7 @@ class Machines(ClusterUnderTest):
 
     def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
         size = REDIS + MAX_SHARDS + 1
-        first = free_block(size * len(nodes))
+        first = self._reserved.enter_context(reserved_ports(range(size * len(nodes))))
         blocks = range(first, first + size * len(nodes), size)
         return {n: NodePorts(at, at + RAFT, at + HTTP) for n, at in zip(nodes, blocks, strict=True)}
 
@@ -48,6 +49,7 @@ class Machines(ClusterUnderTest):
         for node in self.processes:
             if self.is_alive(node):
                 self.kill_host(node)
+        self._reserved.close()
 
     def lines(self, node: str, event: str) -> list[dict[str, Any]]:
         """The lines of the machine's log about this event, of all its starts."""
