@@ -6,6 +6,8 @@ import errno
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from tests.harness.cluster import wait_until
+
 from .preload import Call, How, SickDisk
 from .stage import Fault, Stage
 
@@ -32,7 +34,7 @@ def sick(spoil: Callable[[SickDisk], None]) -> Fault:
         assert disk.calls(Call.WRITE), "the shim sees no call"
         spoil(disk)
         yield frozenset()
-        assert disk.hits() > 0, "the node did not touch the sick disk"
+        wait_until(lambda: disk.hits() > 0, "the node touches the sick disk")
         disk.heal()
 
     fault.__name__ = f"disk_{spoil.__name__}"
