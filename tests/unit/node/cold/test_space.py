@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,16 +16,24 @@ from tiercluster.node.cold.directory import LEDGER, NAME
 from tiercluster.node.cold.space import SpaceGauge
 
 
+def measure(gauge: SpaceGauge) -> None:
+    gauge.poll()
+    for thread in threading.enumerate():
+        if thread.name == "gauge":
+            thread.join()
+
+
+def file_system(free_bytes: int, blocks: int = 10**6) -> Callable[[str], object]:
+    """In place of `os.statvfs`."""
+    return lambda path: SimpleNamespace(f_blocks=blocks, f_bavail=free_bytes, f_frsize=1)
+
+
 def test_the_room_is_measured_whenever_the_free_space_has_changed_much(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def poll(free_bytes: int) -> None:
-        found = SimpleNamespace(f_blocks=10**6, f_bavail=free_bytes, f_frsize=1)
-        monkeypatch.setattr(os, "statvfs", lambda path: found)
-        gauge.poll()
-        for thread in threading.enumerate():
-            if thread.name == "gauge":
-                thread.join()
+        monkeypatch.setattr(os, "statvfs", file_system(free_bytes))
+        measure(gauge)
 
     reports = list[int]()
     gauge = SpaceGauge(str(tmp_path), reports.append)
@@ -32,3 +43,39 @@ def test_the_room_is_measured_whenever_the_free_space_has_changed_much(
     for free_bytes in (1600, 1510, 1400, 0, 0, 1):
         poll(free_bytes)
     assert reports == [1800, 1600, 200, 201]
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "replacement"),
+    [
+        (os, "statvfs", Mock(side_effect=OSError(errno.EIO, "sick"))),
+        (os, "statvfs", file_system(0, blocks=0)),
+        (os, "scandir", Mock(side_effect=OSError(errno.EIO, "sick"))),
+        (threading.Thread, "start", Mock(side_effect=RuntimeError("can't start new thread"))),
+    ],
+    ids=["no free space", "no size", "no listing", "no thread"],
+)
+def test_a_measurement_that_fails_reports_nothing_and_is_made_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: object, name: str, replacement: object
+) -> None:
+    (tmp_path / NAME).write_bytes(bytes(100))
+    reports = list[int]()
+    gauge = SpaceGauge(str(tmp_path), reports.append)
+    monkeypatch.setattr(os, "statvfs", file_system(1000))
+    with monkeypatch.context() as fault:
+        fault.setattr(owner, name, replacement)
+        measure(gauge)
+    assert reports == []
+    measure(gauge)
+    assert reports == [1100]
+
+
+def test_a_file_that_goes_during_a_measurement_does_not_end_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / NAME).write_bytes(bytes(100))
+    (tmp_path / "listed").symlink_to(tmp_path / "gone")
+    reports = list[int]()
+    monkeypatch.setattr(os, "statvfs", file_system(1000))
+    measure(SpaceGauge(str(tmp_path), reports.append))
+    assert reports == [1100]
