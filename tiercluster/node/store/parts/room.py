@@ -163,31 +163,39 @@ class Room:
     ) -> PartState | None:
         """Evict live values for a part of this one, or say why not. If a row ranks lower than one
         of them, the rest of the room is left to the ledger to make."""
-        disk, ranking = self._disk, self._disk.ranking
-        excess = disk.file_bytes - max_bytes
-        if not disk.admits(needed, value.band, evicts):
+        excess = self._disk.file_bytes - max_bytes
+        if not self._disk.admits(needed, value.band, evicts):
             return PartState.NO_ROOM
         victims, row = self._victims(value, needed, max_bytes, now)
         if row == LAST and _size_of(victims) < excess:
             return PartState.NO_ROOM
-        victims = self._below(row, victims)
-        if evicts == Evicts.LESSER and any(
-            one.band > highest_lesser(value.band) for one in victims
-        ):
+        victims, ranking = self._below(row, victims), self._disk.ranking
+        if evicts == Evicts.LESSER and not _are_lesser(victims, value):
             return PartState.NO_ROOM
-        priorities = [one.priority for one in victims if not one.is_being_written(now)]
-        if _size_of(victims) < excess:
-            priorities.append(row.priority)
-        highest = max(priorities, default=ranking.clock)
-        is_huge = HUGE_SHARE * (value.size_bytes + needed) > disk.limit
-        is_cheap = highest - ranking.clock > WORTH_FACTOR * value.gain
-        if evicts == Evicts.IF_WORTH_IT and is_huge and is_cheap:
-            ranking.age(value.priority)  # as if it had been stored, and evicted
-            self._table.counts["large_values_not_admitted"] += 1
-            return PartState.NOT_WORTH_IT
+        if evicts == Evicts.IF_WORTH_IT:
+            highest = self._highest_evicted(victims, row, excess, now)
+            if not self._is_worth_it(value, needed, highest):
+                ranking.age(value.priority)  # as if it had been stored, and evicted
+                self._table.counts["large_values_not_admitted"] += 1
+                return PartState.NOT_WORTH_IT
         ranking.newest = value.priority
         self._evict_ranked(victims)
         return None
+
+    def _highest_evicted(
+        self, victims: list[LargeValue], row: Rank, excess: int, now: float
+    ) -> float:
+        """The highest priority of these values, and of the row if they free too little."""
+        priorities = [one.priority for one in victims if not one.is_being_written(now)]
+        if _size_of(victims) < excess:
+            priorities.append(row.priority)
+        return max(priorities, default=self._disk.ranking.clock)
+
+    def _is_worth_it(self, value: LargeValue, needed: int, highest: float) -> bool:
+        """Whether an optional value may evict up to this priority; see HUGE_SHARE."""
+        is_huge = HUGE_SHARE * (value.size_bytes + needed) > self._disk.limit
+        is_cheap = highest - self._disk.ranking.clock > WORTH_FACTOR * value.gain
+        return not (is_huge and is_cheap)
 
     def _victims(
         self, value: LargeValue, needed: int, max_bytes: int, now: float
@@ -325,6 +333,10 @@ class Room:
             self._evict(victims)
             self._drop_everywhere([victim.id for victim in victims])
         return freed
+
+
+def _are_lesser(victims: list[LargeValue], value: LargeValue) -> bool:
+    return all(one.band <= highest_lesser(value.band) for one in victims)
 
 
 def _size_of(values: list[LargeValue]) -> int:
