@@ -143,8 +143,9 @@ class Drains:
         drain is reported to the operator as left behind."""
         left, counts = self._store.left, self._store.parts.counts
         parts = counts["parts_lost"] + counts["large_values_displaced"]
-        entries = left["unreadable"] + left["tier_lost"] + self._store.ledger.counts["displaced"]
-        return entries + parts - self._closed_with
+        entries = left["unreadable"] + left["tier_lost"]
+        rows = self._store.ledger.counts["lost_in_handover"]
+        return entries + rows + parts - self._closed_with
 
     def _evacuation(self, place: int) -> Evacuation | None:
         """The evacuation of a tier; None for cold, whose entries are read from replicas instead."""

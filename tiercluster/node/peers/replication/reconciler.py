@@ -286,7 +286,7 @@ class Reconciler:
             elif not self._offers.is_leaving:
                 ledger.worths.note_copies(id, is_lacking=True)
             elif is_valuable(band):  # handed over again, it would only displace the next one
-                ledger.counts["displaced"] += 1
+                ledger.counts["lost_in_handover"] += 1
 
     def _evict(self, key: bytes, slot: int) -> None:
         self._store.forget(key, slot)
@@ -495,7 +495,7 @@ class _Offers:
         for key in [key for key, state in left.items() if state == RowState.TOO_LARGE]:
             del left[key]  # waiting would not help
             self._ledger.worths.note_copies(rows[key], is_lacking=False)
-            self._ledger.counts["displaced"] += 1
+            self._ledger.counts["lost_in_handover"] += 1
         return [*left.values()]
 
     def _offer(self, rows: dict[bytes, int], is_last: bool) -> _Steps[dict[bytes, int]]:
