@@ -19,7 +19,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.effects import ToPeer
-from tiercluster.node.peers.replication import backfill, intake
+from tiercluster.node.peers.replication import backfill, intake, reconciler
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.reads import MAX_SLOW_READS, SAMPLED_READS, RecentReads
 from tiercluster.node.store.ledger.worths import hits_in
@@ -319,6 +319,23 @@ def test_wishes_and_repairs_are_limited(monkeypatch: pytest.MonkeyPatch) -> None
     cluster.change("n2", state=NodeState.DOWN)
     cluster.run_until_stable()
     assert {copies(cluster, name) for name in names} == {2}
+
+
+def test_rows_are_offered_to_only_so_many_members_at_a_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(reconciler, "MAX_CALLS", 1)
+    cluster = Cluster(replicas=3)
+    (name,) = write(cluster, cluster.keys_of("n1", "n2", "n3"), HOUR)
+    for node in "n2", "n3":
+        cluster[node].shard.store.forget(name, slot_of(name))
+    cluster.holds = lambda message: message.kind is Kind.OFFER_ROWS
+    cluster["n1"].shard.reconciler.handle(RowsEvicted((name,), 0, True), cluster.now)
+    cluster.tick(0.05, 6)
+    assert len(cluster.held) == 1
+    cluster.release()
+    cluster.tick(0.05, 6)
+    assert copies(cluster, name) == 3
 
 
 def test_only_so_many_reads_are_counted() -> None:
