@@ -124,6 +124,7 @@ class EntryStore:
         self.retimed = 0  # changes of an expiry, which give no new version
         self.unpacked_bytes = 0
         self.is_sealed = False
+        self._is_short = False  # see `_watch_room`
         self._live, self._generations = [NOT_LIVE] * 3, [0] * 3  # by place; see `watch_tiers`
         tier_health.on_trip = self.watch_tiers  # or its slots would seem complete until a tick
 
@@ -486,11 +487,15 @@ class EntryStore:
             self.completeness.thin(slots)
 
     def note_space(self, size_bytes: int) -> None:
-        """See `ColdTier.note_space`. A disk that has room again gets back what it has evicted."""
-        disk = self.packed.disk
-        was_short = disk.is_short
-        disk.note_space(size_bytes)
-        if was_short and not disk.is_short and self.completeness.thinned:
+        """See `ColdTier.note_space`."""
+        self.packed.disk.note_space(size_bytes)
+        self._watch_room()
+
+    def _watch_room(self) -> None:
+        """A disk that has all its room again gets back what it has evicted. That may be later than
+        the return of the space, because a tier that has shrunk grows by itself."""
+        was_short, self._is_short = self._is_short, self.packed.disk.is_short
+        if was_short and not self._is_short and self.completeness.thinned:
             self.completeness.lose(self.completeness.thinned.keys() & self.directory.kept)
 
     @property
@@ -525,7 +530,8 @@ class EntryStore:
         self.lose(set(slots).intersection(self.directory.kept), "unreadable", len(slots))
 
     def watch_tiers(self) -> None:
-        """Take note of the tiers that went out, came back, or began a new generation."""
+        """Take note of the tiers that went out, came back, began a new generation, or grew."""
+        self._watch_room()
         for place, live in enumerate(self.tier_health.live):
             if self._generations[place] != self.tier_health.generation(place):
                 self._generations[place] = self.tier_health.generation(place)

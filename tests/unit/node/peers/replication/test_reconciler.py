@@ -152,6 +152,21 @@ def test_an_owner_that_is_short_of_space_leaves_its_replicas_their_copies() -> N
     assert {copies(cluster, name) for name in names} == {2}
 
 
+@pytest.mark.slow
+def test_a_disk_that_had_shrunk_too_gets_back_its_cheap_copies_when_it_has_grown() -> None:
+    cluster = Cluster()
+    names = write(cluster, cluster.keys_of("n1", "n2", count=22))
+    store = cluster["n1"].shard.store
+    store.note_space(MiB // 2)
+    cluster.tick(0.25, 2)
+    assert 1 in {copies(cluster, name) for name in names}
+    store.packed.disk.capacity //= 2
+    store.note_space(2**40)
+    store.packed.disk.capacity *= 2
+    cluster.tick(0.25, 4)
+    assert {copies(cluster, name) for name in names} == {2}
+
+
 def test_a_value_that_is_read_gets_back_the_copy_that_was_evicted() -> None:
     cluster = Cluster(n2=MiB)
     names = write(cluster, cluster.keys_of("n1", "n2", count=25))
