@@ -234,14 +234,26 @@ class Reconciler:
         """A value may have become valuable only after this node had evicted or declined it."""
         store, lacking = self._store, list[bytes]()
         for key, slot, worth in zip(note.keys, slots_of(note.keys), note.worths, strict=True):
-            store.note_read_elsewhere(key, slot, hits_in(worth))
             is_row = bytes_in(worth) > 1
+            if is_row:
+                store.note_read_elsewhere(key, slot, hits_in(worth))
+            else:
+                self._note_read_without_row(key, slot, hits_in(worth))
             is_due = store.ledger.is_open and slot not in store.completeness.incomplete
             is_missed = is_row and is_due and is_valuable(band_in(worth))
             if is_missed and not self._intake.has(key, slot, worth, now):
                 lacking.append(key)
         if note.node in self._view.others_up:
             self._say_evicted(note.node, lacking, _NOT_TO_FOLLOW)
+
+    def _note_read_without_row(self, key: bytes, slot: int, hits: int) -> None:
+        """An owner without the row, as one whose disk is out, cannot tell the holders that lack it
+        that it has become valuable. So this node offers it to them."""
+        ledger = self._ledger
+        before = ledger.worth(key, slot) if ledger.is_used else 0
+        self._store.note_read_elsewhere(key, slot, hits)
+        if before and not is_valuable(band_in(before)) and (found := ledger.find(key, slot)):
+            ledger.worths.note_copies(found[0], is_lacking=True)
 
     # --- evictions --------------------------------------------------------------------------------
 

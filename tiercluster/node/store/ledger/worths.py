@@ -86,6 +86,9 @@ class SlotTally:
         self._counts[slot] += count
         self._bytes[slot] += count * bytes_in(worth)
 
+    def has_any(self, slot: int) -> bool:
+        return self._counts[slot] > 0
+
     def of(self, slots: Iterable[int]) -> Amount:
         found = self._counts.keys() & slots if self.count else ()
         count = sum(map(self._counts.__getitem__, found))
@@ -178,8 +181,8 @@ class RowWorths:
             self.lacking.add(slot, rows[at] & MAX_WORTH, 1)
 
     def lacking_in(self, slot: int) -> tuple[list[tuple[int, int]], int]:
-        """The id and the band of each row that may lack a copy; and how many rows the slot has."""
-        rows = self._slots.get(slot, _NO_ROWS)
+        """The id and the band of each row that may lack a copy; and how many rows were searched."""
+        rows = self._slots[slot] if self.lacking.has_any(slot) else _NO_ROWS
         marked = filter(_LACKS_COPY.__and__, rows)
         first = slot << ROW_BITS
         return [(first | row >> WORTH_BITS, band_in(row & MAX_WORTH)) for row in marked], len(rows)

@@ -176,6 +176,21 @@ def test_a_value_that_is_read_gets_back_the_copy_that_was_evicted() -> None:
     assert copies(cluster, name) == 2
 
 
+def test_a_value_that_is_read_gets_its_second_copy_though_its_owner_has_no_disk() -> None:
+    cluster = Cluster()
+    (name,) = write(cluster, cluster.keys_of("n1", "n2"))
+    cluster.fail("n1", Tier.COLD)
+    cluster.change("n1", unplaced_in=1)
+    cluster.tick(0.25, 4)
+    for node in "n1", "n3":
+        cluster[node].shard.store.forget(name, slot_of(name))
+    cluster["n1"].shard.store.drop(slot_of(name), cluster.now)
+    for _ in range(5):
+        read(cluster, [name], times=1)
+    cluster.tick(0.25, 4)
+    assert cluster["n3"].shard.store.ledger.find(name, slot_of(name))
+
+
 def test_a_burst_of_cheap_rows_that_waited_for_the_disk_evicts_no_costly_one() -> None:
     cluster = Cluster(count=1, cold=MiB)
     costly = write(cluster, named("costly", 4), HOUR)
