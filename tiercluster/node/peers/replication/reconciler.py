@@ -71,6 +71,7 @@ PATIENCE_S = 2.0  # for the next of those to arrive
 MIN_PAUSE_S, MAX_PAUSE_S = 0.5, 300.0  # between two passes
 PAUSE_FACTOR = 10  # times the length of a pass that has achieved nothing, or of its futile share
 YOUNG_S = 0.5  # for which a row may be newer than the one that another holder has evicted
+MAX_UNDECIDED = 8192  # young rows; further ones stay, and count as lacking a copy
 
 _LACKING = bytes((RowState.LACKING,))
 _NOT_TO_FOLLOW = 0, True  # in place of `ColdTier.standing`
@@ -121,7 +122,7 @@ class Reconciler:
         self._intake = intake
         self._outbox = outbox
         self._put_off = put_off
-        self._offers = _Offers(view, store, reads, peers, rule)
+        self._offers = _Offers(view, store, reads, peers, rule, self._evict)
         self._young_after = self._last_row = 0  # numbers of rows
         self._aged_at = -inf
 
@@ -293,10 +294,13 @@ class Reconciler:
             is_old = id & ROW_MASK <= self._young_after and ledger.is_open
             # A disk evicts a token only when it is unused, and so worth the least.
             lowest = 0 if is_token(key) else band
-            if is_old and disk.follows(lowest, evicted.limit_bytes, evicted.is_short):
+            follows = disk.follows(lowest, evicted.limit_bytes, evicted.is_short)
+            if is_old and follows:
                 self._evict(key, slot)
             elif not self._offers.is_leaving:
                 ledger.worths.note_copies(id, is_lacking=True)
+                if follows and is_valuable(band):
+                    self._offers.evict_if_refused(id)
             elif is_valuable(band):  # handed over again, it would only displace the next one
                 ledger.counts["lost_in_handover"] += 1
 
@@ -336,6 +340,8 @@ class _Offers:
         short_slots: Those of this node that have too few working disks for their copies.
         sole_slots: Those whose rows no other member can have.
         too_large: The rows that were too large for another holder in the last pass.
+
+    ``evict`` removes a key, with its slot, as one that another holder has evicted.
     """
 
     def __init__(
@@ -345,6 +351,7 @@ class _Offers:
         reads: BlockReads,
         peers: PeerRequests,
         rule: SecondCopies,
+        evict: Callable[[bytes, int], None],
     ) -> None:
         self._view = view
         self._store = store
@@ -352,6 +359,8 @@ class _Offers:
         self._reads = reads
         self._peers = peers
         self._rule = rule
+        self._evict = evict
+        self._undecided: dict[int, float] = {}  # see `evict_if_refused`; when to offer each
         self._expected: set[str] = set()  # by that rule, when the last pass began
         self._disks: list[tuple[_Disk, ...]] = [()] * SLOTS  # that should have each slot's rows
         self.is_leaving = False
@@ -380,6 +389,16 @@ class _Offers:
     def is_idle(self) -> bool:
         return self._pass is None and not (self._doubted and self._can_offer)
 
+    def evict_if_refused(self, id: int) -> None:
+        """Another holder has evicted this young row, or only an older value of its key. The offer
+        tells which. If the row stayed in one copy, a healthy cluster would not be called safe."""
+        # The offer waits, because it could overtake the stream:
+        # 1. The replica evicts x = 1, while x = 2 is on its way there.
+        # 2. It is offered x, which it lacks and has no room for.
+        # 3. This node would evict x = 2, which was just written.
+        if len(self._undecided) < MAX_UNDECIDED:
+            self._undecided[id] = self._now + YOUNG_S
+
     def use_holders(self, table: Sequence[tuple[str, ...]]) -> None:
         """A leaving node needs only one copy that stays: that member makes the others."""
         view = self._view
@@ -406,6 +425,7 @@ class _Offers:
         self.is_leaving = is_leaving
         self._needs_all = needs_all
         self.copies = _Copies.CHECKING
+        self._undecided.clear()  # a new holder without room has evicted nothing
         self._pass = None
         self._due = -inf
 
@@ -424,6 +444,7 @@ class _Offers:
             self._doubted.clear()
         if not (self._doubted or self._ledger.worths.lacking.count):
             self.copies = _Copies.COMPLETE
+            self._undecided.clear()
             self._due = min(self._due, now + MIN_PAUSE_S)
         if not self._can_offer or self._ledger.unloaded:
             self._pass = None
@@ -436,6 +457,7 @@ class _Offers:
 
     def _offer_all(self) -> _Steps[None]:
         began, confirmed, worths = self._now, self._confirmed, self._ledger.worths
+        self._undecided = {id: at for id, at in self._undecided.items() if worths.get(id)}
         by_band, seen = defaultdict[int, "array[int]"](partial(array, "Q")), 0
         for slot in range(SLOTS):
             if slot in self._doubted:
@@ -478,7 +500,7 @@ class _Offers:
         for id in ids:
             if not self._disks[id >> ROW_BITS]:
                 worths.note_copies(id, is_lacking=False)
-            elif worths.get(id):
+            elif worths.get(id) and self._undecided.get(id, -inf) <= self._now:
                 wanted[id] = NeedsFetch(id >> ROW_BITS, address_of(id))
         fetched, ended, now = Fetched(), list[float](), self._now
         reading = Reading([*wanted.values()], fetched, ended.append, now + TIMEOUT_S, heads=True)
@@ -500,7 +522,9 @@ class _Offers:
     def _place(self, rows: dict[bytes, int]) -> _Steps[list[int]]:
         """Get these rows their copies; return a `RowState` for each that still lacks one. A last
         copy evicts what a write would, but only if no holder takes it as a second copy."""
+        undecided = {k: id for k, id in rows.items() if self._undecided.get(id, inf) <= self._now}
         left = yield from self._offer(rows, is_last=False)
+        self._decide(undecided, left)
         if not (left and self.is_leaving):
             return [*left.values()]
         left = yield from self._offer({key: rows[key] for key in left}, is_last=True)
@@ -509,6 +533,19 @@ class _Offers:
             self._ledger.worths.note_copies(rows[key], is_lacking=False)
             self._ledger.counts["lost_in_handover"] += 1
         return [*left.values()]
+
+    def _decide(self, rows: dict[bytes, int], left: dict[bytes, int]) -> None:
+        """Evict those of these rows that a full holder has refused, and take them from ``left``."""
+        ledger = self._ledger
+        for key, id in rows.items():
+            if left.get(key) == RowState.FULL and ledger.is_open:
+                del left[key]
+                self._confirmed += 1
+                # The key may have been written while the offer was under way.
+                if (found := ledger.find(key, id >> ROW_BITS)) and found[0] == id:
+                    self._evict(key, id >> ROW_BITS)
+            if key not in left:
+                self._undecided.pop(id, None)
 
     def _offer(self, rows: dict[bytes, int], is_last: bool) -> _Steps[dict[bytes, int]]:
         """Offer these rows until none is wanted any more. So the next ones wait for them. Return

@@ -191,6 +191,39 @@ def test_a_value_that_is_read_gets_its_second_copy_though_its_owner_has_no_disk(
     assert cluster["n3"].shard.store.ledger.find(name, slot_of(name))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("max_undecided", "single"), [(8192, range(1)), (1, range(1, 8))])
+def test_the_eviction_of_a_young_row_is_followed_once_its_lack_is_confirmed(
+    monkeypatch: pytest.MonkeyPatch, max_undecided: int, single: range
+) -> None:
+    monkeypatch.setattr(reconciler, "MAX_UNDECIDED", max_undecided)
+    cluster = Cluster(cold=MiB, n1=MiB + 2 * SIZE)
+    names = cluster.keys_of("n1", "n2", count=20)
+    for number, name in enumerate(names):
+        value = noise(number, SIZE)
+        cluster.send("n1", replace(put(name, value), flags=bytes((HOUR,))), value)
+        cluster.tick(0.01)
+    cluster.tick(0.05, 50)
+    counts = [copies(cluster, name) for name in names]
+    assert counts.count(2) >= 12
+    assert lacking(cluster) == counts.count(1) in single
+
+
+@pytest.mark.slow
+def test_a_row_that_is_newer_than_the_one_that_a_replica_has_evicted_stays() -> None:
+    cluster = Cluster(cold=MiB)
+    name, *others = cluster.keys_of("n1", "n2", count=20)
+    write(cluster, others, HOUR)
+    cluster.holds = lambda message: message.kind is Kind.REPLICATE
+    value = noise(0, SIZE)
+    cluster.send("n1", replace(put(name, value), flags=bytes((HOUR,))), value)
+    cluster["n1"].shard.reconciler.handle(RowsEvicted((name,), MiB, False), cluster.now)
+    cluster.tick(0.05, 6)
+    cluster.release()
+    cluster.tick(0.25, 6)
+    assert (copies(cluster, name), lacking(cluster)) == (2, 0)
+
+
 def test_a_burst_of_cheap_rows_that_waited_for_the_disk_evicts_no_costly_one() -> None:
     cluster = Cluster(count=1, cold=MiB)
     costly = write(cluster, named("costly", 4), HOUR)
