@@ -26,7 +26,13 @@ from tiercluster.cluster.protocol.usage import Usage
 from tiercluster.large.placement import takes_parts
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.map_view import MapView
-from tiercluster.node.store.entries.accounts import ENTRY_BYTES, SHARED, SLACK_SHARE, Account
+from tiercluster.node.store.entries.accounts import (
+    ENTRY_BYTES,
+    SHARED,
+    SLACK_SHARE,
+    SPARED_SHARE,
+    Account,
+)
 from tiercluster.node.store.entries.packed_index import SIZES, PackedIndex
 from tiercluster.node.store.entries.retention import pinned_for
 from tiercluster.node.store.entries.store import EntryStore
@@ -36,7 +42,7 @@ from tiercluster.node.store.ledger.table import address_of
 from tiercluster.node.store.ledger.worths import band_in
 from tiercluster.node.store.parts.service import PartService
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
-from tiercluster.node.store.tiers.ranking import BANDS_AN_OCTAVE, NEWCOMERS_SHARE, is_valuable
+from tiercluster.node.store.tiers.ranking import BANDS_AN_OCTAVE, is_valuable
 from tiercluster.values.keys import Space, scope_prefix
 from tiercluster.values.serialization import PERSISTENT
 
@@ -53,7 +59,6 @@ LISTED_KEYS = 256  # in a page of the shared namespaces
 
 _CHARGED = tuple(size + ENTRY_BYTES for size in SIZES)
 _PINNED = 1 << 63  # added to a rank
-_SPARED_SHARE = 1 - 1 / NEWCOMERS_SHARE
 _MERITS_AN_OCTAVE = 1024
 
 
@@ -237,7 +242,7 @@ def _evict(account: Account, kinds: list[_Ranking], max_bytes: float, fixed_byte
     ages of the other kinds cannot be compared: each may claim an equal share of the rest, less
     ``fixed_bytes``."""
     *lower, hot = kinds
-    spared = {kind: min(kind.pinned_bytes, _SPARED_SHARE * max_bytes) for kind in lower}
+    spared = {kind: min(kind.pinned_bytes, SPARED_SHARE * max_bytes) for kind in lower}
     max_bytes -= sum(spared.values())
     left_bytes = max(max_bytes - hot.size_bytes - fixed_bytes, 0)
     for at, kind in enumerate(sorted(lower, key=lambda kind: kind.size_bytes - spared[kind])):
@@ -329,11 +334,13 @@ class _Entries:
     def choose_spared(self) -> Generator[float, None, float]:
         """Find the merit above which rows are spared. Returns its work."""
         if not self._store.packed.disk.ranking.rows.valuable:
+            self._account.valuable_bytes = 0.0
             return 0.0
         valuable = _Ranking(self._valuable)
         work_us = yield from valuable.count()
+        self._account.valuable_bytes = valuable.size_bytes
         if valuable.size_bytes:
-            self._spared_above = valuable.highest_beyond(_SPARED_SHARE * self._room_bytes)
+            self._spared_above = valuable.highest_beyond(SPARED_SHARE * self._room_bytes)
         return work_us
 
     def _valuable(self) -> Iterator[_Chunk]:

@@ -3,7 +3,7 @@
 a backfill brings an entry --the disk admits it--> stored
                            '--it does not--> declined; the other holders still have it
 a holder offers a valuable row --the ledger takes no row of its size--> TOO_LARGE
-                               |--it is here--> HELD
+                               |--it is here, or its quota is full of its like--> HELD
                                |--the disk would admit it--> WANTED from the owner
                                |--it would not--> FULL
                                '--a backfill is to bring it--> LACKING
@@ -107,13 +107,22 @@ class Intake:
 
     # --- offers -----------------------------------------------------------------------------------
 
-    def has(self, key: bytes, slot: int, worth: int, now: float) -> bool:
-        """Whether there is nothing to fetch. Each holder keeps a namespace within its quota by
-        itself, so what that has evicted does not come back."""
+    def without_need(self, key: bytes, slot: int, worth: int, now: float) -> RowState | None:
+        """Why there is nothing to fetch of this row; None if this node should have it."""
         store = self._store
-        is_limited = bool(store.accounts and store.accounts.of(key))
-        is_oversized = bytes_in(worth) > self._disk.largest
-        return is_limited or is_oversized or store.place_of(key, slot, now) != GONE
+        if bytes_in(worth) > self._disk.largest:
+            return RowState.HELD if store.ledger.worth(key, slot) else RowState.TOO_LARGE
+        is_here = store.place_of(key, slot, now) != GONE
+        return RowState.HELD if is_here or self._is_beyond_quota(key, worth) else None
+
+    def _is_beyond_quota(self, key: bytes, worth: int) -> bool:
+        """Each holder keeps a namespace within its quota by itself. If that is full of valuable
+        rows it has evicted this one, or would evict an equal for it."""
+        account = self._store.accounts.of(key) if self._store.accounts else None
+        if account is None:
+            return False
+        part_bytes = self._store.parts.bytes_by_namespace[account.name]
+        return not account.spares_more(bytes_in(worth), part_bytes)
 
     def consider(
         self, key: bytes, slot: int, worth: int, is_last: bool, put_off: Container[int], now: float
@@ -121,10 +130,8 @@ class Intake:
         """Answer the offer of a row. ``is_last``: its sender is about to leave. ``put_off``: the
         slots that this node holds only while another restarts."""
         store, me = self._store, self._view.me
-        if bytes_in(worth) > self._disk.largest and not store.ledger.worth(key, slot):
-            return RowState.TOO_LARGE
-        if self.has(key, slot, worth, now):
-            return RowState.HELD
+        if (state := self.without_need(key, slot, worth, now)) is not None:
+            return state
         is_coming = store.ledger.worth(key, slot) or (me is not None and me.is_backfilling)
         if slot in store.completeness.incomplete and (is_coming or slot in put_off):
             # The row must have its hits as soon as it comes, not with the next offer:

@@ -242,7 +242,7 @@ class Reconciler:
                 self._note_read_without_row(key, slot, hits_in(worth))
             is_due = store.ledger.is_open and slot not in store.completeness.incomplete
             is_missed = is_row and is_due and is_valuable(band_in(worth))
-            if is_missed and not self._intake.has(key, slot, worth, now):
+            if is_missed and self._intake.without_need(key, slot, worth, now) is None:
                 lacking.append(key)
         if note.node in self._view.others_up:
             self._say_evicted(note.node, lacking, _NOT_TO_FOLLOW)

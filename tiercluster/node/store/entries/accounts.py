@@ -9,12 +9,14 @@ from dataclasses import dataclass, field
 from math import inf
 
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.store.tiers.ranking import NEWCOMERS_SHARE
 from tiercluster.values.keys import CATALOG, UPLOADS, namespaced_key, scope_of
 
 ENTRY_BYTES = 64  # charged beside key and value: an entry's rows in the index and on the disk
 MAX_SHARED_KEYS = 50_000  # of one account; then the oldest entry is evicted
 SLACK_SHARE = 16  # entries vary by 1 / SLACK_SHARE of a share, so that they go in batches
 MIN_SLACK_BYTES = 2**18
+SPARED_SHARE = 1 - 1 / NEWCOMERS_SHARE  # of the room for entries is kept for valuable rows
 
 # All namespaces have entries in these, which the index cannot tell apart.
 SHARED = namespaced_key(CATALOG, b""), namespaced_key(UPLOADS, b"")
@@ -29,6 +31,7 @@ class Account:
         part_factor: Multiplies the room for parts while this node takes those of failed disks.
         resized_at: When the share or that factor last changed.
         entry_bytes: Of its entries at the last count, less those evicted since.
+        valuable_bytes: Of its valuable rows at the last count.
         written_bytes: Of the entries that have come since that count began.
         over_since: Since when its large values are known to take too much; otherwise inf.
         shared: Its keys in SHARED with their bytes, the oldest first. Some may have gone.
@@ -40,6 +43,7 @@ class Account:
     part_factor: float = 1.0
     resized_at: float = -inf
     entry_bytes: float = 0.0
+    valuable_bytes: float = 0.0
     written_bytes: int = 0
     over_since: float = inf
     evicted: int = 0
@@ -52,6 +56,12 @@ class Account:
 
     def max_entry_bytes(self, part_bytes: float) -> float:
         return self.share_bytes - part_bytes / self.part_factor
+
+    def spares_more(self, size_bytes: int, part_bytes: float) -> bool:
+        """Whether one more valuable row would be spared, beside all those that are here. Entries
+        may claim half of the share against large values, and an eviction goes below the limit."""
+        room_bytes = max(self.max_entry_bytes(part_bytes), self.share_bytes / 2)
+        return self.valuable_bytes + size_bytes <= SPARED_SHARE * room_bytes * (1 - 1 / SLACK_SHARE)
 
     def max_part_bytes(self, value_bytes: int) -> float:
         """As on a full disk, entries may claim half against large values, unless a single value of

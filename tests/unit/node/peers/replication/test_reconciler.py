@@ -12,9 +12,12 @@ from tests.unit.node.shard_world import key, noise, put
 from tiercluster.cluster.protocol.messages import (
     Delete,
     Kind,
+    OfferRows,
     OpKind,
     Replicate,
     RowsEvicted,
+    RowState,
+    RowStates,
     WantRows,
 )
 from tiercluster.cluster.protocol.routing import slot_of
@@ -222,6 +225,53 @@ def test_a_row_that_is_newer_than_the_one_that_a_replica_has_evicted_stays() -> 
     cluster.release()
     cluster.tick(0.25, 6)
     assert (copies(cluster, name), lacking(cluster)) == (2, 0)
+
+
+def limit(cluster: Cluster, size_bytes: int) -> None:
+    """Give the namespace of all keys a quota."""
+    cluster.map = replace(cluster.map, quotas=((b"", size_bytes),))
+    cluster.use(cluster.map.members, is_new_ring=False)
+
+
+@pytest.mark.slow
+def test_in_a_namespace_with_a_quota_a_declined_copy_is_counted_and_handed_over() -> None:
+    cluster = Cluster(n2=MiB)
+    limit(cluster, 32 * MiB)
+    names = write(cluster, cluster.keys_of("n1", "n2", count=22), HOUR)
+    cluster.run_until_stable()
+    single = [name for name in names if copies(cluster, name) == 1]
+    assert cluster["n1"].counter("last_copies") == lacking(cluster) == len(single) > 0
+    cluster.change("n1", unplaced_in=1)
+    cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING)
+    cluster.run_until_stable()
+    assert all(cluster["n3"].shard.store.ledger.find(name, slot_of(name)) for name in single)
+
+
+def test_in_a_namespace_with_a_quota_a_new_holder_learns_the_hits_of_a_row() -> None:
+    cluster = Cluster()
+    limit(cluster, 32 * MiB)
+    (name,) = write(cluster, cluster.keys_of("n1", "n2"))
+    read(cluster, [name], times=10)
+    cluster.holds = lambda message: message.kind is Kind.REPLICA_VERSIONS
+    cluster.change("n2", state=NodeState.DOWN)
+    cluster.tick(0.05, 4)
+    cluster.release()
+    cluster.tick(0.05, 4)
+    assert hits_in(cluster["n3"].shard.store.ledger.worth(name, slot_of(name))) == 10
+
+
+@pytest.mark.slow
+def test_a_quota_that_is_full_of_costly_rows_neither_takes_one_back_nor_counts_it() -> None:
+    cluster = Cluster()
+    limit(cluster, MiB)
+    names = write(cluster, cluster.keys_of("n1", "n2", count=20), HOUR)
+    cluster.run_until_stable()
+    store = cluster["n2"].shard.store
+    assert not store.ledger.find(names[0], slot_of(names[0]))
+    worth = store.ledger.worth(names[-1], slot_of(names[-1]))
+    offer = OfferRows((names[0],), (worth,), False)
+    _, answer, _ = cluster["n2"].shard.reconciler.handle(offer, cluster.now)
+    assert answer == RowStates(bytes((RowState.HELD,)))
 
 
 def test_a_burst_of_cheap_rows_that_waited_for_the_disk_evicts_no_costly_one() -> None:
