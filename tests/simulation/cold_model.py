@@ -16,6 +16,7 @@ import cbor2
 
 from tiercluster.large.part_files import file_bytes
 from tiercluster.large.parts import read_part
+from tiercluster.node.cold.process import CHECK_S
 from tiercluster.node.common.blocks import Packer
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
@@ -156,6 +157,7 @@ class ColdModel:
         self._count = self._kills = 0
         self.longest = 0
         self._measured = math.inf
+        self._is_polling = False
 
     def command(self, command: ColdCommand) -> bool:
         """False if the inbox is full."""
@@ -259,10 +261,21 @@ class ColdModel:
         self.resume()
 
     def _measure(self) -> None:
-        """Only after a command, so that writes also fail before the shard knows of a change."""
+        """A loss of room is noticed only after a command, so that writes also fail before the shard
+        knows of it. Its return is noticed on an idle disk too, as by the real gauge."""
         if self._is_open and self.disk.is_mounted and self._measured != self.disk.room_bytes:
             self._measured = self.disk.room_bytes
             self._tell(ColdSpace(int(min(self._measured, 2**60))))
+        if self._measured < math.inf and not self._is_polling:
+            self._is_polling = True
+            self._loop.after(CHECK_S, self._poll)
+
+    def _poll(self) -> None:
+        if self._host.is_running and not self._is_dead:
+            self._measure()
+        self._is_polling = self._measured < math.inf and not self._is_dead
+        if self._is_polling:
+            self._loop.after(CHECK_S, self._poll)
 
     # --- operations -----------------------------------------------------------------------------
 

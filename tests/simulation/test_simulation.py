@@ -10,6 +10,7 @@ import os
 import subprocess
 import sys
 import zlib
+from dataclasses import replace
 from functools import cache
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ import pytest
 
 from tests.harness.seeds import seeds
 
-from .plan import ORDEALS, plan_of
+from .plan import ORDEALS, crashes_plan, plan_of
 from .run import KINDS
 from .world import World
 
@@ -115,3 +116,8 @@ def test_worlds_judge_many_calls_and_differ_from_each_other() -> None:
     judged = {seed: run(seed).judged for seed in range(4)}
     assert all(counts["get"] > 20 and counts["set"] > 10 for counts in judged.values())
     assert len({zlib.crc32(repr(counts).encode()) for counts in judged.values()}) == len(judged)
+
+
+@pytest.mark.slow
+def test_an_idle_disk_gets_its_copies_back_once_its_file_system_has_room() -> None:
+    World(222, plan=replace(crashes_plan(plan_of(222)), crashes=("full_disk",))).run()
