@@ -19,6 +19,7 @@ def demo(tmp_path: Path, *flags: str) -> tuple[dict[str, object], float]:
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.parametrize("flags", [(), ("--inject",)])
 def test_a_tier_fails_over_and_comes_back_without_a_failed_or_stale_read(
     tmp_path: Path, flags: tuple[str, ...]
