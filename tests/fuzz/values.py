@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import faulthandler
+import importlib
 import os
 import resource
 import signal
@@ -97,7 +98,8 @@ def run_child(seed: int, cases: range, seconds: float, library: str) -> None:
     faulthandler.register(signal.SIGPROF, chain=True)
     warnings.simplefilter("ignore")
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    resource.setrlimit(resource.RLIMIT_DATA, (HARD_DATA_BYTES, HARD_DATA_BYTES))
+    data_bytes = HARD_DATA_BYTES + _import_bytes(library)
+    resource.setrlimit(resource.RLIMIT_DATA, (data_bytes, data_bytes))
     if library:  # its imports are not findings
         Grammar(Random(0)).of_library(library)
     for number in cases:
@@ -109,6 +111,22 @@ def run_child(seed: int, cases: range, seconds: float, library: str) -> None:
             print(number, what.replace("\n", " "), flush=True)
         if time.monotonic() > end:
             return
+
+
+def _import_bytes(library: str) -> int:
+    """Import the library, and return the data that this took. A build of torch for CUDA takes most
+    of HARD_DATA_BYTES before it has read any value."""
+    before = _data_bytes()
+    if library:
+        importlib.import_module(library)
+    return _data_bytes() - before
+
+
+def _data_bytes() -> int:
+    """0 on systems other than Linux."""
+    with suppress(OSError):
+        return int(Path("/proc/self/status").read_text().split("VmData:")[1].split()[0]) * 1024
+    return 0
 
 
 def outcomes(data: bytes, flags: int) -> Iterator[str]:
