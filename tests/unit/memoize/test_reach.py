@@ -316,7 +316,8 @@ def test_failed_invalidations_are_remembered_like_keys_not_like_prefixes(
             assert [drawn.invalidate(x) for x in (0, 1, 1)] == [False] * 3
             with pytest.raises(NotRemembered, match="at most 2 keys"):
                 drawn.invalidate(2)
-            assert [drawn(x) == old[x] for x in range(3)] == [False, False, True]
+            # The hit comes first: the others retry their invalidations, which opens the breaker.
+            assert [drawn(x) == old[x] for x in (2, 1, 0)] == [True, False, False]
         wait_until(lambda: not client.stats().unconfirmed, "the retries")
         assert list(client.scan()) == [drawn.key_for(2)]
 
