@@ -30,7 +30,7 @@ def test_a_result_is_cached_although_the_whole_cache_turned_over_twice(tmp_path:
             return run
 
         large = os.urandom(9 * MiB)
-        assert cache.set("large", large)
+        assert cache.set("large", large, cost=3600)  # a cheap one ranks below rows that were read
         first = report()
         assert cache.get("report:all") == first
         cache.invalidate_tag("shop")  # now the dead result is the claim
