@@ -9,7 +9,7 @@ from typing import Final
 
 from .bytecode import digest_of
 
-MIN_KEY_CHARS: Final = 16  # a shorter value of a variable such as SORT_KEY is no secret
+MIN_KEY_CHARS: Final = 16  # letters and digits in a row; with fewer, S3_KEY holds no secret
 
 _SECRET_NAME = re.compile(
     r"PASS(WORD|WD|PHRASE)|SECRET|CREDENTIAL|(API|ACCESS|PRIVATE|LICEN[CS]E|HMAC)_?KEY"
@@ -17,6 +17,10 @@ _SECRET_NAME = re.compile(
     re.I,
 )
 _SPECIAL_TOKEN = re.compile(r"(^|_)(MAX|MIN|PAD|[BE]OS|UNK|SEP|STOP)_TOKEN$", re.I)
+_RANDOM = re.compile(rf"[A-Za-z\d]{{{MIN_KEY_CHARS}}}")
+_SETTING = re.compile(r"\d{1,2}(\.\d+)?|true|false|yes|no|on|off", re.I)  # as of USE_AUTH
+_LOGIN = re.compile(r"@|(password|pwd|secret|token|key)=", re.I)
+_BASE64 = re.compile(r"(?=.*[a-z])(?=.*[A-Z])[A-Za-z\d+/]{20,}=*")
 _CREDENTIALS_IN_URL = re.compile(r"(?<=://)([^/:@]*):[^/@]*@")
 _ASSIGNMENT = re.compile(r"\s*(?:export\s+)?(\w+)\s*=(.*)")
 # These differ among shells and users, and have names that programs also use for other things.
@@ -24,19 +28,26 @@ _OF_SESSION = frozenset(
     (
         *("PATH", "HOME", "USER", "USERNAME", "LOGNAME", "HOSTNAME", "HOST", "NAME", "PWD"),
         *("SHELL", "TERM", "LANG", "LANGUAGE", "DISPLAY", "EDITOR", "MAIL", "TMP", "TEMP", "CI"),
-        *("LINES", "COLUMNS", "_"),
+        *("TMPDIR", "LINES", "COLUMNS", "_"),
     )
 )
+# `tempfile` reads these for the user's code, and a scheduler sets them anew for each job.
+OF_TEMPFILE: Final = ("TMPDIR", "TEMP", "TMP")
 
 
 def is_secret(name: str, value: str | None) -> bool:
     """Whether this looks like a credential. One that is not set is none: the function may have
     used a fallback in its place."""
-    if not value:
+    if not value or _SETTING.fullmatch(value):
         return False
-    if name.upper().endswith("KEY") and len(value) >= MIN_KEY_CHARS and not value.islower():
+    if name.upper().endswith("KEY") and _RANDOM.search(value) and not value.islower():
         return True
     return bool(_SECRET_NAME.search(name)) and not _SPECIAL_TOKEN.search(name)
+
+
+def may_be_credential(text: str) -> bool:
+    """Whether this string has the form of an address, a connection string or a key."""
+    return bool(_LOGIN.search(text) or _BASE64.fullmatch(text))
 
 
 def value_digest(value: str | None) -> bytes:
@@ -52,7 +63,7 @@ def may_be_named(name: str) -> bool:
 def named_settings(words: Collection[str], strings: Collection[str]) -> dict[str, str]:
     """The variables that code with these attributes and strings may pick from a copy of the whole
     environment: by their names, as the fields of a settings class, or by a prefix."""
-    prefixes = tuple(one for one in strings if one.endswith("_") and one.isupper())
+    prefixes = tuple(one.upper() for one in strings if one.endswith("_") and one[0].isalpha())
     return {
         name: value
         for name, value in os.environ.items()

@@ -5,6 +5,7 @@ See docs/decisions/0064-files-as-inputs.md.
 
 from __future__ import annotations
 
+import fcntl
 import glob
 import os
 import re
@@ -154,6 +155,30 @@ class Listing(NamedTuple):
 
     def paths(self) -> list[str]:
         return [os.path.join(self.directory, name) for name in self.names()]
+
+
+def is_searchable(directory: str) -> bool:
+    """Whether at most `MAX_FILES` names are below it. Like `glob`, this follows links, and skips
+    what is hidden."""
+    count = 0
+    for _, directories, names in os.walk(directory, followlinks=True):
+        directories[:] = [name for name in directories if not name.startswith(".")]
+        count += len(directories) + len(names)
+        if count > MAX_FILES:
+            return False
+    return True
+
+
+def open_for_writing() -> set[tuple[int, int]]:
+    """The device and inode of each file that this process has open, and cannot read."""
+    found = set()
+    with suppress(OSError):
+        for descriptor in map(int, os.listdir("/dev/fd")):
+            with suppress(OSError):  # it has been closed since
+                if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_WRONLY:
+                    status = os.fstat(descriptor)
+                    found.add((status.st_dev, status.st_ino))
+    return found
 
 
 def working_directory() -> str:

@@ -18,8 +18,11 @@ from itertools import chain, islice, product
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
+from tiercluster.values.classes import attributes
+
+from . import environment
 from .bytecode import PARAMETER
-from .files import Listing
+from .files import MAX_FILES, Listing, is_searchable
 from .origins import is_users
 
 MAX_SEARCHED: Final = 1000  # items of a value that may be names, and places that may be directories
@@ -41,6 +44,9 @@ _READER = re.compile(
     r"(read|scan|load|open)_\w+|imread|sql|execute|File|\w*[dD]ataset|from_pretrained|parquet"
     r"|Sentence\w+|Pool|ProcessPoolExecutor|Parallel"
 )
+_VERBS = frozenset(
+    ("read", "load", "open", "parse")
+)  # only beside a pattern do these mean a reader
 _WRITER = re.compile(
     r"(im)?write\w*|\w*Writer|(sink|save|dump|export)\w*|COPY|copy\w+|create_\w+|download\w*"
     r"|to_(csv|parquet|file|hdf|netcdf|feather|zarr|disk|raster)|Pool|ProcessPoolExecutor|Parallel"
@@ -62,13 +68,34 @@ def strings_in(value: Any) -> list[str]:
         return [str(value)]
     found = [value]
     for one in found:  # it grows
-        kind = type(one)
-        if kind in (list, tuple, set, frozenset, dict):
-            found += islice(one.values() if kind is dict else one, MAX_SEARCHED - len(found))
-        elif kind.__dictoffset__ and not callable(one) and _is_record(kind):
-            found += islice(vars(one).values(), MAX_SEARCHED - len(found))
-    texts = (str(one) for one in found if type(one) is str or issubclass(type(one), PurePath))
-    return [text for text in texts if len(text) <= MAX_NAME_CHARS]
+        if type(one) is not str:
+            found += islice(_held_by(one), MAX_SEARCHED - len(found))
+    return [text for text in map(_text_of, found) if 0 < len(text) <= MAX_NAME_CHARS]
+
+
+def _held_by(value: Any) -> Iterable[Any]:
+    """This runs no code of a subclass."""
+    kind = type(value)
+    if issubclass(kind, dict):
+        keys = [one for one in list(islice(dict.keys(value), MAX_SEARCHED)) if "." in _text_of(one)]
+        return chain(dict.values(value), keys)
+    if issubclass(kind, list):
+        return list.__iter__(value)
+    if issubclass(kind, tuple):
+        return tuple.__iter__(value)
+    if kind in (set, frozenset):
+        return list(islice(value, MAX_SEARCHED))
+    has_attributes = kind.__dictoffset__ or "__slots__" in vars(kind)
+    if has_attributes and not callable(value) and _is_record(kind):
+        return attributes(value).values()
+    return ()
+
+
+def _text_of(value: Any) -> str:
+    """Empty for anything but a string or a path."""
+    if issubclass(type(value), str):
+        return str.__str__(value)
+    return str(value) if issubclass(type(value), PurePath) else ""
 
 
 def names_of_item(item: Any) -> list[str]:
@@ -115,6 +142,7 @@ class Names:
     Attributes:
         words: The attributes and globals that its code uses.
         texts: All its strings.
+        unsearched: The directories that they name, and that were too large for a guess.
     """
 
     def __init__(
@@ -127,8 +155,8 @@ class Names:
         paths: Sequence[str],
     ) -> None:
         """``written``: the strings in its code and globals. Only they may be patterns, as visitors
-        choose the ``given`` ones, those in the arguments. ``own``: those of the cached function
-        itself. ``paths``: the `Path` objects, which may be directories."""
+        choose the ``given`` ones, those in the arguments and the environment. ``own``: those of the
+        cached function itself. ``paths``: the `Path` objects, which may be directories."""
         self.words = set(words) - _OF_PATHLIB
         self._written = _with_quoted(written)
         self._own = _with_quoted(own)
@@ -137,10 +165,15 @@ class Names:
         self._paths = paths
         self._expanded: list[str] = []
         self.texts = self._written | self._given
+        self.unsearched: set[str] = set()
 
     @cached_property
     def may_read(self) -> bool:
         return any(map(_READER.fullmatch, self.words))
+
+    @cached_property
+    def _may_open(self) -> bool:
+        return self.may_read or not _VERBS.isdisjoint(self.words)
 
     @cached_property
     def may_write(self) -> bool:
@@ -158,6 +191,10 @@ class Names:
     def spells_out(self, path: str) -> bool:
         """Whether a string ends with the name of this file."""
         return os.path.basename(path) in self._last_segments
+
+    def spells_stem(self, path: str) -> bool:
+        """Whether a string is the name of this file without its suffix."""
+        return os.path.basename(path).partition(".")[0] in self.texts
 
     def is_in_code(self, path: str) -> bool:
         """Whether the code or a global spells out the name of this file."""
@@ -194,8 +231,9 @@ class Names:
 
     @cached_property
     def directories(self) -> list[str]:
-        """The places but those that hold the program, which all paths begin with."""
-        homes = (os.path.abspath(""), os.path.expanduser("~"), *filter(None, sys.path[:1]))
+        """The places but those that hold the program, which all paths begin with, and the one that
+        all programs share."""
+        homes = (os.path.abspath(""), os.path.expanduser("~"), "/tmp", *filter(None, sys.path[:1]))
         starts = {one: os.path.join(os.path.abspath(one), "") for one in self._places}
         return [
             place
@@ -203,6 +241,14 @@ class Names:
             if not any(f"{home}/".startswith(start) for home in homes)
             and not os.path.exists(f"{start}pyproject.toml")
         ]
+
+    def can_search(self, directory: str) -> bool:
+        """Whether a guess may go through everything below it, as each hit then does."""
+        if is_searchable(directory):
+            return True
+        if directory != os.curdir:
+            self.unsearched.add(directory)
+        return False
 
     # --- files ----------------------------------------------------------------------------------
 
@@ -218,6 +264,7 @@ class Names:
         for text in sorted(self._written):
             if _FILE_NAME.fullmatch(text) and "://" not in text:
                 yield self._guess(text)
+        yield from map(_of_long_list, self._arguments.values()) if self._may_open else ()
 
     def _with_suffixes(self) -> Iterator[str]:
         """Names that are joined with ``+``."""
@@ -246,11 +293,14 @@ class Names:
 
     def _partly(self, template: str) -> Guess:
         """``template``: a name with ``{}`` for what is unknown."""
-        template = template.removeprefix("{}/")  # that is one of the places
+        # An unknown start is one of the places. A named one spares us searching the whole project.
+        if template.startswith("{}/**") and (named := self._partly(template[2:])).files:
+            return named
+        template = template.removeprefix("{}/")
         if "{}" not in template and "*" not in template:
             return self._exactly(template)
         is_expanded = any(one.endswith(template) for one in self._expanded)
-        if is_expanded or not self.may_read or not re.search(r"\w", template):
+        if is_expanded or not self._may_open or not re.search(r"\w", template):
             return Guess(Extent.SOME, [])
         if "{}" in template:
             return Guess(Extent.SOME, self._matching(re.sub(r"(\{\}|\*)+", "*", template)).files)
@@ -260,7 +310,22 @@ class Names:
         paths = self._in_places(name)
         if found := list(filter(os.path.isfile, paths)):
             return Guess(Extent.ONE, found)
+        if not self.tests_existence or not name.isprintable() or self._may_be_secret(name):
+            return Guess(Extent.ONE, [])
         return Guess(Extent.ONE, [], absent=[one for one in paths if not os.path.exists(one)])
+
+    def _may_be_secret(self, text: str) -> bool:
+        """Nothing shows that a string is the name of an absent file, and a trace has it in full."""
+        directory = os.path.dirname(text)
+        if directory.strip("/") and os.path.isdir(directory):
+            return False
+        return environment.may_be_credential(text) or text in self._secrets
+
+    @cached_property
+    def _secrets(self) -> set[str]:
+        named = (*self._arguments.items(), *os.environ.items())
+        texts = ((name, _text_of(value)) for name, value in named)
+        return _with_quoted([text for name, text in texts if environment.is_secret(name, text)])
 
     def _in_places(self, name: str) -> list[str]:
         name = _expanded(name)
@@ -269,10 +334,16 @@ class Names:
 
     def _matching(self, pattern: str) -> Guess:
         inside = (Listing.of(pattern.lstrip("/"), place) for place in self._places if place)
-        found = {one: one.paths() for one in (Listing.of(_expanded(pattern), ""), *inside)}
+        possible = (Listing.of(_expanded(pattern), ""), *inside)
+        found = {one: one.paths() for one in possible if self._can_list(one)}
         listings = [one for one, paths in found.items() if paths]
         paths = filter(os.path.isfile, chain.from_iterable(found.values()))
         return Guess(Extent.ALL, list(paths), listings)
+
+    def _can_list(self, listing: Listing) -> bool:
+        if not listing.directory.strip("/"):  # the end of a name, as in ``root + "/*.csv"``
+            return False
+        return "**" not in listing.pattern or self.can_search(listing.directory)
 
     # --- for the trace --------------------------------------------------------------------------
 
@@ -294,6 +365,18 @@ class Names:
         return {path.partition("/")[0] for path in paths} - {"", ".."}
 
 
+def _of_long_list(value: Any) -> Guess:
+    """`strings_in` sees only its start, which tells whether it is a list of files."""
+    is_long = type(value) in (list, tuple) and len(value) >= MAX_SEARCHED
+    if not (is_long and os.path.isfile(_text_of(value[0]))):
+        return Guess(Extent.SOME, [])
+    return Guess(Extent.SOME, list(filter(os.path.isfile, map(_text_of, value[:MAX_FILES]))))
+
+
+def is_table(path: str) -> bool:
+    return path.endswith(_FRAMES)
+
+
 def read_natively(paths: Iterable[str], *, only_weights: bool = False) -> dict[str, list[str]]:
     """Those of these files that a loaded library would open unseen, by their suffix."""
     loaded = (ends for names, ends in _NATIVE_READERS.items() if any(map(sys.modules.get, names)))
@@ -311,7 +394,7 @@ def _expanded(name: str) -> str:
 
 def _may_be_directory(text: str) -> bool:
     is_plain = len(text) <= MAX_NAME_CHARS and text.isprintable() and not glob.has_magic(text)
-    return is_plain and text not in ("", ".", "/")
+    return is_plain and os.path.normpath(text) not in (".", "/", "//")
 
 
 def _with_quoted(texts: Collection[str]) -> set[str]:

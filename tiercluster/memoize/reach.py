@@ -278,7 +278,7 @@ class Reach:
         warnings: What the code reads that is not in ``symbols``.
         unseen_defaults: The same for the root's defaults, by parameter. They matter only if used.
         mentioned: The attributes that the code reads, and its strings.
-        words: The attributes and globals that the code reads.
+        words: The attributes and globals that the code reads, and the fields of its classes.
         strings: Those in the code and the variables, which may name files.
         has_tensors: As in `Description`.
         functions: Those of the user's.
@@ -945,6 +945,7 @@ class _Walk:
         self._if_read("__subclasses__", add)
         known = globals_in(sys.modules.get(module_of(kind)))
         self._quoted(known, annotations_of(kind).values(), context)
+        self._found.words.update(annotations_of(kind))  # a library may fill these from variables
         self._members(label, kind, context)
         quiet = context.but(Unknown.PASS)
         return self._variable(kind, "", f"the definition of {label}", lambda: outline, quiet)

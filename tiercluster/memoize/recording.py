@@ -22,6 +22,7 @@ from .named_files import (
     Extent,
     Guess,
     Names,
+    is_table,
     names_of_file,
     names_of_item,
     read_natively,
@@ -74,7 +75,18 @@ class Recording:
 
     def inputs(self, result: Any, items: Sequence[Any]) -> list[list[Input]]:
         """Those of the result, or of each of the ``items`` of a batch. SerializationError if one
-        has changed while the function ran."""
+        has changed while the function ran, or cannot be checked."""
+        try:
+            return self._inputs(result, items)
+        except (OSError, ValueError) as error:  # as without a working directory
+            raise SerializationError(f"its files cannot be checked ({error})") from error
+
+    def is_incomplete(self) -> bool:
+        """Whether there were too many files, seen or named."""
+        unsearched = map(os.path.realpath, self._names.unsearched)
+        return self._watch.is_incomplete or any(map(self._counts, unsearched))
+
+    def _inputs(self, result: Any, items: Sequence[Any]) -> list[list[Input]]:
         self._collect(result)
         others = list(self._other_inputs())
         inputs = {path: self._inputs_of_file(path) for path in sorted(self._files)}
@@ -136,11 +148,11 @@ class Recording:
     # --- what Python has opened -----------------------------------------------------------------
 
     def _is_input(self, path: str, read: Read) -> bool:
-        if path in self._keyed or files.is_of_kernel(path) or self._is_made(path):
+        if path in self._keyed or files.is_of_kernel(path):
             return False
         if read.status is None:  # if there is a file now, the run has made it
             return not self._has_changed(path) and self._is_users(read)
-        if not stat.S_ISREG(read.status.st_mode):
+        if not stat.S_ISREG(read.status.st_mode) or self._is_made(path):
             return False
         if read.status.st_ctime_ns > self._began_ns - TICK_NS and not os.path.exists(path):
             return False  # a temporary file, which native code or another process has written
@@ -189,7 +201,10 @@ class Recording:
     def _add_listings(self) -> None:
         for listing, (names, reader) in list(self._watch.listings.items()):
             directory = os.path.realpath(self._absolute(listing.directory))
-            if directory in self._keyed or self._is_made(directory):
+            if directory in self._keyed:
+                continue
+            # A directory that the run has made is an input if it stays as it was listed: an inbox.
+            if self._is_made(directory) and not _is_still(listing, names):
                 continue
             if reader is Reader.USER or self._is_given_to_library(listing, directory):
                 self._listings[listing] = names
@@ -224,6 +239,22 @@ class Recording:
             paths = {os.path.realpath(one): one for one in guess.files}
             if not self._is_explained(guess.extent, paths.keys(), exact):
                 self._add_guess(guess, paths)
+            elif guess.extent is Extent.ONE:
+                self._follow_links(paths)
+            elif not any(path in self._watch.read or path in self._keyed for path in paths):
+                self._add_beside_output(paths)
+
+    def _follow_links(self, paths: Mapping[str, str]) -> None:
+        """The code has resolved a link such as "latest", which may point elsewhere at a hit."""
+        for path, name in paths.items():
+            file = self._files.get(path)
+            if file and self._absolute(file.name) == path and self._absolute(name) != path:
+                self._files[path] = file._replace(name=name)
+
+    def _add_beside_output(self, paths: Mapping[str, str]) -> None:
+        """One f-string may serve both ``load("sales")`` and ``save("totals")``."""
+        named = {path: name for path, name in paths.items() if self._names.spells_stem(name)}
+        self._add_guess(Guess(Extent.ONE, list(named.values())), named)
 
     def _named_as_a_whole(self, guesses: list[Guess], listed: list[Listing]) -> list[str]:
         """The directories to which the code adds no name of its own."""
@@ -245,6 +276,8 @@ class Recording:
         but the weights."""
         start = f"{os.path.realpath(directory)}/"
         is_opened = any(path.startswith(start) for path in list(self._watch.read))
+        if not (is_opened or self._names.can_search(directory)):
+            return
         within = "*" if is_opened else "**/*"
         found = read_natively(Listing(directory, within).paths(), only_weights=is_opened)
         for suffix, paths in found.items():
@@ -272,14 +305,14 @@ class Recording:
             kind = Kind.FILE if size_bytes <= MAX_HASHED_BYTES else Kind.OUTLINE
             found = File("", guess=self._guesses, kind=kind)
         for path, name in paths.items():
-            if self._counts(path) and not self._is_output(path):
+            if self._counts(path) and not (self._is_output(path) or self._is_log(path)):
                 self._add_side_files(self._files.setdefault(path, found._replace(name=name)))
-        for name in guess.absent if self._names.tests_existence else ():
+        for name in guess.absent:
             if self._counts(path := os.path.realpath(name)) and not self._is_output(path):
                 self._files.setdefault(path, File(name))
 
     def _counts(self, path: str) -> bool:
-        is_own = path in self._keyed or self._is_made(path)
+        is_own = path in self._keyed or (self._is_made(path) and os.path.exists(path))
         return not (is_own or files.is_of_system(f"{path}/") or self._watch.leaves_out(path))
 
     def _is_output(self, path: str) -> bool:
@@ -288,6 +321,15 @@ class Recording:
             return True
         may_write = self._names.may_write or bool(self._watch.commands)
         return may_write and path not in self._watch.read and self._has_changed(path)
+
+    def _is_log(self, path: str) -> bool:
+        """Only the first call opens a log, but all of them name it."""
+        status = None if is_table(path) else files.status_of(path)
+        return status is not None and (status.st_dev, status.st_ino) in self._open_for_writing
+
+    @cached_property
+    def _open_for_writing(self) -> set[tuple[int, int]]:
+        return files.open_for_writing()
 
     # --- what it has written --------------------------------------------------------------------
 
@@ -301,8 +343,18 @@ class Recording:
         for name in strings_in(result):
             if ("/" in name or "." in name) and self._is_written(name):
                 outputs[os.path.realpath(name)] = File(name)
+            elif self._watch.written and os.path.isdir(name):
+                outputs.update(self._written_below(name))
         self._outputs = outputs.keys() - self._keyed - self._files.keys()
         self._files.update((path, outputs[path]) for path in sorted(self._outputs))
+
+    def _written_below(self, directory: str) -> Iterator[tuple[str, File]]:
+        start = os.path.join(os.path.realpath(directory), "")
+        if f"{self._watch.directory}/".startswith(start):  # such a string names nothing of the run
+            return
+        for path in self._watch.written - self._watch.appended:
+            if path.startswith(start) and os.path.isfile(path):
+                yield path, File(os.path.join(directory, path.removeprefix(start)))
 
     def _is_written(self, name: str) -> bool:
         if not os.path.isfile(name) or self._watch.leaves_out(path := os.path.realpath(name)):
@@ -319,7 +371,9 @@ class Recording:
 
     def _other_inputs(self) -> Iterator[Input]:
         for listing, names in self._listings.items():
-            yield from self._located(Kind.LISTING, *listing, digest_of(names), ())
+            is_made = self._is_made(os.path.realpath(self._absolute(listing.directory)))
+            also = [digest_of([])] if is_made else []  # the run would make it again
+            yield from self._located(Kind.LISTING, *listing, digest_of(names), also)
         for name, value in sorted(self._variables.items()):
             # The run may have set the variable itself, as `load_dotenv` does.
             values = (value, self._watch.replaced.get(name, value))
@@ -338,7 +392,11 @@ class Recording:
         """Those that the user's code has read, and those that it names: a library, a worker, or a
         helper that remembers its result may have read them in its place."""
         seen = dict(self._watch.variables)
-        found = {name: one.value for name, one in seen.items() if one.reader is Reader.USER}
+        found = {
+            name: one.value
+            for name, one in seen.items()
+            if one.reader is Reader.USER and name not in environment.OF_TEMPFILE
+        }
         uses_any = not _ENVIRONMENT.isdisjoint(self._names.words)
         if uses_any or len(found) < len(seen):
             for name in self._names.variables():
@@ -390,6 +448,10 @@ class Recording:
 
     def _absolute(self, name: str) -> str:
         return os.path.normpath(os.path.join(self._watch.directory, name))
+
+
+def _is_still(listing: Listing, names: Sequence[str]) -> bool:
+    return os.path.isdir(listing.directory) and listing.names() == names
 
 
 def _input(kind: Kind, root: Root, name: str, pattern: str, states: Iterable[bytes]) -> Input:

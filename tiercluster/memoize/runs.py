@@ -14,6 +14,7 @@ from typing import Any, Final
 from tiercluster.cluster.session.steps import FileWork, Procedure
 from tiercluster.errors import SerializationError
 
+from . import environment
 from .bytecode import analyze
 from .catalog import Catalog
 from .caveats import Caveat
@@ -25,7 +26,7 @@ from .origins import globals_in, innermost, is_users
 from .reach import OWN_CHANGE
 from .recording import Recording
 from .traces import MAX_CAVEATS, Input, Kind, Root, Trace, unpacked
-from .watching import MAX_WATCHED, Watch
+from .watching import MAX_WATCHED, Reader, Watch
 
 _FRESH_POSITION: Final = 623  # in the state of NumPy's generator, when it has just been imported
 _DRAWS = "uses the global generator of {}: the seed is not in the key, and a hit draws nothing"
@@ -118,10 +119,12 @@ class Run:
             return [b""] * max(len(items), 1)
         self._caveats += self._findings(default, after)
         keyed = (*after.files, *after.absent)
-        names = _names_of(default.function, after, items)
+        names = _names_of(default.function, after, (*items, *self._settings()))
         recording = Recording(self._watch, names, default.surroundings, keyed, self._began_ns)
         inputs: list[list[Input]] = yield FileWork(partial(recording.inputs, result, items))
         self._caveats += default.check_memos(after, recording.guessed(), recording.seen())
+        if recording.is_incomplete():
+            self._caveats.append(_TOO_MANY)
         self._keys.caveats.add(*self._caveats)
         caveats = tuple(dict.fromkeys(self._caveats))[:MAX_CAVEATS]
         options = [
@@ -138,8 +141,13 @@ class Run:
         for name in _drawn_from(self._generators):
             if (option := f"seed:{name}") not in default.surroundings.untracked:
                 yield Caveat(_DRAWS, name, "Pass it a seed for a generator of its own", option)
-        if self._watch.is_incomplete:
-            yield _TOO_MANY
+
+    def _settings(self) -> Iterator[str]:
+        """The values of the variables that the user's code has read, which may name files."""
+        for name, (value, reader) in list(self._watch.variables.items()):
+            is_setting = environment.may_be_named(name) and not environment.is_secret(name, value)
+            if value and is_setting and reader is Reader.USER:
+                yield value
 
 
 def accepts(keys: FunctionKeys, data: bytes) -> Procedure[bool]:
@@ -162,12 +170,13 @@ def completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:
     return call
 
 
-def _names_of(function: Callable[..., Any], call: Call, items: Sequence[Any]) -> Names:
+def _names_of(function: Callable[..., Any], call: Call, others: Sequence[Any]) -> Names:
+    """``others``: the values that it has got besides its arguments."""
     code = getattr(innermost(function), "__code__", None)
     paths = {path for reach in call.reaches for path in reach.paths | reach.directories}
     written = {text for reach in call.reaches for text in reach.strings}
     written.update(one for one in call.absent if "*" in one or one[:1] == "~")  # readers expand
-    values = (*items, *(one.value for one in call.arguments))
+    values = (*others, *(one.value for one in call.arguments))
     given = {text for value in values for text in strings_in(value)}
     return Names(
         words={word for reach in call.reaches for word in reach.words},

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -31,6 +31,8 @@ MAX_WATCHED: Final = files.MAX_FILES  # things of each kind that are noted for o
 
 # What these open is no data: modules, source lines for tracebacks, and the client's credentials.
 _MACHINERY = ("<frozen importlib", "/importlib/metadata/", "/linecache.py", "/zmq/auth/")
+_EVENT_LOOP = "/asyncio/events.py"  # the frames above this one say nothing about a task
+_LOOKUPS = ("get", "__contains__")  # the methods of a mapping that no copy uses
 _GLOBS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursive_step")
 
 
@@ -72,6 +74,7 @@ class Watch:
     Attributes:
         read: The files that it has read before it wrote them, if it did.
         written: The files that it has written before it read them, if it did.
+        appended: Those in ``written`` whose old contents it has kept.
         rewritten: Those in ``read`` that it has then written.
         read_back: Those in ``written`` that it has then read, with their names.
         made: The directories that it has created.
@@ -91,6 +94,7 @@ class Watch:
         self.directory = files.working_directory()
         self.read: dict[str, Read] = {}
         self.written: set[str] = set()
+        self.appended: set[str] = set()
         self.rewritten: set[str] = set()
         self.read_back: dict[str, str] = {}
         self.made: set[str] = set()
@@ -103,7 +107,7 @@ class Watch:
         self.imports: set[str] = set()
         self.is_incomplete = False
         self.is_running = False
-        self._appended: set[str] = set()
+        self._copier = Reader.LIBRARY
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -117,7 +121,7 @@ class Watch:
 
     def note_read(self, name: str, reader: Reader, *, is_database: bool = False) -> None:
         path = os.path.realpath(name)
-        if path in self.written and path not in self._appended:
+        if path in self.written and path not in self.appended:
             self.read_back[path] = self._from_start(name)
         elif known := self.read.get(path):
             self.read[path] = known._replace(reader=max(reader, known.reader))
@@ -134,7 +138,7 @@ class Watch:
         elif path not in self.written and self._has_room(len(self.written)):
             self.written.add(path)
             if is_append:
-                self._appended.add(path)
+                self.appended.add(path)
 
     def note_directory(self, name: str) -> None:
         if not os.path.exists(name) and self._has_room(len(self.made)):
@@ -146,10 +150,19 @@ class Watch:
         if from_start not in self.listings and self._has_room(len(self.listings)):
             self.listings[from_start] = Listed(listing.names(), reader)
 
-    def note_variable(self, name: str, value: str | None, reader: Reader) -> None:
-        if self.copied and name in self.copied:
+    def note_iteration(self, names: Iterable[str], reader: Reader) -> None:
+        self.copied = set(names)
+        self._copier = reader
+
+    def note_item(self, name: str, value: str | None, reader: Reader) -> None:
+        """``os.environ[name]``, which is also how a copy gets each value."""
+        if self.copied and name in self.copied and reader is self._copier:
             self.copied.discard(name)
-        elif known := self.variables.get(name):
+        else:
+            self.note_variable(name, value, reader)
+
+    def note_variable(self, name: str, value: str | None, reader: Reader) -> None:
+        if known := self.variables.get(name):
             self.variables[name] = known._replace(reader=max(reader, known.reader))
         elif self._has_room(len(self.variables)):
             self.variables[name] = Variable(value, reader)
@@ -235,6 +248,8 @@ def _reader_at(frame: FrameType | None) -> Reader | None:
         file = frame.f_code.co_filename
         if file.startswith(THIS_LIBRARY):
             return reader
+        if file.endswith(_EVENT_LOOP):
+            break
         if any(one in file for one in _MACHINERY):
             return None
         if reader is None and not _is_standard(file):
@@ -382,12 +397,14 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
 def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
     @wraps(get)
     def __getitem__(environ: Any, name: str) -> str:
-        if _watches() and type(name) is str and (reader := _reader_at(sys._getframe().f_back)):
+        caller = sys._getframe().f_back if _watches() and type(name) is str else None
+        if caller and (reader := _reader_at(caller)):
             value = None
             with suppress(KeyError):
                 value = get(environ, name)
+            note = Watch.note_variable if caller.f_code.co_name in _LOOKUPS else Watch.note_item
             for watch in watches_of_variable(name):
-                watch.note_variable(name, value, reader)
+                note(watch, name, value, reader)
         return get(environ, name)
 
     return __getitem__
@@ -396,9 +413,9 @@ def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], s
 def _watching_copy(iterate: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
     @wraps(iterate)
     def __iter__(environ: Any) -> Iterator[Any]:
-        if _watches() and _reader_at(sys._getframe().f_back):
+        if _watches() and (reader := _reader_at(sys._getframe().f_back)):
             for watch in _watches():
-                watch.copied = set(iterate(environ))
+                watch.note_iteration(iterate(environ), reader)
         return iterate(environ)
 
     return __iter__

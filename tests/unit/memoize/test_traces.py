@@ -7,12 +7,15 @@ import os
 import shutil
 import sqlite3
 import time
+from collections import OrderedDict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+import numpy
 import polars
 import pytest
 import zmq.auth
@@ -22,7 +25,7 @@ from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.common.recent import Recent
-from tiercluster.memoize import caveats, recording, traces, watching
+from tiercluster.memoize import caveats, files, recording, traces, watching
 from tiercluster.memoize.named_files import MAX_GUESSED, MAX_SEARCHED, strings_in
 from tiercluster.values.serialization import (
     ENVELOPE,
@@ -86,6 +89,7 @@ def defined(project: Project, body: str, options: str = "", above: str = "") -> 
         "polars.read_csv(ALL)",
         "polars.read_csv('~/data/a1.csv')",
         "in_helper(n)",
+        "[getattr(polars, 'read' + chr(95) + 'csv')(f'data/a{m}.csv') for m in [n] if json.load]",
         "[polars.read_csv(one) for one in DATA.glob('*.csv')]",
         "[polars.read_parquet(one.path) for one in list(os.scandir('data/parts'))]",
         "polars.SQLContext().execute(\"select * from read_csv('data/a1.csv')\").collect()",
@@ -148,6 +152,150 @@ def test_a_file_that_appears_later_counts(project: Project, body: str) -> None:
     assert app.f.explain()
     Path("data/new.csv").write_text("a\n3")
     assert app.f() != before
+
+
+@pytest.mark.parametrize(
+    "read",
+    ["os.listdir('inbox')", "os.path.exists('inbox/a.txt')", "os.access('.', 0) and opened()"],
+)
+def test_a_file_counts_that_appears_in_a_directory_which_the_run_has_made(
+    project: Project, read: str
+) -> None:
+    opened = "def opened():\n with contextlib.suppress(OSError): return open('inbox/a.txt').close"
+    app = defined(project, f"os.makedirs('inbox', exist_ok=True)\n return bool({read})", "", opened)
+    assert (app.f(), bool(app.f.explain())) == (False, True)
+    Path("inbox/a.txt").touch()
+    assert not app.f.explain()
+
+
+class Pair(NamedTuple):
+    path: str
+
+
+@dataclass(slots=True)
+class Slotted:
+    path: str
+
+
+@pytest.mark.parametrize(
+    "value",
+    [Pair("a.b"), Slotted("a.b"), OrderedDict(x="a.b"), {"a.b": 1, "x": 2}, numpy.str_("a.b")],
+)
+def test_a_name_is_found_in_any_record(value: object) -> None:
+    assert strings_in(value) == ["a.b"]
+
+
+@pytest.mark.slow
+def test_the_last_of_a_long_list_of_files_counts(project: Project) -> None:
+    app = defined(project, "return polars.read_csv(n[-1]).item()")
+    Path("other.csv").touch()
+    names = [*["other.csv"] * MAX_SEARCHED, "data/a1.csv"]
+    app.f(names)
+    write(2)
+    assert app.f(names) == 2
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "return polars.read_csv(os.environ['SOURCE']).item()",
+        "time.sleep(0.02)\n (t := polars.read_csv(at('a1'))).write_csv(at('b'))\n return t.item()",
+    ],
+)
+def test_a_name_may_come_from_a_variable_or_from_the_pattern_of_an_output(
+    project: Project, monkeypatch: Patch, body: str
+) -> None:
+    monkeypatch.setenv("SOURCE", "data/a1.csv")
+    app = defined(project, body, above="import time\ndef at(name): return f'data/{name}.csv'")
+    app.f()
+    assert app.f.explain()
+    write(2)
+    assert app.f() == 2
+
+
+def test_a_link_counts_although_the_code_resolves_it(project: Project) -> None:
+    app = defined(project, "return Path(os.path.realpath('latest.txt')).read_text()")
+    Path("other.txt").write_text("other")
+    for target in ("data/a1.txt", "other.txt"):
+        Path("latest.txt").unlink(missing_ok=True)
+        os.symlink(target, "latest.txt")
+        assert app.f() == Path(target).read_text()
+
+
+def test_a_directory_that_the_result_names_is_made_again(project: Project) -> None:
+    app = defined(project, "os.mkdir('out'), Path('out', 'a').write_text('1')\n return 'out'")
+    app.f()
+    assert app.f.explain()
+    shutil.rmtree("out")
+    assert os.listdir(app.f()) == ["a"]
+
+
+def test_a_log_that_an_earlier_call_has_opened_is_no_input(project: Project) -> None:
+    app = defined(project, "return 'run.log'[:n]")
+    with open("run.log", "a") as log:
+        app.f()
+        print("more", file=log, flush=True)
+        assert app.f.explain()
+
+
+@pytest.mark.parametrize("text", ["//", "/**/*.parquet"])
+def test_no_string_has_the_whole_machine_searched(
+    project: Project, monkeypatch: Patch, text: str
+) -> None:
+    searched: list[object] = []
+    monkeypatch.setattr(files.Listing, "names", lambda one: searched.append(one) or [])
+    app = defined(project, f"return polars.read_csv(b'a').height, {text!r}")
+    app.f()
+    assert (searched, bool(app.f.explain())) == ([], True)
+
+
+@pytest.mark.parametrize("name", ["data", "data/**/*.parquet"])
+def test_a_directory_that_is_too_large_to_search_is_reported(
+    project: Project, monkeypatch: Patch, caplog: Log, name: str
+) -> None:
+    monkeypatch.setattr(files, "MAX_FILES", 2)
+    monkeypatch.setattr(caveats, "_logged", Recent(10))
+    defined(project, f"return polars.read_csv(b'a').height, {name!r}").f()
+    assert "will not notice changes of the rest" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"password": "hunter.two"},
+        {"text": "ann@example.com"},
+        {"text": "wJalrXUtnFEMI/K7MDENG/bPxRfiCY"},
+        {"text": "of.variable"},
+        {"text": "\ud83d.txt"},
+    ],
+)
+def test_a_secret_is_not_taken_for_the_name_of_an_absent_file(
+    cache: Client, monkeypatch: Patch, arguments: dict[str, str]
+) -> None:
+    monkeypatch.setenv("DB_PASSWORD", "of.variable")
+    stored: list[traces.Trace] = []
+    monkeypatch.setattr(traces.Trace, "packed", lambda one: stored.append(one) or b"")
+    cache.cached(lambda password="", text="": os.path.exists(""))(**arguments)
+    assert stored == [traces.Trace()]
+
+
+def test_a_function_that_deletes_its_working_directory_still_returns(project: Project) -> None:
+    os.mkdir("gone")
+    app = defined(project, "os.chdir('gone'), os.rmdir('../gone')\n return polars.read_csv and 1")
+    assert app.f() == 1
+
+
+def test_a_task_is_watched_although_an_import_runs_its_loop(project: Project) -> None:
+    app = defined(project, "return run()", "untracked=['run']")
+
+    async def read() -> str:
+        return Path("data/a1.csv").read_text()
+
+    importing = compile("lambda: asyncio.run(read())", "<frozen importlib._bootstrap>", "eval")
+    app.run = eval(importing, {"asyncio": asyncio, "read": read})  # noqa: S307
+    app.f()
+    write(2)
+    assert app.f() == "a\n2"
 
 
 def test_a_pool_that_was_there_before_works_for_whoever_submits(cache: Client) -> None:
@@ -308,6 +456,8 @@ def test_the_credentials_that_an_inner_call_loads_are_no_input(cache: Client) ->
         "[value for name, value in os.environ.items() if name.startswith('APP_')]",
         "os.path.expandvars('$APP_MODEL')",
         "in_thread(lambda: os.getenv('app_model'.upper()))",
+        "list(os.environ) and os.getenv('ledom_ppa'[::-1].upper())",
+        "[value for name, value in os.environ.items() if name.lower().startswith('app_')]",
     ],
 )
 def test_a_variable_counts_however_it_is_read(
@@ -332,6 +482,8 @@ def test_a_variable_counts_however_it_is_read(
         ("DATABASE_URL", "pg://ann:a@host/db", "pg://ann:a@host/other", False),
         ("OPENAI_API_KEY", "", "b", False),
         ("SORT_KEY", "age", "name", False),
+        ("MODEL_KEY", "meta-llama/Llama-3-8B", "meta-llama/Llama-3-70B", False),
+        ("USE_AUTH", "0", "1", False),
         ("MAX_TOKENS", "1", "2", False),
         ("LEFT_OUT", "1", "2", True),
     ],
@@ -347,6 +499,22 @@ def test_a_secret_does_not_count(
         Path(".env").write_text(f"{name}={value}")
         app.f()
     assert (len(app.RUNS) == 1) == is_hit
+
+
+def test_a_field_of_a_settings_class_counts(project: Project, monkeypatch: Patch) -> None:
+    read = "[dict(os.environ).get(name.upper()) for name in Settings.__annotations__]"
+    app = defined(project, f"return {read}", above="class Settings: rate: int")
+    app.f()
+    monkeypatch.setenv("RATE", "2")
+    assert app.f() == ["2"]
+
+
+def test_the_place_for_temporary_files_does_not_count(project: Project, monkeypatch: Patch) -> None:
+    app = defined(project, "return bool(tempfile.gettempdir())")
+    monkeypatch.setattr("tempfile.tempdir", None)
+    app.f()
+    monkeypatch.setenv("TMPDIR", os.getcwd())
+    assert app.f.explain()
 
 
 def test_a_variable_that_the_function_sets_does_not_make_it_miss(
