@@ -384,20 +384,31 @@ _HANDLERS: dict[str, Callable[..., None]] = {
 }
 
 
-def _audit(event: str, arguments: tuple[Any, ...]) -> None:
-    if event in _HANDLERS and _watches():
-        # An error here would fail the user's own call. A path may be a descriptor, or invalid.
-        with suppress(TypeError, ValueError, OSError):
-            _HANDLERS[event](sys._getframe(1), *arguments)
+def _audit_hook() -> Callable[[str, tuple[Any, ...]], None]:
+    """When Python ends, it sets our globals to None while other objects' ``__del__`` still run. So
+    the hook and the wrappers of ``os.environ`` use no global before they have ruled that out."""
+    handlers = _HANDLERS
+    is_finalizing = sys.is_finalizing
+
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in handlers and not is_finalizing() and _watches():
+            # An error here would fail the user's own call. A path may be a descriptor, or invalid.
+            with suppress(TypeError, ValueError, OSError):
+                handlers[event](sys._getframe(1), *arguments)
+
+    return audit
 
 
 # --- what raises no event -------------------------------------------------------------------------
 
 
 def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
+    is_finalizing = sys.is_finalizing
+
     @wraps(get)
     def __getitem__(environ: Any, name: str) -> str:
-        caller = sys._getframe().f_back if _watches() and type(name) is str else None
+        is_noted = not is_finalizing() and _watches() and type(name) is str
+        caller = sys._getframe().f_back if is_noted else None
         if caller and (reader := _reader_at(caller)):
             value = None
             with suppress(KeyError):
@@ -411,9 +422,11 @@ def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], s
 
 
 def _watching_copy(iterate: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
+    is_finalizing = sys.is_finalizing
+
     @wraps(iterate)
     def __iter__(environ: Any) -> Iterator[Any]:
-        if _watches() and (reader := _reader_at(sys._getframe().f_back)):
+        if not is_finalizing() and _watches() and (reader := _reader_at(sys._getframe().f_back)):
             for watch in _watches():
                 watch.note_iteration(iterate(environ), reader)
         return iterate(environ)
@@ -448,7 +461,7 @@ def _watching_job(submit: Callable[..., Any]) -> Callable[..., Any]:
 @cache
 def _install() -> None:
     """Two threads may both get here. Each event is then noted twice, which changes nothing."""
-    sys.addaudithook(_audit)
+    sys.addaudithook(_audit_hook())
     environ: Any = os._Environ
     environ.__getitem__ = _watching_variable(environ.__getitem__)
     environ.__iter__ = _watching_copy(environ.__iter__)

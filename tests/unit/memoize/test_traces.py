@@ -6,6 +6,8 @@ import asyncio
 import os
 import shutil
 import sqlite3
+import subprocess
+import sys
 import time
 from collections import OrderedDict
 from collections.abc import Iterator
@@ -567,6 +569,27 @@ def test_untracked_silences_the_warning_of_a_stored_result(project: Project, cap
     caplog.clear()
     assert defined(project, "return random.random()", "untracked=['seed:random']").f() == before
     assert not caplog.messages
+
+
+# --- the program ----------------------------------------------------------------------------------
+
+ENDING = """
+import os, tiercluster
+from tiercluster.memoize import watching
+class Late:
+    def __del__(self, environ=os.environ, write=os.write, id=id, iter=iter):
+        id(self), iter(environ), environ["HOME"]
+        write(1, b"ended")
+with watching.Watch(bool).running():
+    os.late = Late()
+"""
+
+
+@pytest.mark.slow
+def test_objects_can_be_finalized_after_our_modules() -> None:
+    command = [sys.executable, "-c", ENDING]
+    ended = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert (ended.stdout, ended.stderr) == ("ended", "")
 
 
 # --- limits and forms -----------------------------------------------------------------------------
