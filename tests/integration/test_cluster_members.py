@@ -36,6 +36,7 @@ def outlives_a_stop(cluster: ClusterUnderTest, values: dict[str, object]) -> boo
     return sum(map(len, pieces)) >= least
 
 
+@pytest.mark.slow
 def test_cold_data_survives_a_clean_restart_and_not_a_crash(tmp_path: Path) -> None:
     """On a busy host a node may not wait for its disk, or a read not for a block."""
     with ClusterUnderTest(tmp_path, nodes=1, sizes={"hot": "1MiB", "warm": "1MiB"}) as cluster:
@@ -81,6 +82,7 @@ def test_a_node_with_a_wiped_disk_rejoins_and_serves(cluster: ClusterUnderTest) 
         assert client.get(key) == 1
 
 
+@pytest.mark.slow
 def test_a_non_voter_joins_owns_keys_and_leaves_for_good(cluster: ClusterUnderTest) -> None:
     (port,) = free_ports(1)
     command = [sys.executable, "-m", "tiercluster", "start", "--id", "n4"]

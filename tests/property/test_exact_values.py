@@ -228,6 +228,7 @@ def test_no_two_values_that_are_alike_share_a_key(template: str | None) -> None:
 @pytest.mark.parametrize("template", TEMPLATES)
 @given(STORABLE)
 @settings(max_examples=30)
+@pytest.mark.slow_after_first
 def test_calls_share_a_key_if_and_only_if_they_look_the_same(template: Any, value: Any) -> None:
     assert_told_apart(template, [(value, 0), *((way(value), 0) for way in WRAPPINGS)])
     keys = keys_of(template)

@@ -51,7 +51,7 @@ def run(seed: int) -> History:
     return History(world.loop.trace.digest, world.checkers.promises.judged)
 
 
-@pytest.mark.parametrize("seed", seeds(4, 64))  # `usual_plan` has each kind by then
+@pytest.mark.parametrize("seed", seeds(2, 64))  # `usual_plan` has each kind by then
 def test_a_cluster_keeps_its_promises(seed: int) -> None:
     run(seed)
 

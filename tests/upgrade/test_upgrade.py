@@ -60,6 +60,7 @@ def newer(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("archive", ARCHIVES)
 @pytest.mark.parametrize("has_crashed", [False, True], ids=["stopped", "crashed"])
+@pytest.mark.slow_after_first
 def test_the_directory_of_a_release_still_has_its_values(
     archive: str, has_crashed: bool, tmp_path: Path
 ) -> None:

@@ -53,6 +53,7 @@ def test_a_revoked_node_gets_no_export(run: Run, keys: Path) -> None:
 @pytest.mark.parametrize("stem", ["nodes/n3", "clients/web/client"])
 @pytest.mark.parametrize("is_made_anew", [False, True])
 @pytest.mark.parametrize("done", [1, 2])
+@pytest.mark.slow_after_first
 def test_what_is_revoked_during_a_rotation_stays_out_and_the_rotation_ends(
     run: Run, keys: Path, stem: str, is_made_anew: bool, done: int
 ) -> None:

@@ -175,6 +175,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 def test_other_processes_find_the_results_of_a_script(
     cluster_address: str, namespace: str, tmp_path: Path
 ) -> None:
