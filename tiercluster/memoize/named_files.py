@@ -40,16 +40,17 @@ _NATIVE_READERS = {
     ("cv2", "torchvision", "soundfile"): (".png", ".jpg", ".jpeg", ".mp4", ".wav", ".flac"),
     ("safetensors", "onnxruntime", "xgboost"): _WEIGHTS,
 }
+_WORKERS = r"|Pool|Process\w*Executor|Parallel"  # in other processes, which may do anything
 _READER = re.compile(
     r"(read|scan|load|open)_\w+|imread|sql|execute|File|\w*[dD]ataset|from_pretrained|parquet"
-    r"|Sentence\w+|Pool|ProcessPoolExecutor|Parallel"
+    r"|Sentence\w+" + _WORKERS
 )
 _VERBS = frozenset(
     ("read", "load", "open", "parse")
 )  # only beside a pattern do these mean a reader
 _WRITER = re.compile(
     r"(im)?write\w*|\w*Writer|(sink|save|dump|export)\w*|COPY|copy\w+|create_\w+|download\w*"
-    r"|to_(csv|parquet|file|hdf|netcdf|feather|zarr|disk|raster)|Pool|ProcessPoolExecutor|Parallel"
+    r"|to_(csv|parquet|file|hdf|netcdf|feather|zarr|disk|raster)" + _WORKERS
 )
 _OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))  # these are seen
 _EXISTENCE_TESTS = frozenset(("exists", "isfile", "is_file"))  # these raise no audit event

@@ -229,14 +229,16 @@ def test_none_is_cached_unless_cache_none_is_false(triple: ServedCluster) -> Non
     run(triple, test)
 
 
-def test_arguments_that_make_no_key_are_an_error(triple: ServedCluster) -> None:
+def test_a_call_without_a_key_runs_uncached(
+    triple: ServedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
     async def test(client: AsyncClient) -> None:
         @client.cached(60)
         async def load(thing: object) -> int:
             return 1
 
-        with pytest.raises(errors.SerializationError, match="hash_by="):
-            await load(object())
+        assert await load(object()) == 1
+        assert "hash_by=" in caplog.text
 
     run(triple, test)
 

@@ -562,9 +562,11 @@ def test_polars_is_not_led_to_hash_a_long_category_for_each_cell(nest):
 @pytest.mark.parametrize("name", ["count", "plot"])
 def test_an_attribute_that_hides_one_of_the_class_is_not_dropped(name):
     frame = pandas.DataFrame({"a": [1]})
+    bare = fingerprint(frame)
     setattr(frame, name, 1)
-    with pytest.raises(TypeError, match="would be lost"):
-        fingerprint(frame)
+    assert fingerprint(frame) != bare
+    with pytest.raises(SerializationError, match="would be lost"):
+        CBOR.encode(frame)
 
 
 def test_what_pandas_itself_leaves_on_an_object_is_no_added_attribute():
