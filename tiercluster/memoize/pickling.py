@@ -7,6 +7,7 @@ looked at on its way into the pickle:
     a sentinel -------------------------> by name, so that ``is`` still holds
     a registered type ------------------> by its parts
     an array or a table ----------------> refused if its shape knows of a loss
+    an object whose class a global made > by that global, as ``units.Quantity``
     an object that pickles itself ------> refused if that leaves out an attribute of the user's
 
 Nothing is loaded on trial: a copy can have effects, such as a second figure in pyplot. Stored
@@ -46,11 +47,13 @@ from tiercluster.values.classes import (
     module_of,
     name_of,
     native_base,
+    with_attributes,
 )
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import stays_in_band
 
 from .origins import globals_in, is_users
+from .states import is_standard
 
 PROTOCOL: Final = 5
 MAX_STATE_DEPTH: Final = 4  # of the containers in which an object's pickle may hold its attributes
@@ -154,12 +157,15 @@ class _GuardedPickler(_Pickler):
         super().__init__(file, arrays)
         self._sentinels = _Sentinels()
         self._plain: set[type] = set()  # pickle keeps all the attributes of their objects
+        self._made: dict[type, tuple[str, str]] = {}  # see `_Sentinels.place_of_made`
         self._tokens: set[int] = set()  # the id of each ``object()`` that has no name
         self._entrusted: dict[int, Any] = {}  # by id: what a library's ``__setstate__`` will get
 
     def _meet(self, kind: type) -> None:
         super()._meet(kind)
         self._sentinels.search_around(kind)
+        if place := self._sentinels.place_of_made(kind):
+            self._made[kind] = place
         if shapes.registered_shape(kind) is None:
             _check_finalizer(kind)
             if not _hooks_of(kind) and native_base(kind) is object and kind is not object:
@@ -180,6 +186,8 @@ class _GuardedPickler(_Pickler):
         if id(item) in self._entrusted and shapes.library_name(kind):
             return NotImplemented
         shapes.check_no_known_loss(item)
+        if place := self._made.get(kind):
+            return _of_made_class, (*place, attributes(item))
         return self._by_its_hooks(item) if _hooks_of(kind) else NotImplemented
 
     def check(self, value: Any, held: Sequence[Any]) -> None:
@@ -207,6 +215,8 @@ class _GuardedPickler(_Pickler):
             held = attributes(item)
             lost = [name for name in _omitted(held, reduced) if _is_added(kind, name, held[name])]
             self._entrust(kind, reduced)
+            if not _omitted(held, reduced):
+                reduced = _without_other_constructor(kind, reduced)
         if lost:
             raise WouldBeLost(f"the pickle of {kind.__qualname__} leaves out its {lost[0]!r}")
         return reduced
@@ -228,6 +238,20 @@ def _hooks_of(kind: type) -> Mapping[str, Any]:
     bases = reversed(kind.__mro__[:-1])
     found: dict[str, Any] = {name: base for base in bases for name in _HOOKS if name in vars(base)}
     return found | {"copyreg": kind} if kind in copyreg.dispatch_table else found
+
+
+def _without_other_constructor(kind: Any, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Python's own classes call a subclass with the arguments that their own constructor takes.
+    An exception that formats its message would do so twice, and most others would not load."""
+    hooks = _hooks_of(kind)
+    owner = hooks.get("__reduce_ex__") or hooks.get("__reduce__")
+    if reduced[0] is not kind or "copyreg" in hooks or owner is None or not is_standard(owner):
+        return reduced
+    base: Any = owner if issubclass(owner, native_base(kind)) else native_base(kind)
+    is_inherited = kind.__init__ is base.__init__ and kind.__new__ is base.__new__
+    if is_inherited or not is_standard(base):
+        return reduced
+    return _made_as_base, (kind, base, *reduced[1]), *reduced[2:]
 
 
 def _check_finalizer(kind: type) -> None:
@@ -331,6 +355,10 @@ def _fields_of(kind: type) -> list[str]:
     return [str(name) for one in declared if type(one) in (dict, tuple) for name in one or ()]
 
 
+def _full_name(kind: type) -> str:
+    return f"{module_of(kind)}:{kind.__qualname__}"
+
+
 def _class_by_name(kind: type) -> Any:
     """Pickle would look in ``__main__``, which in a worker is another program."""
     if module_of(kind) != SCRIPT and not (is_users(kind) and _fields_of(kind)):
@@ -377,6 +405,18 @@ class _Sentinels:
             for module, name, _ in self._places[id(item)]:
                 if _is_constant(item, module, name, held):
                     return _sentinel, (module, name, kind.__qualname__, held)
+        return None
+
+    def place_of_made(self, kind: type) -> tuple[str, str] | None:
+        """The module and path of a class that a global has made for itself, as a registry of units
+        does. The library's own pickle would tie the object to another registry."""
+        if native_base(kind) is not object or class_named(_full_name(kind)) is kind:
+            return None
+        for held in vars(kind).values():
+            for module, name, maker in self._places.get(id(held), ()):
+                is_made = attributes(maker).get(kind.__name__) is kind
+                if is_made and "." not in name:
+                    return module, f"{name}.{kind.__name__}"
         return None
 
     def _search(self, module: str) -> None:
@@ -434,6 +474,17 @@ def _sentinel(module: str, name: str, kind: str, held: dict[str, Any]) -> Any:
     if type(found).__qualname__ != kind or repr(attributes(found)) != repr(held):
         raise ValueError(f"{module}.{name} has changed since this was written")
     return found
+
+
+def _made_as_base(kind: type, base: Any, *arguments: Any) -> Any:
+    made = base.__new__(kind, *arguments)
+    if base.__init__ is not object.__init__:
+        base.__init__(made, *arguments)
+    return made
+
+
+def _of_made_class(module: str, path: str, held: dict[str, Any]) -> Any:
+    return with_attributes(_global(module, path), held)
 
 
 def _of_parts(kind: type, *parts: Any) -> Any:

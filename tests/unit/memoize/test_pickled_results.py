@@ -499,3 +499,47 @@ def test_a_class_of_the_users_with_other_fields_is_a_miss(project: Project) -> N
     project.load(app, {"shelf.py": RECORD}).f()
     edited = project.load(app, {"shelf.py": f"{RECORD}    pages: int = 0\n"}).f
     assert "Book has changed" in edited.explain().detail
+
+
+class RefusedError(Exception):
+    def __init__(self, name: str, status: int = 400) -> None:
+        super().__init__(f"refused {name}")
+        self.status = status
+
+
+class AbsentError(FileNotFoundError):
+    def __init__(self, *, name: str) -> None:
+        super().__init__(2, "absent", name)
+
+
+class Words(set[str]):
+    def __init__(self, text: str) -> None:
+        super().__init__(str(text).split())
+
+
+@pytest.mark.parametrize("value", [RefusedError("tea", 404), AbsentError(name="a"), Words("tea")])
+def test_a_constructor_is_not_called_with_the_arguments_of_its_base(
+    cache: Client, value: Any
+) -> None:
+    found = Counted(cache, lambda: Box(value)).hit().held
+    assert (type(found), str(found), vars(found)) == (type(value), str(value), vars(value))
+
+
+class Registry:
+    """Like that of Pint, whose pickles come back with a registry of the library's."""
+
+    def __init__(self) -> None:
+        self.Quantity: Any = type("Quantity", (Quantity,), {"registry": self})
+
+
+class Quantity(Box):
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Quantity, (self.held,)
+
+
+units = Registry()
+
+
+def test_a_class_that_a_global_has_made_is_found_through_it(cache: Client) -> None:
+    found = Counted(cache, lambda: units.Quantity(3)).hit()
+    assert (type(found), found.held) == (units.Quantity, 3)
