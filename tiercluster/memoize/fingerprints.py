@@ -180,7 +180,7 @@ class _Cached(NamedTuple):
     context: _Context
 
 
-class _TooLarge(TypeError):
+class TooLarge(TypeError):
     """No part of the value is to blame, so none can be left out."""
 
 
@@ -211,7 +211,7 @@ class _Graph:
 
     def number(self, value: Any, context: _Context) -> list[Any]:
         if len(self.numbered) >= MAX_OBJECTS:
-            raise _TooLarge(f"it consists of more than {MAX_OBJECTS:,} objects")
+            raise TooLarge(f"it consists of more than {MAX_OBJECTS:,} objects")
         described = ["number", len(self.numbered)]
         self.known[id(value)] = described, value
         self.numbered.append(value)
@@ -365,7 +365,7 @@ class Description:
         try:
             return self._described(value, levels - 1)
         except Exception as error:  # also from the value's own methods
-            if type(error) is _TooLarge or not self._leaves_out(error):
+            if type(error) is TooLarge or not self._leaves_out(error):
                 raise
             if (owner := self._context.owner) is not None:
                 self._clients.setdefault(id(owner), (error, owner))
@@ -424,7 +424,7 @@ class Description:
             elif path := path_in(text):
                 self.paths.append(path)
         if texts and len(self.paths) > MAX_PATHS:
-            raise _TooLarge(f"it names more than {MAX_PATHS:,} files")
+            raise TooLarge(f"it names more than {MAX_PATHS:,} files")
 
     def _inner(self, hash_by: HashBy) -> Description:
         """A plain description for a part, with numbers of its own."""

@@ -24,14 +24,24 @@ from tiercluster.values.classes import module_of, native_base
 
 from .bytecode import digest_of
 from .changes import Fingerprint
-from .fingerprints import LEAVES, Description, HashBy, Holder, Labels, StandsFor, singleton_name
+from .fingerprints import (
+    LEAVES,
+    Description,
+    HashBy,
+    Holder,
+    Labels,
+    StandsFor,
+    TooLarge,
+    singleton_name,
+)
 from .origins import is_users, portable
 from .roles import Role
-from .states import State, is_proxy
+from .states import State, is_proxy, is_standard
 
 MISSING: Final = object()  # the value of a variable that is not assigned
 CONTAINERS: Final = frozenset((list, set, deque, dict, OrderedDict, defaultdict, Counter))
 MIN_TRUSTED_BYTES: Final = 2**20  # a smaller read-only array is hashed at each call all the same
+MAX_PARTLY_SEEN: Final = 1000  # objects in a library's callable that cannot be seen whole
 
 # Classes whose objects report on a computation or schedule it, and do not change its result.
 _INERT = re.compile(
@@ -104,6 +114,8 @@ class Reading(Description):
         is_volatile: The value can change without a trace, as an array can.
     """
 
+    _is_of_library = False  # the whole value is a library's callable
+
     def __init__(self, labels: Labels, hash_by: HashBy, checkout: str, is_strict: bool) -> None:
         super().__init__(labels, hash_by, checkout)
         self._is_strict = is_strict
@@ -133,7 +145,18 @@ class Reading(Description):
 
     def _walk(self, value: Any) -> bytes:
         self._begin()
-        return super()._walk(value)
+        kind: type = type(value)
+        self._is_of_library = callable(value) and not (is_users(kind) or is_standard(kind))
+        digest = super()._walk(value)
+        self._check_size()
+        return digest
+
+    def _check_size(self) -> None:
+        """Unlike a client, a library's callable counts by the parts that can be seen. But one as
+        large as a registry of units takes seconds at each call, and changes with each use."""
+        is_large = self._graph.objects > MAX_PARTLY_SEEN
+        if is_large and self.unseen and self._is_of_library and not self.has_tensors:
+            raise TooLarge(self.unseen)
 
     def of(self, value: Any, levels: int) -> Any:
         if type(value) is str and (name := portable(value, self._checkout)) is not value:
@@ -204,6 +227,7 @@ class Reading(Description):
         return described
 
     def _state(self, value: Any) -> State:
+        self._check_size()
         state = super()._state(value)
         if not state.is_direct:
             self._note_unguarded()

@@ -17,7 +17,7 @@ from tests.harness.process import python_output
 from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.errors import SerializationError
-from tiercluster.memoize import fingerprints
+from tiercluster.memoize import fingerprints, variables
 from tiercluster.memoize.function_keys import FunctionKeys
 from tiercluster.memoize.reach import fingerprint
 
@@ -306,3 +306,16 @@ def test_a_seed_that_is_none_is_named(project: Project, caplog: Log) -> None:
     assert not caplog.messages
     app.f(None)
     assert "'x', which is None" in caplog.text
+
+
+@pytest.mark.parametrize(("size", "is_seen"), [(2, True), (9, False)])
+def test_a_large_callable_that_is_partly_unseen_counts_by_its_class(
+    project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch, size: int, is_seen: bool
+) -> None:
+    monkeypatch.setattr(variables, "MAX_PARTLY_SEEN", 5)
+    app = given(project, "kit.Precision(1)", body="return bool(given)")
+    app.given.units = [app.kit.Plain(n) for n in range(size)]
+    before = app.f.key_for()
+    app.given.digits = 2
+    assert (app.f.key_for() != before) is is_seen
+    assert "will not notice all changes" in caplog.text
