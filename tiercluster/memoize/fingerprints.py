@@ -94,7 +94,13 @@ _WRAPPED = ("__wrapped__", "py_func", "pyfunc")  # where a decorator's object ke
 # Holds the `pattern` or `max_digits` of a `Field`. It is a local class, without `==`.
 _PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata")
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_LOCK = re.compile(r"_thread\.(lock|RLock)|threading\.(_RLock|Semaphore|BoundedSemaphore)")
+# Classes whose objects report on a computation or schedule it, and do not change its result.
+_INERT = re.compile(
+    r"logging\.(Logger|LoggerAdapter|Handler)|(structlog|loguru)\..*Logger\w*"
+    r"|_thread\.(lock|RLock)|threading\.(_RLock|Semaphore|Condition|Barrier)"
+    r"|asyncio\.locks\.(Lock|Semaphore)|concurrent\.futures\._base\.Executor"
+    r"|multiprocessing\.pool\.Pool|joblib\.parallel\.Parallel"
+)
 _OF_WRAPT = ("_FunctionWrapperBase", "CallableObjectProxy", "PartialCallableObjectProxy")
 _TYPING = ("typing", "typing_extensions")
 # What defines each form of typing apart from its name, which many in one module may share.
@@ -646,7 +652,7 @@ class Description:
         kind: type = type(value)
         if id(value) in self._clients:
             raise self._clients[id(value)][0]
-        if self._context.owner is None and _is_lock(kind):
+        if self._context.owner is None and is_inert(kind) and not is_users(kind):
             return ["inert"]
         if self._context.holder is not Holder.USER and (name := singleton_name(value)):
             return ["imported", name]
@@ -839,8 +845,8 @@ def _is_disguised(value: Any) -> bool:
 
 
 @lru_cache(MAX_CLASSES)
-def _is_lock(kind: type) -> bool:
-    return bool(_LOCK.fullmatch(f"{module_of(kind)}.{kind.__name__}"))
+def is_inert(kind: type) -> bool:
+    return any(_INERT.fullmatch(f"{module_of(one)}.{one.__name__}") for one in kind.__mro__)
 
 
 def _is_sentinel(kind: type) -> bool:

@@ -32,6 +32,7 @@ from .fingerprints import (
     Labels,
     StandsFor,
     TooLarge,
+    is_inert,
     singleton_name,
 )
 from .origins import is_users, portable
@@ -43,14 +44,11 @@ CONTAINERS: Final = frozenset((list, set, deque, dict, OrderedDict, defaultdict,
 MIN_TRUSTED_BYTES: Final = 2**20  # a smaller read-only array is hashed at each call all the same
 MAX_PARTLY_SEEN: Final = 1000  # objects in a library's callable that cannot be seen whole
 
-# Classes whose objects report on a computation or schedule it, and do not change its result.
-_INERT = re.compile(
-    r"logging\.(Logger|LoggerAdapter|Handler)"
-    r"|(structlog|loguru|tqdm|prometheus_client|opentelemetry|statsd)\..*"
+# In a global, these only report on a computation or stop it. As arguments they may carry its data.
+_SIGNALS = re.compile(
+    r"(structlog|loguru|tqdm|prometheus_client|opentelemetry|statsd)\..*"
     r"|rich\.(console|progress)\..*|(asyncio\.locks|multiprocessing\.synchronize)\..*"
-    r"|_thread\.(lock|RLock)|threading\.(_RLock|Semaphore|Condition|Barrier|Event)"
-    r"|concurrent\.futures\._base\.Executor|multiprocessing\.pool\.Pool|joblib\.parallel\.Parallel"
-    r"|tiercluster\.contrib\..*"
+    r"|threading\.Event|tiercluster\.contrib\..*"
 )
 # Native classes with no state that can change, apart from the objects that they refer to.
 _FIXED = LEAVES | {
@@ -261,9 +259,10 @@ def _is_frozen(array: Any) -> bool:
 
 
 def _is_inert(value: Any) -> bool:
-    kind = type(value)
+    kind: type = type(value)
     if value is sys.stdout or value is sys.stderr:
         return True
     if kind in (io.TextIOWrapper, io.BufferedWriter):
         return not value.closed and not value.readable()
-    return any(_INERT.fullmatch(f"{module_of(one)}.{one.__name__}") for one in kind.__mro__)
+    names = (f"{module_of(one)}.{one.__name__}" for one in kind.__mro__)
+    return is_inert(kind) or any(map(_SIGNALS.fullmatch, names))

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
+import logging
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from multiprocessing import shared_memory
 from pathlib import Path
 from typing import Any
@@ -319,3 +321,8 @@ def test_a_large_callable_that_is_partly_unseen_counts_by_its_class(
     app.given.digits = 2
     assert (app.f.key_for() != before) is is_seen
     assert "will not notice all changes" in caplog.text
+
+
+@pytest.mark.parametrize("make", [ThreadPoolExecutor, threading.Condition, logging.StreamHandler])
+def test_a_pool_or_a_logger_in_an_argument_does_not_count(make: Any) -> None:
+    assert key(Node([1, make()])) == key(Node([1, make()])) != key(Node([2, make()]))
