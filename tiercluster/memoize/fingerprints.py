@@ -30,7 +30,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag, auto
 from functools import cache, lru_cache, partial
-from itertools import islice, repeat
+from itertools import chain, count, islice, repeat
 from operator import is_
 from pathlib import Path, PurePath, PureWindowsPath
 from types import (
@@ -413,7 +413,30 @@ class Description:
             items = self._with_texts_read(items)
         if self._leaves.issuperset(map(type, items)):
             return list(items)
+        if len(items) > MAX_INLINE and self._context is _OUTSIDE and self._are_rows(items):
+            self._note_rows(rows := list(items))
+            return rows
         return [self.of(item, levels) for item in items]
+
+    def _are_rows(self, items: Collection[Any]) -> bool:
+        """Whether all are dicts, or all tuples, of primitive values. Those describe themselves."""
+        kinds = set(map(type, items))
+        if kinds not in ({dict}, {tuple}):
+            return False
+        values = map(dict.values, items) if dict in kinds else ()
+        return LEAVES.issuperset(map(type, chain.from_iterable(chain(values, items))))
+
+    def _note_rows(self, rows: list[Any]) -> None:
+        """`_note_mutable` for each, but quicker if none is shared."""
+        mutables = self._mutables
+        if mutables is None or type(rows[0]) is tuple:
+            return
+        new = dict(zip(map(id, rows), zip(count(len(mutables)), rows), strict=True))
+        if len(new) == len(rows) and mutables.keys().isdisjoint(new):
+            mutables.update(new)
+            return
+        for row in rows:
+            self._note_mutable(row, mutables)
 
     def _with_texts_read(self, items: Collection[Any]) -> Collection[Any]:
         if self._context.holder is Holder.LIBRARY:

@@ -167,6 +167,10 @@ class Reading(Description):
             self._guard_container(value)
         return super()._described(value, levels)
 
+    def _are_rows(self, items: Collection[Any]) -> bool:
+        """Each row needs its guard."""
+        return False
+
     def _leaves_out(self, error: Exception) -> bool:
         if super()._leaves_out(error):
             return True

@@ -326,3 +326,18 @@ def test_a_large_callable_that_is_partly_unseen_counts_by_its_class(
 @pytest.mark.parametrize("make", [ThreadPoolExecutor, threading.Condition, logging.StreamHandler])
 def test_a_pool_or_a_logger_in_an_argument_does_not_count(make: Any) -> None:
     assert key(Node([1, make()])) == key(Node([1, make()])) != key(Node([2, make()]))
+
+
+def test_many_rows_are_hashed_at_once_and_still_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+    def rows() -> list[Any]:
+        return [{"a": 1, "b": 2} for _ in range(20)]
+
+    lasts = [{"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": 1.0, "b": 2}, {"a": 1, "b": [2]}, ("a", 1)]
+    shared = rows()
+    keys = [key([*rows(), last]) for last in lasts] + [key([*shared, shared[0]])]
+    keys += [key(shared, shared[0]), key(shared, rows()[0])]
+    assert len(set(keys)) == len(keys)
+    described: list[Any] = []
+    monkeypatch.setattr(fingerprints, "_is_small", described.append)
+    key(rows())
+    assert dict not in map(type, described)
