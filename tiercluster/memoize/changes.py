@@ -40,7 +40,8 @@ class Fingerprint(NamedTuple):
 
     Attributes:
         digest: The hash of all that counts.
-        settled: The same without caches, shared parts, positions of streams and the environment.
+        settled: The same without caches, shared parts, positions of streams, the order within
+            sparse matrices, and the environment.
         entries: What its caches hold, by a hash of ``settled`` and of the entry's place.
         positions: Those of its streams.
         refusal: Why ``digest`` must not be used; empty if it may.

@@ -62,7 +62,7 @@ from tiercluster.values.shapes import library_name, library_shape, registered_sh
 
 from .bytecode import analyze, digest_of
 from .changes import Entry, Fingerprint, Position, is_fill
-from .models import is_model, is_module, model_state
+from .models import is_model, is_module, model_state, with_sorted_indices
 from .origins import class_identity, globals_in, is_users, module_name, portable
 from .references import DataPath, path_in, texts_in, variables_in
 from .roles import Role, is_written, roles
@@ -213,6 +213,7 @@ class _Graph:
         self.repeats: list[tuple[int, int]] = []  # where those occur again
         self.shared: list[tuple[int, int]] = []  # see `Description._note_mutable`
         self.positions: list[Position] = []
+        self.layouts: list[bytes] = []  # of sparse matrices, as they are before any sorting
         self.variables: list[tuple[str, str | None]] = []  # of the environment
 
     def number(self, value: Any, context: _Context) -> list[Any]:
@@ -518,7 +519,9 @@ class Description:
                 refusal = refusal or found.refusal
                 self._adopt(inner)
         offsets = [one.offset for one in graph.positions]
-        extras = [counted and [counted, graph.repeats], graph.shared, graph.variables, offsets]
+        caches = counted and [counted, graph.repeats]
+        extras: list[Any] = [caches, graph.shared, graph.variables, offsets]
+        extras += graph.layouts
         digest = digest_of([settled, extras]) if any(extras) else settled
         return Fingerprint(digest, settled, entries, graph.positions, refusal)
 
@@ -551,13 +554,19 @@ class Description:
         if name.startswith("torch.") and hasattr(value, "requires_grad"):
             self.has_tensors = True
         shape = library_shape(type(value))
+        split = shape.key or shape.components
         try:
-            components = list((shape.key or shape.components)(value))
+            components = list(split(value))
         except TypeError:  # such as a frame with an attribute
             if name.startswith("torch."):  # its pickle lacks the same, such as the graph
                 raise
             return self._object(value, levels)
-        return [name, self._exactly(components, {})]
+        digest = self._exactly(components, {})
+        if package_of(type(value)) == "scipy":
+            self._graph.layouts.append(digest)
+            if (ordered := with_sorted_indices(value)) is not value:
+                digest = self._exactly(list(split(ordered)), {})
+        return [name, digest]
 
     def _code(self, value: Any, levels: int) -> list[Any] | None:
         """Describe a function, class or module; None for anything else."""

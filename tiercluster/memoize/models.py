@@ -128,6 +128,23 @@ def _tree(tree: Any) -> State:
     return State({}, tuple(one for one in tree.__getstate__() if type(one) is not int))
 
 
+def _spatial_tree(tree: Any) -> State:
+    """Its nodes come first. They hold addresses, and follow from the rest."""
+    return State(attributes(tree), tuple(tree.__getstate__()[1:]))
+
+
+def with_sorted_indices(matrix: Any) -> Any:
+    """SciPy sorts a compressed matrix in place even for ``max`` or ``astype``. This leaves the
+    given one as it is, also without a note of whether it is sorted."""
+    if matrix.format not in ("csr", "csc") or copy(matrix).has_sorted_indices:
+        return matrix
+    twin = copy(matrix)
+    twin.data = matrix.data.copy()
+    twin.indices = matrix.indices.copy()
+    twin.sort_indices()
+    return twin
+
+
 def _dtype(dtype: Any) -> State:
     """Its other attributes are caches, which pandas fills whenever it uses the type."""
     return State({}, (repr(dtype), *(getattr(dtype, name) for name in dtype._metadata)))
@@ -247,6 +264,7 @@ _READERS: dict[str, Callable[[Any], State]] = {
     "tokenizers.Tokenizer": _bare_tokenizer,
     "sklearn.KDTree": _tree,
     "sklearn.BallTree": _tree,
+    "scipy.cKDTree": _spatial_tree,
     "pandas.ExtensionDtype": _dtype,
     "pyarrow.ParquetFileFragment": _fragment,
     "polars.Expr": _expression,

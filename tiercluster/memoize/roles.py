@@ -68,7 +68,7 @@ def _role(kind: type, name: str) -> Role:
     if not name.startswith("_"):  # the program may read it without filling it
         return Role.STATE
     writes = _writes(kind, name) - {_Write.RESET}
-    if writes == {_Write.LOAD}:
+    if writes == {_Write.LOAD} or _is_behind_compiled_property(kind, name):
         return Role.LAZY
     if writes and _Write.CHANGE not in writes:
         return Role.MEMO
@@ -99,6 +99,14 @@ def _is_cached_property(member: Any) -> bool:
         return True
     is_method = callable(member) or issubclass(kind, classmethod)
     return hasattr(kind, "__get__") and not hasattr(kind, "__set__") and not is_method
+
+
+def _is_behind_compiled_property(kind: type, name: str) -> bool:
+    """Code that Cython has compiled cannot be read, but ``_x`` is mostly what ``x`` has found."""
+    shown = inspect.getattr_static(kind, name[1:], None)
+    if type(shown) is not property or shown.fset is not None:
+        return False
+    return type(shown.fget).__name__ == "cython_function_or_method"
 
 
 def _is_scratch(kind: type, name: str) -> bool:

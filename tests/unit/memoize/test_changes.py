@@ -185,3 +185,33 @@ def test_an_array_is_hashed_twice_on_a_miss_and_once_on_a_hit(
     for count in (2, 3):
         size(numpy.zeros(9))
         assert len(hashes) == count
+
+
+UNSORTED = "sparse.csr_array(([1.0, 2.0], [1, 0], [0, 2]))"
+
+
+@pytest.mark.parametrize(
+    ("value", "use"),
+    [
+        (UNSORTED, "x.max()"),
+        ("spatial.Delaunay([[0, 0], [0, 1], [1, 0]])", "x.find_simplex([0, 0])"),
+        ("spatial.KDTree([[n] for n in range(50)])", "x.query([0])"),
+    ],
+)
+@pytest.mark.slow
+def test_scipy_s_objects_hit_after_a_use(
+    project: Project, caplog: Log, value: str, use: str
+) -> None:
+    above = f"from scipy import sparse, spatial\ndef made(): return {value}"
+    app = project.load(program(above, f"{use}\n return 0"))
+    for one in [app.made(), app.made()]:
+        app.f(one)
+    assert (len(app.RUNS), caplog.messages) == (1, [])
+
+
+def test_the_order_within_a_sparse_matrix_counts_and_is_left_alone(project: Project) -> None:
+    app = project.load(program(f"from scipy import sparse\ngiven = {UNSORTED}", "return 0"))
+    held = set(vars(app.given))
+    before = app.f.key_for(app.given)
+    assert (set(vars(app.given)), list(app.given.indices)) == (held, [1, 0])
+    assert app.f.key_for(app.given.sorted_indices()) != before
