@@ -22,6 +22,7 @@ import io
 import pickle
 import sys
 import weakref
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
@@ -47,6 +48,7 @@ from tiercluster.values.classes import (
     module_of,
     name_of,
     native_base,
+    set_attributes,
     with_attributes,
 )
 from tiercluster.values.sections import Buffer
@@ -61,6 +63,8 @@ MAX_STATE_DEPTH: Final = 4  # of the containers in which an object's pickle may 
 _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 _INERT = (type(Lock()), type(RLock()), Logger)  # a class that restores itself may make these anew
 _HOOKS = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
+_BUILT_IN = (str, bytes, int, float, complex, tuple, list, dict, OrderedDict, defaultdict, deque)
+_FILLING = ("__new__", "__setitem__", "append", "extend")  # pickle calls these to restore contents
 _FIELDS = ("__dataclass_fields__", "__pydantic_fields__", "_fields")
 
 
@@ -188,6 +192,8 @@ class _GuardedPickler(_Pickler):
         shapes.check_no_known_loss(item)
         if place := self._made.get(kind):
             return _of_made_class, (*place, attributes(item))
+        if _converts_its_contents(kind):
+            return _with_contents_as_they_are(item)
         return self._by_its_hooks(item) if _hooks_of(kind) else NotImplemented
 
     def check(self, value: Any, held: Sequence[Any]) -> None:
@@ -214,12 +220,25 @@ class _GuardedPickler(_Pickler):
         else:
             held = attributes(item)
             lost = [name for name in _omitted(held, reduced) if _is_added(kind, name, held[name])]
+            self._expect_added(item, held, reduced)
             self._entrust(kind, reduced)
             if not _omitted(held, reduced):
                 reduced = _without_other_constructor(kind, reduced)
         if lost:
             raise WouldBeLost(f"the pickle of {kind.__qualname__} leaves out its {lost[0]!r}")
         return reduced
+
+    def _expect_added(self, item: Any, held: Mapping[str, Any], reduced: tuple[Any, ...]) -> None:
+        """A value such as 1 or None may be in the reduction for another reason."""
+        state = reduced[2] if len(reduced) > 2 and type(reduced[2]) is dict else {}
+        kind: type = type(item)
+        added = {
+            name: one
+            for name, one in held.items()
+            if type(one) in _SCALARS and name not in state and _is_added(kind, name, one)
+        }
+        if added:
+            self.expected.append((item, added))
 
     def _entrust(self, kind: type, reduced: tuple[Any, ...]) -> None:
         """A library may note things on its own tables, and note them again when it is loaded, as
@@ -252,6 +271,28 @@ def _without_other_constructor(kind: Any, reduced: tuple[Any, ...]) -> tuple[Any
     if is_inherited or not is_standard(base):
         return reduced
     return _made_as_base, (kind, base, *reduced[1]), *reduced[2:]
+
+
+@lru_cache(MAX_CLASSES)
+def _converts_its_contents(kind: type) -> bool:
+    """Whether the user's subclass of a built-in type would be given its contents a second time, as
+    a `str` that adds a prefix or a `dict` that converts its values."""
+    base = native_base(kind)
+    own = {name for one in kind.__mro__ if one not in base.__mro__ for name in vars(one)}
+    has_hooks = not own.isdisjoint((*_HOOKS, "__getnewargs__", "__getnewargs_ex__"))
+    if base not in _BUILT_IN or not is_users(kind) or has_hooks or kind in copyreg.dispatch_table:
+        return False
+    return not own.isdisjoint(_FILLING)
+
+
+def _with_contents_as_they_are(item: Any) -> tuple[Any, ...]:
+    kind: type = type(item)
+    base: Any = native_base(kind)
+    reduced: Any = (*item.__reduce_ex__(PROTOCOL), None, None, None)
+    _, arguments, _, items, pairs = reduced[:5]
+    given = arguments[1:] if arguments[:1] == (kind,) else arguments
+    state = list(items or ()), list(pairs or ()), attributes(item)
+    return _made_as_base, (kind, base, *given), state, None, None, _fill
 
 
 def _check_finalizer(kind: type) -> None:
@@ -481,6 +522,17 @@ def _made_as_base(kind: type, base: Any, *arguments: Any) -> Any:
     if base.__init__ is not object.__init__:
         base.__init__(made, *arguments)
     return made
+
+
+def _fill(made: Any, state: tuple[list[Any], list[Any], dict[str, Any]]) -> None:
+    items, pairs, held = state
+    kind: type = type(made)
+    base: Any = native_base(kind)
+    for item in items:
+        base.append(made, item)
+    for key, item in pairs:
+        base.__setitem__(made, key, item)
+    set_attributes(made, held)
 
 
 def _of_made_class(module: str, path: str, held: dict[str, Any]) -> Any:

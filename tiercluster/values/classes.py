@@ -198,13 +198,19 @@ def calendar_of(offset: Any) -> tuple[bytes, bytes] | None:
 def with_attributes(kind: type, values: Mapping[str, Any]) -> Any:
     """The object that has these `attributes`. AttributeError if it has no room for one."""
     made: Any = object.__new__(kind)
+    set_attributes(made, values)
+    return made
+
+
+def set_attributes(made: Any, values: Mapping[str, Any]) -> None:
+    """Give a new object these `attributes`, without running any code of its class."""
+    kind: type = type(made)
     slots = _slots(kind)
     for name, value in values.items():
         if name in slots:
             slots[name].__set__(made, value)
         else:  # not ``vars``, which would call the class's ``__getattribute__``
             object.__getattribute__(made, "__dict__")[name] = value
-    return made
 
 
 @lru_cache(MAX_CLASSES)

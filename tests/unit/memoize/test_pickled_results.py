@@ -11,6 +11,7 @@ import sqlite3
 import threading
 import uuid
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from pathlib import Path
@@ -32,6 +33,7 @@ from tiercluster.cluster.session.operations import GetOp
 from tiercluster.errors import SerializationError
 from tiercluster.memoize import pickle_notes
 from tiercluster.values import signed
+from tiercluster.values.classes import attributes
 from tiercluster.values.serialization import SIGNED, Encoding
 
 Patch = pytest.MonkeyPatch
@@ -543,3 +545,41 @@ units = Registry()
 def test_a_class_that_a_global_has_made_is_found_through_it(cache: Client) -> None:
     found = Counted(cache, lambda: units.Quantity(3)).hit()
     assert (type(found), found.held) == (units.Quantity, 3)
+
+
+class Prefixed(str):
+    __slots__ = ()
+
+    def __new__(cls, text: str) -> Any:
+        return super().__new__(cls, f"p-{text}")
+
+
+class Doubling(OrderedDict[str, Any]):
+    def __init__(self, factor: int) -> None:
+        self.factor = factor
+        self["a"] = 1
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        super().__setitem__(key, value * self.factor)
+
+
+class Shifting(list[int]):
+    def extend(self, values: Any) -> None:
+        super().extend(one + 1 for one in values)
+
+
+@pytest.mark.parametrize("value", [Prefixed("a"), Doubling(2), Shifting([1, 2])])
+def test_the_contents_of_a_subclass_are_not_converted_again(cache: Client, value: Any) -> None:
+    found = Counted(cache, lambda: Box(value)).hit().held
+    assert (type(found), found, attributes(found)) == (type(value), value, attributes(value))
+
+
+class Measured(numpy.ndarray[Any, Any]):
+    channel: int
+
+
+def test_an_attribute_is_not_taken_for_an_equal_number_in_the_pickle(cache: Client) -> None:
+    array = numpy.zeros(2).view(Measured)
+    array.channel = 1
+    counted = Counted(cache, lambda: array)
+    assert [counted.call().channel for _ in range(2)] == [1, 1]
