@@ -132,9 +132,9 @@ class SlotOwnership:
         if me.incarnation != self.incarnation or not serves:
             self.incarnation = me.incarnation
             self._drop_all()
-        if not serves:
-            return True
-        self._assign(new)
+        if serves:
+            self._assign(new)
+        # Also for a node that only backfills: the confirmations may all have come before the map.
         self._complete_handoff(now)
         return True
 

@@ -205,6 +205,19 @@ def test_a_member_that_backfills_learns_from_the_grantors_when_the_owners_are_ag
     assert ownership.agreed_at == 1.2
 
 
+def test_a_member_that_backfills_counts_the_confirmations_that_came_before_the_map():
+    """Its own always does if it is the only grantor. It would otherwise wait for the next map."""
+    ownership, members = (
+        SlotOwnership("n1", "n1"),
+        (replace(THREE[0], backfilling=True), *THREE[1:]),
+    )
+    ownership.use_map(tier_map(3, *members), 1.0)
+    for node in ("n2", "n3"):
+        ownership.confirm(node, f"{node}#0", 4, 1.1)
+    ownership.use_map(tier_map(4, *members), 1.2)
+    assert ownership.agreed_at == 1.2
+
+
 def test_the_table_has_every_event_in_every_state_and_only_these_changes():
     changes = {
         (state.name, event.name, TRANSITIONS[event][state].name)
