@@ -67,7 +67,8 @@ def home(tmp_path: Path, monkeypatch: Patch) -> Path:
 def write(number: int) -> None:
     for name in ("a1.csv", "a1.txt"):
         Path("data", name).write_text(f"a\n{number}")
-    polars.DataFrame({"a": [number]}).write_parquet("data/parts/0.parquet")
+    # After a slow test has mounted a file system, the threads of Polars keep their own directory.
+    polars.DataFrame({"a": [number]}).write_parquet(os.path.abspath("data/parts/0.parquet"))
 
 
 def defined(project: Project, body: str, options: str = "", above: str = "") -> Any:
@@ -191,7 +192,7 @@ def test_a_name_is_found_in_any_record(value: object) -> None:
 def test_the_last_of_a_long_list_of_files_counts(project: Project) -> None:
     app = defined(project, "return polars.read_csv(n[-1]).item()")
     Path("other.csv").touch()
-    names = [*["other.csv"] * MAX_SEARCHED, "data/a1.csv"]
+    names = [*["other.csv"] * MAX_SEARCHED, os.path.abspath("data/a1.csv")]
     app.f(names)
     write(2)
     assert app.f(names) == 2
