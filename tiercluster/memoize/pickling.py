@@ -215,7 +215,7 @@ class _GuardedPickler(_Pickler):
             return reduced
         if any(map(is_users, _hooks_of(kind).values())):
             held = _state_of(item)
-            lost = _omitted(held, reduced)
+            lost = [name for name in _omitted(held, reduced) if not _may_derive(kind, held[name])]
             self.expected.append((item, held))
         else:
             held = attributes(item)
@@ -310,7 +310,7 @@ def _state_of(item: Any) -> dict[str, Any]:
     """The attributes of an object that the user's code pickles, without those that are caches:
     cached properties, and the private ones of an object that is hashed by its value."""
     kind: Any = type(item)
-    remade = _INERT if _hooks_of(kind).keys() != {"__getstate__"} else ()
+    remade = _INERT if _restores_itself(kind) else ()
     is_value = kind.__hash__ not in (None, object.__hash__)
     return {
         name: one
@@ -319,6 +319,15 @@ def _state_of(item: Any) -> dict[str, Any]:
         if not isinstance(getattr(kind, name, None), cached_property)
         if not (is_value and name.startswith("_") and name not in _fields_of(kind))
     }
+
+
+def _restores_itself(kind: type) -> bool:
+    return _hooks_of(kind).keys() != {"__getstate__"}
+
+
+def _may_derive(kind: type, held: Any) -> bool:
+    """Whether the class may work out this number or flag again. `load` checks that it has."""
+    return _restores_itself(kind) and type(held) in _SCALARS - {str, bytes}
 
 
 def _omitted(held: Mapping[str, Any], reduced: tuple[Any, ...]) -> list[str]:

@@ -344,6 +344,7 @@ def test_a_function_that_asks_for_pickle_leaves_the_choice_to_the_class(cache: C
 class Guarded:
     def __init__(self) -> None:
         self.rows = [1.5]
+        self.count = 1
         self.lock = threading.Lock()
 
     @cached_property
@@ -355,10 +356,11 @@ class Guarded:
 
     def __setstate__(self, rows: list[float]) -> None:
         self.rows = list(rows)
+        self.count = len(rows)
         self.lock = threading.Lock()
 
 
-def test_a_class_may_leave_out_its_lock_and_its_cached_properties(cache: Client) -> None:
+def test_a_class_may_leave_out_a_lock_a_cached_property_and_a_derived_number(cache: Client) -> None:
     used = Guarded()
     assert Counted(cache, lambda: used.total and used).hit().total == 1.5
 
