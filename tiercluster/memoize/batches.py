@@ -229,7 +229,7 @@ class BatchedCalls(CachedCalls):
         ):
             shared, calls = derived
             for call in (shared, *calls):
-                note_files([*call.files, *call.absent])
+                note_files(call.keyed_paths)
         keys: Sequence[Any] = [call.key for call in calls] or range(len(given.items))
         items = {key: at for at, key in enumerate(keys)}
         if len(items) < len(keys):

@@ -252,7 +252,7 @@ class CachedCalls:
         """Add the files and URLs to the key; False if one cannot be checked."""
         if (yield from self._if_checkable(completed(self._keys, call))) is None:
             return False
-        note_files([*call.files, *call.absent])
+        note_files(call.keyed_paths)
         return True
 
     def _if_checkable(self, derivation: Procedure[T]) -> Procedure[T | None]:
@@ -285,7 +285,7 @@ class CachedCalls:
                 return aged.value
         fuller = yield from self._if_checkable(self._with_imports(call))
         if fuller is not None and fuller.key != call.key:
-            note_files([*fuller.files, *fuller.absent])
+            note_files(fuller.keyed_paths)
             return (yield from self._cached(fuller))
         yield from self._log_miss(call)
         loader = self._loader(call)
@@ -375,7 +375,7 @@ class CachedCalls:
         if call is None:
             yield from self.invalidate(args, kwargs)
             return (yield Compute(partial(self._function, *args, **kwargs)))
-        note_files([*call.files, *call.absent])
+        note_files(call.keyed_paths)
         if call.group:
             yield from self._delete_group(call.group, call.key)
         return (yield from self._recompute(call))

@@ -44,7 +44,6 @@ from .traces import Surroundings
 from .watching import Watch
 
 MAX_REACHES: Final = 64  # kept by one function, for the classes and functions in its arguments
-MAX_WARNINGS: Final = 4096  # remembered, so that they are not repeated
 MAX_NAMED: Final = 3  # files or variables in one message
 
 _TORCH_MODE = "no_grad or autocast of PyTorch"
@@ -115,6 +114,11 @@ class Call:
 
     def __init__(self, args: Sequence[Any], kwargs: Mapping[str, Any], key: Key = "") -> None:
         self.args, self.kwargs, self.key = args, kwargs, key
+
+    @property
+    def keyed_paths(self) -> tuple[str, ...]:
+        """The paths in the key, whether or not there is a file."""
+        return (*self.files, *self.absent)
 
     def including(self, items: Sequence[Call]) -> Call:
         """A copy that also has the arguments, code and files of these items of a batch."""

@@ -56,6 +56,7 @@ from tiercluster.values.classes import (
     module_of,
     native_base,
     note_copy,
+    package_of,
 )
 from tiercluster.values.sections import Section
 from tiercluster.values.shapes import library_name, library_shape, registered_shape
@@ -71,7 +72,6 @@ from .states import (
     is_compared_by_identity,
     is_proxy,
     is_standard,
-    package_of,
     state_of,
     without_notes,
 )

@@ -11,7 +11,7 @@ from functools import cached_property, partialmethod, singledispatchmethod
 from types import DynamicClassAttribute, FunctionType, GetSetDescriptorType, MemberDescriptorType
 from typing import Any
 
-from tiercluster.values.classes import attributes, module_of
+from tiercluster.values.classes import attributes, package_of
 
 from .fingerprints import own_attribute, type_structure
 from .origins import innermost, is_users, module_name
@@ -52,10 +52,6 @@ def frameworks_of(kind: type) -> set[str]:
 def is_bare(member: Any) -> bool:
     """Whether it is an object in its own right, and not a wrapper of the user's function."""
     return member_content(member) is member and not is_wrapper(member)
-
-
-def package_of(kind: type) -> str:
-    return str(module_of(kind)).partition(".")[0]
 
 
 def is_wrapper(member: Any) -> bool:

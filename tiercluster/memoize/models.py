@@ -27,12 +27,13 @@ from tiercluster.values.classes import (
     attributes,
     derives_from,
     module_of,
+    package_of,
     with_attributes,
 )
 
 from .bytecode import digest_of
 from .references import DataPath
-from .states import State, package_of
+from .states import State
 
 _MODULE = "torch.nn.modules.module:Module"
 _SENTENCE_NOTES = (

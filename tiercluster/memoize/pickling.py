@@ -48,6 +48,7 @@ from tiercluster.values.classes import (
     module_of,
     name_of,
     native_base,
+    package_of,
     set_attributes,
     with_attributes,
 )
@@ -139,7 +140,7 @@ class _Pickler(pickle.Pickler):
             self.packages.update(_packages_of(item))
             return _class_by_name(item)
         if kind in (FunctionType, BuiltinFunctionType):
-            self.packages.add(_package_of(item))
+            self.packages.add(package_of(item))
             return _function_by_name(item)
         if kind not in self._met:
             self._met.add(kind)
@@ -355,7 +356,7 @@ def _members(container: Any) -> Iterable[Any]:
 def _is_added(kind: type, name: str, held: Any) -> bool:
     """Whether the user has put this attribute on an object that a library pickles. A library
     knows what it can leave out of its own."""
-    if _package_of(type(held)) in _packages_of(kind) - {"builtins"} and not is_users(type(held)):
+    if package_of(type(held)) in _packages_of(kind) - {"builtins"} and not is_users(type(held)):
         return False
     return _is_users_name(kind, name)
 
@@ -390,13 +391,9 @@ def _assigns(namespaces: Iterable[Mapping[str, Any]], name: str) -> bool:
 # --- names ----------------------------------------------------------------------------------------
 
 
-def _package_of(thing: Any) -> str:
-    return str(module_of(thing)).partition(".")[0]
-
-
 @lru_cache(MAX_CLASSES)
 def _packages_of(kind: type) -> frozenset[str]:
-    return frozenset(map(_package_of, kind.__mro__))
+    return frozenset(map(package_of, kind.__mro__))
 
 
 def _fields_of(kind: type) -> list[str]:

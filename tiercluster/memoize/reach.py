@@ -30,7 +30,7 @@ from types import (
 from typing import Any, Final, NamedTuple, get_args
 
 from tiercluster.common.recent import Recent
-from tiercluster.values.classes import SCRIPT, module_of
+from tiercluster.values.classes import SCRIPT, module_of, package_of
 from tiercluster.values.shapes import library_name
 
 from .bytecode import Access, Code, Import, Use, analyze, digest_of
@@ -56,7 +56,6 @@ from .members import (
     is_special_data,
     libraries_of,
     member_content,
-    package_of,
 )
 from .models import is_model
 from .named_files import strings_in

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
-from tiercluster.values.classes import module_of
+from tiercluster.values.classes import package_of
 
 Row = list[Any]
 
@@ -38,7 +38,7 @@ class _Form(NamedTuple):
 
 
 def library_of(value: Any) -> str:
-    return str(module_of(type(value))).partition(".")[0]
+    return package_of(type(value))
 
 
 def split(result: Any, items: Sequence[Any], beside: Sequence[Any], function: str) -> list[Row]:

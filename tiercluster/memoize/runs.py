@@ -118,7 +118,7 @@ class Run:
         if (default := self._keys.default) is None:
             return [b""] * max(len(items), 1)
         self._caveats += self._findings(default, after)
-        keyed = (*after.files, *after.absent)
+        keyed = after.keyed_paths
         names = _names_of(default.function, after, (*items, *self._settings()))
         recording = Recording(self._watch, names, default.surroundings, keyed, self._began_ns)
         inputs: list[list[Input]] = yield FileWork(partial(recording.inputs, result, items))

@@ -27,6 +27,7 @@ from tiercluster.values.classes import (
     calendar_of,
     module_of,
     native_base,
+    package_of,
 )
 from tiercluster.values.shapes import library_name
 
@@ -96,10 +97,6 @@ def is_proxy(kind: type) -> bool:
 
 def is_standard(kind: type) -> bool:
     return package_of(kind) in sys.stdlib_module_names
-
-
-def package_of(kind: type) -> str:
-    return str(module_of(kind)).partition(".")[0]
 
 
 def without_notes(held: dict[str, Any]) -> dict[str, Any]:

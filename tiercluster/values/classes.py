@@ -79,6 +79,11 @@ def module_of(thing: Any) -> str:
     return SCRIPT if module in SCRIPTS else module
 
 
+def package_of(definition: Any) -> str:
+    """The top-level package of a class or a function."""
+    return str(module_of(definition)).partition(".")[0]
+
+
 def name_of(kind: type) -> str:
     """``module:class``. TypeError if `class_named` would not find this class by it."""
     name = f"{module_of(kind)}:{kind.__qualname__}"
