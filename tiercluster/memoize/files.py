@@ -169,6 +169,12 @@ def is_searchable(directory: str) -> bool:
     return True
 
 
+def changed_at_ns(path: str, status: os.stat_result) -> int:
+    """The Unix time of a file's last change. Of a database's log only writes count: under root,
+    SQLite sets the log's owner whenever it opens it, even to read."""
+    return status.st_mtime_ns if path.endswith(_LOGS) else status.st_ctime_ns
+
+
 def open_for_writing() -> set[tuple[int, int]]:
     """The device and inode of each file that this process has open, and cannot read."""
     found = set()

@@ -196,7 +196,7 @@ class Recording:
             return (read.status and stamp_of(read.status)) != (now and stamp_of(now))
         if path in self._outputs or now is None or not now.st_size:
             return False
-        return self._began_ns < now.st_ctime_ns <= time.time_ns()
+        return self._began_ns < files.changed_at_ns(path, now) <= time.time_ns()
 
     def _add_listings(self) -> None:
         for listing, (names, reader) in list(self._watch.listings.items()):

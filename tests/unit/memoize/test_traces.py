@@ -336,7 +336,8 @@ def test_a_caller_gets_the_inputs_of_an_inner_hit(project: Project, monkeypatch:
 
 
 def test_a_database_counts_with_its_log(project: Project) -> None:
-    body = "with contextlib.closing(sqlite3.connect('w')) as db:\n"
+    body = "import time; time.sleep(0.02)\n"  # the clock of the file system ticks meanwhile
+    body += " with contextlib.closing(sqlite3.connect('w')) as db:\n"
     body += "  return db.execute('select * from t').fetchall()"
     app = defined(project, body)
     with closing(sqlite3.connect("w")) as writer:
@@ -344,6 +345,17 @@ def test_a_database_counts_with_its_log(project: Project) -> None:
         assert (app.f(), bool(app.f.explain())) == ([], True)
         writer.executescript("insert into t values (1)")
         assert app.f() == [(1,)]
+
+
+def test_a_commit_to_the_log_during_the_run_leaves_no_result(project: Project) -> None:
+    body = "with contextlib.closing(sqlite3.connect('w')) as db:\n"
+    body += "  rows = db.execute('select * from t').fetchall()\n"
+    body += " meanwhile()\n return rows"
+    app = defined(project, body, "untracked=['meanwhile']")
+    with closing(sqlite3.connect("w")) as writer:
+        writer.executescript("pragma journal_mode=wal; create table t(a)")
+        app.meanwhile = lambda: (time.sleep(0.02), writer.executescript("insert into t values (1)"))
+        assert (app.f(), app.f()) == ([], [(1,)])
 
 
 @pytest.mark.parametrize(
