@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tiercluster.cluster.protocol.routing import holders
 from tiercluster.tiermap import (
     TIERS,
     AdminState,
@@ -67,6 +68,7 @@ def check_step(before: MapState, command: Command, after: MapState) -> None:
     check_events(before, after)
     check_generations(before.map, after.map)
     check_out_of_sync(before.map, after.map)
+    check_displacement(before.map, after.map)
     if before.map.members:
         assert after.map.max_unavailable == before.map.max_unavailable
         assert after.map.replicas == before.map.replicas
@@ -83,6 +85,14 @@ def check_out_of_sync(before: TierMap, after: TierMap) -> None:
         # incarnation has never been out of sync.
         known = was.out_of_sync_version if was and was.incarnation == member.incarnation else 0
         assert member.out_of_sync_version == (after.version if is_further else known)
+
+
+def check_displacement(before: TierMap, after: TierMap) -> None:
+    """A node that skips this map trusts what `TierMap.leaves_slots_with` says."""
+    kept = {m.id for m in after.serving if after.leaves_slots_with(m.id, before)}
+    if kept and not after.is_stopped:
+        for was, now in set(zip(holders(before), holders(after), strict=True)):
+            assert kept.intersection(was) <= set(now)
 
 
 def check_copies(tier_map: TierMap) -> None:

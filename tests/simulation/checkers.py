@@ -142,7 +142,8 @@ class Checkers:
 
     def _judge_holders(self, old: TierMap, new: TierMap) -> None:
         """A node that skips this map will trust that it took no slot from a serving member."""
-        serving, before, after = {m.id for m in new.serving}, holders(old), holders(new)
+        serving = {m.id for m in new.serving if m.out_of_sync_version < new.version}
+        before, after = holders(old), holders(new)
         for was, now in set(zip(before, after, strict=True)) if before is not after else ():
             if lost := serving.intersection(was).difference(now):
                 raise Violation(GAPS_ARE_KNOWN, f"map {new.version} displaces {min(lost)}")

@@ -269,7 +269,8 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
     The answer sets `TierMap.displaced_in`, which lets a node that skipped maps keep its entries. If
     other members only go DOWN or begin to backfill, a serving member can only move up in each
     preference list, and loses nothing. That argument fails for slots held because of a failure
-    domain, an out-of-sync replica or a rebalance, so those cases always count as displacing."""
+    domain or a rebalance, so those cases always count as displacing. A member that is marked out of
+    sync is displaced too, which `Member.out_of_sync_version` records for that member alone."""
     if before.recovered_in != after.recovered_in:
         return True
     if before.is_stopped or after.is_stopped:
@@ -281,8 +282,24 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
         or bool(before.unplaced - after.unplaced)
         or (before.ring, before.copies) != (after.new_ring, after.copies)
         or any(host for *_, host in before.ring)
-        or any(m.out_of_sync or m.catching_up for m in (*before.members, *after.members))
+        or _may_release_temporary_replicas(before, after)
     )
+
+
+def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
+    """Whether a member may lose a slot in this step because another one is or was out of sync."""
+    # The usual steps of a failover must not count:
+    # 1. A freezes. B and C mark it out of sync, and it is voted out. B skips one of these maps.
+    # 2. B would distrust its replicas of A's slots, which are the only copies left.
+    was, now = ({m.id: m for m in one.members if m.has_tier} for one in (before, after))
+    staying = [(was.get(node, member), member) for node, member in now.items()]
+    if any(m.catching_up for pair in staying for m in pair):
+        return True
+    if not any(m.out_of_sync for pair in staying for m in pair):
+        return False
+    only_adds_marks = all(set(old.out_of_sync) <= set(new.out_of_sync) for old, new in staying)
+    has_same_members = was.keys() == now.keys() and all(a.serves == b.serves for a, b in staying)
+    return not (only_adds_marks and has_same_members) or bool(after.unplaced)
 
 
 def _stamped(before: Member | None, after: Member, version: int, by: str) -> Member:

@@ -636,7 +636,8 @@ class TierMap:
         recovered_in: The version of the last forced reconfiguration, at least
             FORCED_RECONFIGURATION_GAP above its predecessor.
         recovery: The id of the command that made that reconfiguration.
-        displaced_in: The last version that may have taken a slot from a member that kept serving.
+        displaced_in: The last version that may have taken a slot from a member that kept serving,
+            other than by marking that member out of sync.
         has_ledgers: Whether any member has had a persistent entry.
         taken_in: The last version that may have given a serving owner's slot to another member.
         returned_after: The last such version after which a slot may have come back to that owner.
@@ -811,8 +812,13 @@ class TierMap:
     def leaves_slots_with(self, node: str, earlier: TierMap) -> bool:
         """Whether ``node`` kept its slots in every map from ``earlier`` to this one, and so missed
         no acknowledged write. The caller must also check `Member.emptied_in`."""
-        was = earlier.member(node)
-        return was is not None and was.serves and 0 < self.displaced_in <= earlier.version
+        was, me = earlier.member(node), self.member(node)
+        if was is None or me is None or not was.serves:
+            return False
+        return (
+            self.displaced_in > 0
+            and max(self.displaced_in, me.out_of_sync_version) <= earlier.version
+        )
 
     def voids_ledger(self, node: str, earlier: TierMap) -> bool:
         """Whether a ledger of ``node`` that was last written under the ``earlier`` map may lack an

@@ -18,6 +18,8 @@ from tiercluster.tiermap import (
     Member,
     OutcomeCode,
     Rebalanced,
+    ReplicaOutOfSync,
+    ReportUnreachable,
     Tier,
     TierFailed,
     TierMap,
@@ -153,3 +155,18 @@ def test_keys_do_not_move_on_the_word_of_members_that_have_become_stand_ins_sinc
     log.unplace("n2")
     assert log.commit(Rebalanced, known=known) is STALE
     assert log.commit(HandedOver, node="n1", incarnation="i", known=known, stops=True) is STALE
+
+
+def test_the_failover_of_a_frozen_node_displaces_only_that_node() -> None:
+    """So a node that skips those maps still trusts its replicas, which are the last copies."""
+    log = Log()
+    log.lose("n2")
+    log.recover("n2")
+    log.commit(DiskPlaced, node="n2", known=log.map.version)
+    before = log.map
+    assert log.commit(ReplicaOutOfSync, node="n1", incarnation="i", by_incarnation="i") is DONE
+    assert not log.map.leaves_slots_with("n1", before)
+    for by in ("n2", "n3"):
+        log.state = apply(log.state, ReportUnreachable(id=by, by=by, node="n1", incarnation="i"))
+    assert [member.id for member in log.map.serving] == ["n2", "n3"]
+    assert log.map.leaves_slots_with("n3", before)
