@@ -65,6 +65,13 @@ def test_help_lists_every_command_with_its_line(run: Run) -> None:
         assert re.search(rf"^  {name} +{re.escape(lazy.short_help)}$", out, re.MULTILINE)
 
 
+def test_help_begins_with_the_few_commands_that_a_laptop_needs(run: Run) -> None:
+    title, *lines = run("--help").out.partition(" Commands (")[2].split("\n\n")[0].splitlines()
+    assert "--local" in title
+    assert lines[0].split()[0] == "functions"
+    assert len(lines) <= 5
+
+
 def test_the_docs_of_the_command_line_match_its_help() -> None:
     page = (ROOT / "docs" / "cli.md").read_text()
     assert page == markdown(), "run: python -m tiercluster.cli.docs_reference > docs/cli.md"

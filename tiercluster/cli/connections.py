@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
@@ -12,7 +13,6 @@ from tiercluster import Client
 from tiercluster.client.admin import Admin
 from tiercluster.client.local.client import local
 from tiercluster.client.local.node import LocalNode, sleep
-from tiercluster.cluster.local_directory import LocalDirectory, default_parent
 from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.cluster.session.steps import run
 from tiercluster.errors import TierclusterError
@@ -72,19 +72,18 @@ def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterato
 
 
 @contextmanager
-def join_local(directory: Path) -> Iterator[tuple[str, Path]]:
-    """The address and the keys of this directory's local node, which is started if need be."""
-    if not LocalDirectory(directory).path.exists():
-        raise Stop(
-            Code.NOT_FOUND,
-            f"no local cache found in {directory}: pass the directory that was given to "
-            f"tiercluster.local() (the default is {default_parent()})",
-        )
+def join_local(directory: Path | None) -> Iterator[tuple[Path, str, Path]]:
+    """The directory, the address and the keys of a local node, which is started if need be."""
     node = LocalNode.of(directory)
+    parent = node.directory.parent
+    if not os.path.lexists(node.directory.path):
+        advice = "pass the directory that was given to tiercluster.local(), as in --local DIR"
+        why = node.directory.foreign_cache() or advice
+        raise Stop(Code.NOT_FOUND, f"no local cache found in {parent}: {why}")
     run(node.join(), sleep)
     try:
         with node.directory.opened() as opened:
-            yield ",".join(node), opened.keys
+            yield parent, ",".join(node), opened.keys
     finally:
         node.leave()
 

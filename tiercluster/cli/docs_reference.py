@@ -33,8 +33,8 @@ and stored as text if it is text and as bytes otherwise. `get KEY` adds a newlin
 
 ### Connection options
 
-Commands that connect to a cluster accept these options. `--cluster` and `--credentials` may also
-come before the name of the command. For `--local`, see [Running without a cluster](local.md).
+Commands that connect to a cluster accept these options. They may also come before the name of the
+command. For `--local`, see [Running without a cluster](local.md#use-the-command-line).
 
 {connection}
 

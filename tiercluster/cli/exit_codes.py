@@ -12,6 +12,8 @@ import click
 from tiercluster import errors
 from tiercluster.memoize.reports import visible
 
+from .invocation import DEFAULT_CLUSTER
+
 
 class Code(IntEnum):
     """The exit codes of every command; docs/cli.md lists them for scripts."""
@@ -26,6 +28,7 @@ class Code(IntEnum):
 
 
 START_OR_NAME = "start a node, or specify a member with --cluster HOST:PORT"
+_OR_LOCAL = "; for the cache of tiercluster.local(), pass --local"
 INTERRUPTED = 130  # 128 + SIGINT, as shells report it
 
 
@@ -72,7 +75,7 @@ def advice_on(error: Exception) -> str:
             "none and you should omit --credentials"
         )
     if isinstance(error, errors.Unavailable) and "no member reachable" in text:
-        return f"; {START_OR_NAME}"
+        return f"; {START_OR_NAME}{_OR_LOCAL if DEFAULT_CLUSTER in text else ''}"
     if isinstance(error, errors.DeadlineExceeded) and "no response in time" in text:
         return "; check the address, and that the machine is up"
     if isinstance(error, errors.Refused) and "without --allow-faults" in text:

@@ -153,14 +153,14 @@ class Invocation:
 def invocation_of(ctx: click.Context) -> Invocation:
     """The invocation of the root command, with this command's flags applied."""
     invocation = ctx.find_object(Invocation) or Invocation()
-    if (directory := ctx.meta.pop(LOCAL_META, None)) is not None:
+    if LOCAL_META in ctx.meta:
         if CLUSTER_META in ctx.meta or CREDENTIALS_META in ctx.meta:
             raise click.UsageError(
                 "--local cannot be combined with --cluster or --credentials", ctx
             )
         join_local = import_module("tiercluster.cli.connections").join_local  # not for --help
-        joined = ctx.with_resource(join_local(directory))
-        ctx.meta[CLUSTER_META], ctx.meta[CREDENTIALS_META] = joined
+        directory, address, keys = ctx.with_resource(join_local(ctx.meta.pop(LOCAL_META)))
+        ctx.meta[CLUSTER_META], ctx.meta[CREDENTIALS_META] = address, keys
         ctx.obj = invocation = replace(invocation, local=directory)
     return invocation.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(CREDENTIALS_META))
 

@@ -31,6 +31,7 @@ from .exit_codes import (
     print_note,
 )
 from .invocation import CREDENTIALS_META, Invocation
+from .local_flag import with_local_last
 from .options import credentials_flag, members
 from .suggestions import correction
 
@@ -52,32 +53,13 @@ def load(lazy: LazyCommand) -> click.Command:
     return command
 
 
-# In the order of the help.
-COMMANDS: dict[str, LazyCommand] = {
-    name: LazyCommand(f"tiercluster.cli.{path}", short_help)
-    for name, path, short_help in (
-        ("start", "run.start:start", "Run a node in the foreground."),
-        ("dev", "run.dev:dev", "Run a local cluster for development."),
-        ("stop", "admin.stop:stop", "Shut down the whole cluster and keep its values."),
-        ("demo", "lab.demo.command:demo", "Watch a tier fail over and recover on a real cluster."),
-        (
-            "status",
-            "admin.status:status",
-            "Show the state of the cluster, its nodes and tiers.",
-        ),
-        ("top", "admin.top:top", "Show the status, and keep refreshing it."),
-        (
-            "namespaces",
-            "admin.usage:namespaces",
-            "Show entries, bytes, hits and misses per namespace.",
-        ),
-        ("namespace", "admin.namespace:namespace", "Set or remove the quota of a namespace."),
+# The sections of the help: who needs the commands, and each one's name, location and line.
+SECTIONS = {
+    "Everyday Commands (on a laptop, add --local)": (
         ("functions", "admin.functions:functions", "List cached functions and the time they save."),
-        ("keys", "admin.usage:keys", "List the hottest or the largest keys."),
-        ("tier", "admin.tier:tier", "List, drain, restore, probe and explain tiers."),
-        ("node", "admin.node:node", "List, drain, restore and remove nodes."),
-        ("voter", "admin.voter:voter", "Add, remove and replace Raft voters."),
-        ("events", "admin.events:events", "Show the history of the tier map."),
+        ("status", "admin.status:status", "Show the state of the cluster, its nodes and tiers."),
+    ),
+    "Application Developer Commands": (
         ("get", "data:get", "Print the value of a key."),
         ("set", "data:set_", "Store a value."),
         ("delete", "data:delete", "Delete a key."),
@@ -85,18 +67,41 @@ COMMANDS: dict[str, LazyCommand] = {
         ("incr", "data:incr", "Increment a counter."),
         ("scan", "data:scan", "List keys."),
         ("locate", "admin.locate:locate", "Show where a key is stored, and why."),
-        ("ping", "data:ping", "Measure the round-trip time to a member."),
-        (
-            "bench",
-            "lab.bench:bench",
-            "Measure throughput, latency and hit ratio under load.",
-        ),
-        ("fault", "admin.fault:fault", "Inject faults into a tier to test failover."),
-        ("config", "run.config:config", "Check a configuration file."),
-        ("doctor", "admin.doctor:doctor", "Diagnose problems with this machine and the cluster."),
-        ("check", "admin.check:check", "Run a health check for Nagios and compatible systems."),
+    ),
+    "Operator Commands": (
         ("keygen", "run.keygen:keygen", "Create credentials for nodes, clients and the operator."),
-    )
+        ("config", "run.config:config", "Check a configuration file."),
+        ("start", "run.start:start", "Run a node in the foreground."),
+        ("stop", "admin.stop:stop", "Shut down the whole cluster and keep its values."),
+        ("node", "admin.node:node", "List, drain, restore and remove nodes."),
+        ("tier", "admin.tier:tier", "List, drain, restore, probe and explain tiers."),
+        ("voter", "admin.voter:voter", "Add, remove and replace Raft voters."),
+        ("namespace", "admin.namespace:namespace", "Set or remove the quota of a namespace."),
+    ),
+    "Monitoring Commands": (
+        ("doctor", "admin.doctor:doctor", "Diagnose problems with this machine and the cluster."),
+        ("top", "admin.top:top", "Show the status, and keep refreshing it."),
+        ("events", "admin.events:events", "Show the history of the tier map."),
+        (
+            "namespaces",
+            "admin.usage:namespaces",
+            "Show entries, bytes, hits and misses per namespace.",
+        ),
+        ("keys", "admin.usage:keys", "List the hottest or the largest keys."),
+        ("ping", "data:ping", "Measure the round-trip time to a member."),
+        ("check", "admin.check:check", "Run a health check for Nagios and compatible systems."),
+    ),
+    "Demo and Test Commands": (
+        ("demo", "lab.demo.command:demo", "Watch a tier fail over and recover on a real cluster."),
+        ("dev", "run.dev:dev", "Run a local cluster for development."),
+        ("bench", "lab.bench:bench", "Measure throughput, latency and hit ratio under load."),
+        ("fault", "admin.fault:fault", "Inject faults into a tier to test failover."),
+    ),
+}
+COMMANDS: dict[str, LazyCommand] = {
+    name: LazyCommand(f"tiercluster.cli.{path}", short_help)
+    for section in SECTIONS.values()
+    for name, path, short_help in section
 }
 # Names that other caches and tools use for our commands.
 OTHER_NAMES = {
@@ -150,8 +155,13 @@ class RootGroup(click.Group):
         return f" Did you mean {close!r}?" if close else ""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, lazy.short_help) for name, lazy in COMMANDS.items()])
+        width = max(map(len, COMMANDS))
+        for title, section in SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), line) for name, _, line in section])
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, with_local_last(ctx, args))
 
     def main(  # type: ignore[override]  # click types it with overloads
         self, args: Sequence[str] | None = None, prog_name: str | None = None, **extra: Any
@@ -249,13 +259,16 @@ def _discard_unwritten_output() -> None:
 @credentials_flag
 @click.pass_context
 def cli(ctx: click.Context, cluster: str | None) -> None:
-    """Run, inspect and manage a distributed three-tier cache.
+    """Inspect and manage a cache for large Python results, on this machine or on a cluster.
+
+    Commands connect to a cluster, or with --local to the cache of tiercluster.local().
 
     Exit codes: 0 success, 1 failure or cache miss, 2 usage error, 3 no member reachable or no
     quorum, 4 not found, 5 --wait timed out, 6 refused for safety.
 
     \b
     Example:
+      tiercluster functions --local    # what is cached on this machine
       tiercluster dev                  # a local cluster of three nodes
       tiercluster status               # in another terminal
       tiercluster tier drain n2/cold --wait

@@ -16,7 +16,8 @@ from .invocation import CLUSTER_META, CREDENTIALS_META, LOCAL_META, split_list
 
 MAX_NAME_BYTES = 64  # the same limit as for node ids
 DEFAULT_WAIT_S = 60.0
-META = {"cluster": CLUSTER_META, "credentials": CREDENTIALS_META, "local": LOCAL_META}
+META = {"cluster": CLUSTER_META, "credentials": CREDENTIALS_META}
+_NO_DIRECTORY = "\0"  # no command line can hold this
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -127,6 +128,12 @@ def _keep(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
     return value
 
 
+def _keep_local(ctx: click.Context, param: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        is_default = value == _NO_DIRECTORY
+        ctx.meta[LOCAL_META] = None if is_default else Location().convert(value, param, ctx)
+
+
 credentials_flag = click.option(
     "--credentials",
     type=Location(),
@@ -139,15 +146,15 @@ credentials_flag = click.option(
 
 def reach_cluster(function: F) -> F:
     """Add --cluster and --credentials, also accepted before the command's name, and --local, which
-    stands for both; see `invocation_of`."""
+    stands for both; see `invocation_of` and `local_flag`."""
     function = click.option(
         "--local",
-        type=Location(),
-        metavar="DIR",
+        is_flag=False,
+        flag_value=_NO_DIRECTORY,
+        metavar="[DIR]",
         expose_value=False,
-        callback=_keep,
-        help="Connect to the node of tiercluster.local(DIR) instead of a cluster. For plain "
-        "local(), DIR is $XDG_CACHE_HOME or ~/.cache.",
+        callback=_keep_local,
+        help="Use the cache of tiercluster.local(), or of local(DIR), instead of a cluster.",
     )(function)
     function = credentials_flag(function)
     return click.option(

@@ -1,0 +1,58 @@
+"""Decides whether the word after ``--local`` is its directory, or belongs to the command.
+
+click would give any next word to an option whose value is optional:
+
+    tiercluster --local status            `status` is the command
+    tiercluster get --local greeting      `greeting` is the key
+    tiercluster get --local ./cache key   `./cache` is the directory
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+
+import click
+
+FLAG = "--local"
+_PATH_STARTS = ("/", "./", "../", "~")
+
+
+def with_local_last(ctx: click.Context, words: list[str]) -> list[str]:
+    """The command line with ``--local`` as its last option, where no word can follow it."""
+    end = words.index("--") if "--" in words else len(words)
+    at = next((at for at in range(end) if words[at].partition("=")[0] == FLAG), None)
+    if at is None:
+        return words
+    flag, before, after, rest = words[at], words[:at], words[at + 1 : end], words[end:]
+    if flag == FLAG and after and _is_directory(ctx, before, after[0], after[1:] + rest):
+        flag += f"={after.pop(0)}"
+    others = before + after
+    has_command = not all(one.startswith("-") for one in others)
+    return [*others, flag, *rest] if has_command else others + rest
+
+
+def _is_directory(ctx: click.Context, before: list[str], word: str, after: list[str]) -> bool:
+    if word.startswith("-"):
+        return False
+    if word and glob.glob("tiercluster-[0-9]*", root_dir=os.path.expanduser(word)):
+        return True
+    if not _is_complete(ctx, before + after):
+        return False
+    is_path = not word or word.startswith(_PATH_STARTS)  # an empty one is refused later
+    return is_path or not _is_complete(ctx, [*before, word, *after])
+
+
+def _is_complete(ctx: click.Context, words: list[str]) -> bool:
+    """Whether the words name a command, and neither too few nor too many arguments for it."""
+    command = ctx.command
+    while True:
+        inner = click.Context(command, resilient_parsing=True, help_option_names=["-h", "--help"])
+        given, words, _ = command.make_parser(inner).parse_args(list(words))
+        if not isinstance(command, click.Group):
+            break
+        if not words or (found := command.get_command(inner, words.pop(0))) is None:
+            return False
+        command = found
+    needed = [one for one in command.params if isinstance(one, click.Argument) and one.required]
+    return not words and all(isinstance(given.get(str(one.name)), str | tuple) for one in needed)
