@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
 import tiercluster
 from tests.chaos.crashes.sites import send, with_descendants
@@ -40,6 +41,7 @@ from tiercluster.common.addresses import split
 from tiercluster.common.codec import PROTOCOL
 from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
 from tiercluster.node.workers.local import COMPACT_ENTRIES, MAX_LOG_BYTES
+from tiercluster.node.workers.saved_map import examine
 
 from .test_docs import BLOCK, asserting
 
@@ -157,14 +159,14 @@ def test_all_kinds_of_clients_share_the_node(shared: tuple[Path, Client]) -> Non
     assert starts(place) == 1
 
 
-def test_commands_reach_it_by_its_directory(
-    shared: tuple[Path, Client], capsys: pytest.CaptureFixture[str]
-) -> None:
-    def command(*words: object) -> tuple[object, str]:
-        with pytest.raises(SystemExit) as end:
-            cli(list(map(str, words)))
-        return end.value.code, "".join(capsys.readouterr())
+def command(*words: object) -> tuple[int, str]:
+    result = CliRunner().invoke(cli, list(map(str, words)))
+    return result.exit_code, result.output
 
+
+def test_commands_reach_it_by_its_directory(
+    shared: tuple[Path, Client], monkeypatch: pytest.MonkeyPatch
+) -> None:
     place, cache = shared
     cache.set("command", "hello")
     assert command("get", "command", "--local", place) == (0, "hello\n")
@@ -176,6 +178,10 @@ def test_commands_reach_it_by_its_directory(
     assert command("status", "--local", place / "typo")[0] == 4
     assert command("status", "--local", place, "--cluster", "a:1")[0] == 2
     assert not (place / "typo").exists()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(place))
+    assert command("get", "--local", "command") == (0, "hello\n")
+    assert command("--local", "get", "command") == (0, "hello\n")
+    assert command("get", "command", "--local", "")[0] == 2
 
 
 def test_values_are_persistent_unless_that_is_turned_off(shared: tuple[Path, Client]) -> None:
@@ -395,6 +401,24 @@ def test_a_copy_with_hard_links_has_the_values_and_changes_nothing_of_its_origin
 
 
 @slow
+def test_a_copy_starts_while_the_node_of_its_origin_runs(place: Path) -> None:
+    with strict(origin := place / "origin") as cache:
+        with strict(origin) as writer:
+            writer.set("k", "before")
+        saved_map = LocalDirectory(origin).data
+        wait_until(lambda: examine(saved_map).saved.map.up)
+        send(processes := with_descendants({told(origin)["pid"]}), signal.SIGSTOP)
+        try:
+            shutil.copytree(origin, place / "copy")
+        finally:
+            send(processes, signal.SIGCONT)
+        with strict(place / "copy") as other:
+            assert other.get("k") == "before"
+            other.set("k", "after")
+        assert cache.get("k") == "before"
+
+
+@slow
 @pytest.mark.parametrize("plant", [os.symlink, os.link, lambda victim, path: os.mkfifo(path)])
 def test_a_node_writes_through_nothing_that_was_planted_among_its_files(
     place: Path, plant: Callable[[Path, Path], None]
@@ -420,7 +444,7 @@ def test_a_node_writes_through_nothing_that_was_planted_among_its_files(
 def test_a_directory_of_another_user_is_refused(place: Path) -> None:
     LocalDirectory(place).path.mkdir(0o700)
     os.chown(LocalDirectory(place).path, NOBODY, NOBODY)
-    with pytest.raises(Unavailable, match="another user"):
+    with pytest.raises(Unavailable, match=f"another user.*chown -R {os.geteuid()} "):
         strict(place)
 
 
@@ -486,7 +510,7 @@ def test_a_file_and_the_data_of_another_node_are_refused(place: Path) -> None:
 
 
 def test_nfs_is_refused_and_is_not_the_default(
-    place: Path, monkeypatch: pytest.MonkeyPatch
+    place: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(place / "cache"))
     assert repr(str(place / "cache")) in repr(tiercluster.async_local())
@@ -497,7 +521,21 @@ def test_nfs_is_refused_and_is_not_the_default(
     with pytest.raises(Unavailable, match=r"network file system \(nfs4\)"):
         strict(place / "new")
     assert not (place / "new").exists()
-    assert local_directory.default_parent() == Path("/var/tmp")
+    assert LocalNode.of().directory.parent == LocalNode.of().directory.parent == Path("/var/tmp")
+    (warning,) = caplog.messages
+    assert "cache is on a network file system (nfs4), so local() keeps its cache in /var" in warning
+
+
+def test_the_cache_of_another_user_id_is_named_when_a_new_one_begins_beside_it(
+    place: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (other := place / f"tiercluster-{os.geteuid() + 1}").mkdir()
+    code, text = command("status", "--local", place)
+    assert (code, f"{other} is the cache of another user id" in text) == (4, True)
+    for _ in range(2):
+        LocalNode.of(place).prepare()
+    (warning,) = caplog.messages
+    assert f"begins with an empty cache: {other} is" in warning
 
 
 @pytest.mark.parametrize(

@@ -24,12 +24,13 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import glob
 import json
 import os
 import shutil
 import stat
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
@@ -171,6 +172,19 @@ class LocalDirectory:
             if not directory.keys.exists():
                 directory._furnish()
 
+    def foreign_cache(self) -> str:
+        """If ``parent`` has only the cache of another user id, as after a restore, a text that says
+        so; otherwise empty."""
+        if os.path.lexists(self.name):
+            return ""
+        if not (others := glob.glob("tiercluster-[0-9]*", root_dir=self.parent)):
+            return ""
+        other, uid = self.parent / min(others), os.geteuid()
+        return (
+            f"{other} is the cache of another user id, and is not used; if it is yours, move it in "
+            f"place of {self.name} and run `chown -R {uid} {self.name}`"
+        )
+
     @contextmanager
     def opened(self, *, with_copies: bool = False) -> Iterator[LocalDirectory]:
         """This directory, with paths that lead to it during the block, whatever is renamed
@@ -263,10 +277,14 @@ class LocalDirectory:
         return self
 
     def _check_private(self, found: os.stat_result) -> None:
-        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
+        if not stat.S_ISDIR(found.st_mode):
             raise Unavailable(
-                f"{self.name} is a link, or belongs to another user: remove it, or choose another "
-                "directory"
+                f"{self.name} is a link or a file: remove it, or choose another directory"
+            )
+        if found.st_uid != os.geteuid():
+            raise Unavailable(
+                f"{self.name} belongs to another user: remove it, choose another directory, or "
+                f"run `chown -R {os.geteuid()} {self.name}` if you trust that user"
             )
         if found.st_mode & 0o077:
             raise Unavailable(
@@ -324,11 +342,19 @@ def _open_own(folder: int, name: str, flags: int, kind: int) -> int:
     return os.open(name, flags, dir_fd=folder)
 
 
-def default_parent() -> Path:
-    """The user's directory for caches; SPARE_PARENT if that is read-only or on the network."""
+def default_parent(on_fallback: Callable[[str], None] = lambda why: None) -> Path:
+    """The user's directory for caches. If that is read-only or on the network, SPARE_PARENT, and
+    ``on_fallback`` gets the reason."""
     path = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
-    is_usable = path.is_absolute() and os.access(_nearest(path), os.W_OK)
-    return path if is_usable and not network_file_system(path) else SPARE_PARENT
+    if not path.is_absolute():
+        on_fallback(f"{path} is not an absolute path")
+    elif not os.access(_nearest(path), os.W_OK):
+        on_fallback(f"{path} is not writable")
+    elif kind := network_file_system(path):
+        on_fallback(f"{path} is on a network file system ({kind})")
+    else:
+        return path
+    return SPARE_PARENT
 
 
 def network_file_system(path: Path) -> str:

@@ -26,6 +26,7 @@ import zmq
 from tiercluster.calls.gate import Gate
 from tiercluster.cluster.local_directory import (
     NODE_ID,
+    SPARE_PARENT,
     START_S,
     LocalDirectory,
     LockFile,
@@ -100,7 +101,7 @@ class LocalNode(ChangingSeeds):
         given = {
             tier: size_argument(tier, size) for tier, size in sizes.items() if size is not None
         }
-        parent = default_parent() if directory is None else os.path.expanduser(directory)
+        parent = os.path.expanduser(directory or default_parent(_warn_of_fallback))
         return cls(Path(os.path.realpath(parent)), given, float(linger))
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -117,7 +118,10 @@ class LocalNode(ChangingSeeds):
     def prepare(self) -> None:
         """Make the directory and the keys; Unavailable if the place cannot be used."""
         with self._on_disk():
+            foreign = self.directory.foreign_cache()
             self.directory.prepare()
+        if foreign:
+            _log.warning("local() begins with an empty cache: %s", foreign)
 
     def __iter__(self) -> Iterator[str]:
         """The address is read each time: every node has another port, and the threads of a client
@@ -350,6 +354,16 @@ def _end_if_unused(named: LocalDirectory, until: float) -> Procedure[None]:
 def _linger_text(seconds: float) -> str:
     """Always of one length, as clients write it at the same time."""
     return f"{seconds:9.3f}\n"
+
+
+@lru_cache(maxsize=16)  # once in each process
+def _warn_of_fallback(why: str) -> None:
+    _log.warning(
+        "%s, so local() keeps its cache in %s; to choose the place, pass a directory or set "
+        "XDG_CACHE_HOME",
+        why,
+        SPARE_PARENT,
+    )
 
 
 @lru_cache(maxsize=16)  # once for each node: workers unpickle a client with every task

@@ -184,7 +184,8 @@ class Node:
         self._settings = settings
         keys = _load_keys(settings)
         _check_keys(settings, keys)
-        _refuse_namesake(settings, saved.map, keys.for_links if keys else None)
+        if not settings.shares_files:  # the copy of a local cache is a cache of its own
+            _refuse_namesake(settings, saved.map, keys.for_links if keys else None)
         if found.damage:
             log.warning("damage_found", what=found.damage)
         if not saved.map.members:
