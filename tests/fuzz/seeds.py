@@ -46,6 +46,7 @@ from tiercluster.node.monitoring.node_view import NodeView
 from tiercluster.node.store.tiers.injected_faults import Faults
 from tiercluster.tiermap import (
     TIERS,
+    AbandonStep,
     AwaitDisks,
     Barrier,
     ChangeVoters,
@@ -61,6 +62,7 @@ from tiercluster.tiermap import (
     NodeSaved,
     NodeStopped,
     NodeStopping,
+    OfferVote,
     RecoverVoters,
     RemoveNode,
     ReportReachable,
@@ -209,6 +211,8 @@ def _commands() -> tuple[Command, ...]:
         NodeStopped(id="t", node="n3", incarnation="i3", **who),
         RemoveNode(id="m", node="n3", force=True, **who),
         ChangeVoters(id="v", node="n3", raft="n3:7801", **who),
+        OfferVote(id="v1", node="n3", incarnation="n3#1", raft="n3:7801", **who),
+        AbandonStep(id="v2", since=4, **who),
         RecoverVoters(id="x", node="n3", raft="n3:7801", known=4, survivors=("n3",), **who),
         ResolveSplitBrain(id="o", since=4, known=5, **who),
         VoterReady(id="w", node="n3", incarnation="n3#1", since=4, **who),

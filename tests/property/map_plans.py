@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from tiercluster.tiermap import (
     SLOW,
     TIERS,
+    AbandonStep,
     AdminState,
     Barrier,
     ChangeVoters,
@@ -28,6 +29,7 @@ from tiercluster.tiermap import (
     NodeState,
     NodeStopped,
     NodeStopping,
+    OfferVote,
     Rebalanced,
     RemoveNode,
     ReplicaInSync,
@@ -91,6 +93,14 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
     st.builds(ReportReachable, **envelope, node=nodes, incarnation=incarnations.filter(bool)),
     st.builds(RemoveNode, **envelope, node=nodes, force=flags),
     st.builds(ChangeVoters, **envelope, node=nodes, raft=st.sampled_from(("", "h:1"))),
+    st.builds(
+        OfferVote,
+        **envelope,
+        node=nodes,
+        incarnation=incarnations.filter(bool),
+        raft=st.just("h:1"),
+    ),
+    st.builds(AbandonStep, **envelope, since=st.integers(0, 40)),
     st.builds(
         VoterReady,
         **envelope,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 from itertools import cycle
+from math import inf
 from random import Random
 from typing import NamedTuple
 from zlib import crc32
@@ -177,6 +178,7 @@ class Plan:
     is_full: bool = False  # clients read fillers and then store them, many more than fit
     is_on_etcd: bool = False  # the map, and not among the nodes
     voters: int = 0  # nodes that vote at first; operators change that. None: all, for ever
+    has_autopilot: bool = False  # members become voters by themselves
     trial: str = ""  # at the end of a world with voters: a method of `trials.Trials`
     snapshots: float = 0.05  # probability that a lagging node learns only the newest map
     has_users: bool = False  # all kinds of calls and sizes, Redis ports, and small caps
@@ -788,6 +790,19 @@ def voters_plan(plan: Plan) -> Plan:
     )
 
 
+def growth_plan(plan: Plan) -> Plan:
+    """The same world with one or two voters at first, to which the autopilot adds more."""
+    random = Random(f"growth {plan.seed}")
+    nodes, voters = random.choice(((3, 1), (3, 1), (4, 1), (3, 2)))
+    return replace(
+        plan,
+        nodes=max(plan.nodes, nodes),
+        voters=voters,
+        has_autopilot=True,
+        rough_s=max(plan.rough_s, 6.0),
+    )
+
+
 def directories_plan(plan: Plan) -> Plan:
     """Data directories are emptied, damaged and put back from copies, and nodes are started with
     any flags. Even seeds have no other faults."""
@@ -894,6 +909,7 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
         stop_grace_s=plan.stop_grace_s,
         stop_together_s=0.5,
         start_wait_s=3.0,
+        stable_s=0.8 if plan.has_autopilot else inf,
         discovery_wait_s=NodeSettings().discovery_wait_s * plan.has_directories,
         hot=tiers[0],
         warm=tiers[1],

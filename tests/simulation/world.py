@@ -27,7 +27,7 @@ from tiercluster.node.store import second_copies
 from tiercluster.node.store.entries import accounts, store
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.writer import MAX_HELD
-from tiercluster.tiermap import NodeState, TierState
+from tiercluster.tiermap import NodeState, TierState, growth
 
 from .busy_host import HELD_UP_S
 from .caps import small_caps
@@ -403,6 +403,9 @@ class World:
                 return f"{node.name} does not serve: {why}"
         if state.map.old_ring:
             return "keys are placed among earlier members"
+        is_growing = growth.candidates(state.map) or growth.unfinished_since(state.map)
+        if self.plan.has_autopilot and is_growing:
+            return f"the autopilot has not finished: {state.map.autopilot}"
         return self.checkers.copies.why_not_fully_synced() or self.consensus.why_not_fully_synced()
 
     def _prove(self) -> None:

@@ -140,6 +140,8 @@ class NodeSettings:
     waits_for_ledger: bool = field(default=False, metadata=NOT_CONFIGURABLE)
     # Entries in the Raft log above which a snapshot replaces them; None: as in `RaftSettings`.
     compact_entries: int | None = field(default=None, metadata=NOT_CONFIGURABLE)
+    # For how long a member must serve before the autopilot gives it a vote.
+    stable_s: float = field(default=5.0, metadata=NOT_CONFIGURABLE)
     scripts: bool = True  # run the Lua scripts of Redis clients
     insecure: bool = False  # allow non-loopback addresses without keys
     credentials: Path | None = None  # directory created by `tiercluster keygen`

@@ -75,6 +75,7 @@ if TYPE_CHECKING:
     from .command_encoding import MAX_COMMAND_BYTES, decode_command, encode_command
     from .commands import (
         SLOW,
+        AbandonStep,
         AwaitDisks,
         Barrier,
         ChangeVoters,
@@ -92,6 +93,7 @@ if TYPE_CHECKING:
         NodeSaved,
         NodeStopped,
         NodeStopping,
+        OfferVote,
         Rebalanced,
         RecoverVoters,
         RemoveNode,
@@ -147,6 +149,7 @@ __all__ = [
     "SLOW",
     "STOPPED",
     "TIERS",
+    "AbandonStep",
     "AdminState",
     "AwaitDisks",
     "Barrier",
@@ -176,6 +179,7 @@ __all__ = [
     "NodeState",
     "NodeStopped",
     "NodeStopping",
+    "OfferVote",
     "Outcome",
     "OutcomeCode",
     "Places",

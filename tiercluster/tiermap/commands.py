@@ -217,6 +217,23 @@ class VoterReady(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class OfferVote(CommandHeader):
+    """A stable member offers to vote at the address ``raft``, so that there are three voters. It
+    begins a change like ChangeVoters, if the member is next in line (`growth.py`)."""
+
+    node: NodeId
+    incarnation: Id
+    raft: Address
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AbandonStep(CommandHeader):
+    """A voter gives up the autopilot's step that began in version ``since``."""
+
+    since: Count
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RecoverVoters(CommandHeader):
     """An operator forces a reconfiguration, because a majority of the voters is lost.
 
@@ -446,6 +463,8 @@ Command = (
     | RemoveNode
     | ChangeVoters
     | VoterReady
+    | OfferVote
+    | AbandonStep
     | RecoverVoters
     | ResolveSplitBrain
     | TierFailed

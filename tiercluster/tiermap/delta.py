@@ -6,8 +6,10 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from .types import (
+    AUTOPILOT_IDLE,
     NO_CHANGE,
     NO_STOP,
+    AutopilotState,
     ClusterStop,
     Count,
     Members,
@@ -56,6 +58,7 @@ class MapDelta:
     returned_after: Count = 0
     quotas: Quotas = ()
     hash_secret: Secret = field(default=b"", repr=False)
+    autopilot: AutopilotState = AUTOPILOT_IDLE
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:

@@ -28,7 +28,9 @@ from typing import TypeVar, assert_never
 
 from tiercluster.tiermap.command_encoding import encode_command
 
+from . import growth
 from .commands import (
+    AbandonStep,
     AwaitDisks,
     Barrier,
     ChangeVoters,
@@ -45,6 +47,7 @@ from .commands import (
     NodeSaved,
     NodeStopped,
     NodeStopping,
+    OfferVote,
     Rebalanced,
     RecoverVoters,
     RemoveNode,
@@ -64,6 +67,8 @@ from .commands import (
     VoterReady,
 )
 from .types import (
+    AUTOPILOT_IDLE,
+    AUTOPILOT_OFF,
     CLUSTER,
     DEFAULT_MAX_UNAVAILABLE,
     FORCED,
@@ -81,6 +86,7 @@ from .types import (
     STOPPED,
     TIERS,
     AdminState,
+    AutopilotState,
     ClusterStop,
     Event,
     Evidence,
@@ -182,6 +188,10 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return change_voters(tier_map, command)
         case VoterReady():
             return voter_ready(tier_map, command)
+        case OfferVote():
+            return offer_vote(tier_map, command)
+        case AbandonStep():
+            return abandon_step(tier_map, command)
         case RecoverVoters():
             return recover_voters(tier_map, command)
         case ResolveSplitBrain():
@@ -1759,12 +1769,53 @@ def limit_namespace(tier_map: TierMap, command: LimitNamespace) -> Verdict:
 #     none --ChangeVoters--> waiting --VoterReady of a majority of the resulting voters--> changed
 #       ^-----------------------+ ChangeVoters back, or RemoveNode of a member that it needs
 #
+# The autopilot begins a change with OfferVote, and cancels it with AbandonStep (decision 0085).
+#
 # The last VoterReady ends the current Raft log, and the new voters start a new one
 # (raft/groups.py). So does RecoverVoters, which one node commits alone, and ResolveSplitBrain, when
 # two such recoveries have met (decision 0027).
 
 
 def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
+    """An operator's change of the voters. It replaces any step of the autopilot, and turns the
+    autopilot off if that could undo it."""
+    pending, autopilot = tier_map.voter_change, tier_map.autopilot
+    manual = replace(tier_map, voter_change=NO_CHANGE) if pending.is_automatic else tier_map
+    verdict = _begin_or_cancel(manual, command)
+    says_no = not command.raft and manual.voter_change.learner != command.node
+    if verdict.code is OutcomeCode.NOOP:  # unless the autopilot has yet to learn of this choice
+        is_growing = not autopilot.is_off and 0 < len(tier_map.raft_voters) < growth.ENOUGH_VOTERS
+        if is_growing and (says_no or command.node == autopilot.second):
+            verdict = done(manual, verdict.reason)
+    if verdict.after is None:
+        return verdict
+    autopilot = AUTOPILOT_OFF if says_no or autopilot.is_off else AUTOPILOT_IDLE
+    return done(replace(verdict.after, autopilot=autopilot), verdict.reason)
+
+
+def offer_vote(tier_map: TierMap, command: OfferVote) -> Verdict:
+    """Begin the autopilot's next step, if it is this member's turn."""
+    member = current_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    if not command.raft or member not in growth.next_in_line(tier_map):
+        return stale(f"{member.id} is not next in line for a vote")
+    change = VoterChange(tier_map.version + 1, member.id, command.raft, is_automatic=True)
+    return done(replace(tier_map, voter_change=change), f"{member.id} has offered to vote")
+
+
+def abandon_step(tier_map: TierMap, command: AbandonStep) -> Verdict:
+    """Cancel the autopilot's pending change. If it has made a second voter, take that vote back."""
+    if not command.since or command.since != growth.unfinished_since(tier_map):
+        return stale("the autopilot has moved on")
+    if not (second := tier_map.autopilot.second):
+        return done(replace(tier_map, voter_change=NO_CHANGE), "the change was canceled")
+    change = VoterChange(tier_map.version + 1, second, is_automatic=True)
+    after = replace(tier_map, voter_change=change, autopilot=AutopilotState(second=second))
+    return done(after, f"{second} will lose its vote, because no third voter has followed")
+
+
+def _begin_or_cancel(tier_map: TierMap, command: ChangeVoters) -> Verdict:
     """Begin or cancel a change of the voters. `voter_ready` completes the change."""
     member = tier_map.member(command.node)
     if member is None:
@@ -1821,8 +1872,23 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
     changing = tier_map.member(change.node)
     if changing is None or not _are_enough_ready(waiting):
         return done(waiting, f"{member.id} {'can' if command.is_ready else 'cannot'} vote")
+    return _complete_change(tier_map, changing)
+
+
+def _complete_change(tier_map: TierMap, changing: Member) -> Verdict:
+    """Change the voters. The autopilot makes a second voter only while a third stands by;
+    otherwise the member that has just shown that it could vote becomes that standby."""
+    change, autopilot = tier_map.voter_change, tier_map.autopilot
+    if change.is_automatic and change.learner and len(tier_map.voters) == 1:
+        if growth.standby(tier_map) is None:
+            autopilot = AutopilotState(standby=changing.incarnation)
+            after = replace(tier_map, voter_change=NO_CHANGE, autopilot=autopilot)
+            return done(after, f"{changing.id} stands by to be the third voter")
+        autopilot = replace(autopilot, second=changing.id)
+    elif change.is_automatic:
+        autopilot = AUTOPILOT_IDLE
     changed = with_member(tier_map, replace(changing, raft=change.raft))
-    changed = _with_new_voters(changed, tier_map.version + 1)
+    changed = _with_new_voters(replace(changed, autopilot=autopilot), tier_map.version + 1)
     return done(changed, _voters_text(changed))
 
 
@@ -1849,7 +1915,7 @@ def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
     if tier_map.version != command.known:
         return stale(f"its map has version {tier_map.version}, not {command.known}")
     members = (replace(m, raft=command.raft if m is member else "") for m in tier_map.members)
-    alone = replace(tier_map, members=tuple(members))
+    alone = replace(tier_map, members=tuple(members), autopilot=AUTOPILOT_OFF)
     why = brief(f"abandoned when {command.by} recovered the voters")
     return _force_reconfiguration(alone, tier_map.version, command.id, command.survivors, why)
 

@@ -519,12 +519,14 @@ class VoterChange:
         node: The member that gains or loses a vote.
         raft: The member's Raft address; empty if the member loses its vote.
         ready: The incarnations of the future voters that have shown that they can vote, sorted.
+        is_automatic: The autopilot has begun the change, not an operator.
     """
 
     since: Count = 0
     node: Name = ""
     raft: Address = ""
     ready: Annotated[tuple[Id, ...], Size(MAX_MEMBERS)] = ()
+    is_automatic: bool = False
 
     @property
     def learner(self) -> str:
@@ -533,6 +535,24 @@ class VoterChange:
 
 
 NO_CHANGE = VoterChange()
+
+
+@dataclass(frozen=True, slots=True)
+class AutopilotState:
+    """How far the cluster has come on its way to three voters (`growth.py`).
+
+    Attributes:
+        is_off: An operator has taken or refused a vote, or recovered the voters.
+        standby: The incarnation of the member that has shown that it could be the third voter.
+        second: The member that keeps its vote only if a third voter follows.
+    """
+
+    is_off: bool = False
+    standby: Name = ""
+    second: Name = ""
+
+
+AUTOPILOT_IDLE, AUTOPILOT_OFF = AutopilotState(), AutopilotState(is_off=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -666,6 +686,7 @@ class TierMap:
     returned_after: Count = 0
     quotas: Quotas = ()
     hash_secret: Secret = field(default=b"", repr=False)
+    autopilot: AutopilotState = AUTOPILOT_IDLE
 
     @property
     def for_clients(self) -> TierMap:

@@ -20,6 +20,7 @@ from tiercluster.cli.options import Location, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.run import preflight
 from tiercluster.cli.run.config import ConfigError, load
+from tiercluster.cluster.local_directory import NODE_ID as LOCAL_CLUSTER
 from tiercluster.common.addresses import port_problem
 from tiercluster.common.credentials import VARIABLE
 from tiercluster.errors import TierclusterError
@@ -239,6 +240,8 @@ def diagnose_cluster(view: View, events: Iterable[Event], now: float) -> Iterato
     """All lines about a cluster that answered."""
     well = _texts_if_well(view)
     for one in findings(view):
+        if one.kind is FindingKind.FEW_VOTERS and view.map.cluster == LOCAL_CLUSTER:
+            continue  # `local()` is meant for one machine
         check = RULES[one.kind].topic.format(one.subject)
         well.pop(check, None)
         level = FAIL if one.level >= Level.FAILURE else WARN

@@ -90,7 +90,8 @@ def add(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
 def remove(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
     """Remove a node from the voters, whether or not it is running. It remains a cache node.
 
-    Nothing changes unless a majority of the remaining voters confirm that they can vote.
+    Nothing changes unless a majority of the remaining voters confirm that they can vote. From now
+    on, the cluster adds no voters by itself. To get only that effect, name a non-voter.
 
     \b
     Example:

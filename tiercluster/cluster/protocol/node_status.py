@@ -18,6 +18,8 @@ from tiercluster.errors import ProtocolError
 from .codec import decode_plain
 from .messages import Report
 
+CANNOT_VOTE = "cannot vote yet"  # begins the note of a node that is to get a vote
+
 
 @dataclass(frozen=True, slots=True)
 class TierReport:

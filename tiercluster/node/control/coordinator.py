@@ -13,6 +13,7 @@ Each question is answered by one module, which returns the `Proposal`s that it w
     failure_detector    which members are silent?
     replica_health      is this node backfilled, and which of its replicas must be replaced?
     disk_placement      does this node's disk count as a copy?
+    autopilot           does this node become one of three voters?
     rebalance           may keys move to their next owners?
     tier_failover       which of this node's tiers go out, and which come back (`prober`)?
     slow_tiers          is one of this node's tiers much slower than those of its peers?
@@ -76,6 +77,7 @@ from .actions import (
     log,
 )
 from .admin_requests import AdminRequests, recover
+from .autopilot import Autopilot
 from .disk_placement import DiskPlacement
 from .failure_detector import FailureDetector
 from .identity import Identity
@@ -129,6 +131,7 @@ class Coordinator:
         self._placement = DiskPlacement()
         self._rebalance = Rebalancer(settings.id)
         self._next_voters = NextVoters(settings.id)
+        self._autopilot = Autopilot(settings)
         self._proposer = Proposer(new_id)
         self._admin = AdminRequests()
         self._serving = ServingChanged(False, "starting", 0)
@@ -172,7 +175,9 @@ class Coordinator:
     def _consensus_report(self) -> ConsensusReport:
         """The control plane's part of this node's status: quorum, latched tiers and strangers."""
         report = self._quorum.report(self.counters["digest_mismatches"])
-        note = self._next_voters.obstacle(self._state.map) or report.note
+        note = (
+            self._next_voters.obstacle(self._state.map) or self._autopilot.obstacle or report.note
+        )
         latched, strangers = self._tiers.prober.latched, self._identity.strangers
         if note == report.note and not (latched or strangers):  # `replace` is slow
             return report
@@ -444,6 +449,7 @@ class Coordinator:
             proposals += self._rebalance.proposals(map_)
             proposals += self._rebalance.hand_over_proposals(map_, self._lifecycle.may_leave(now))
             proposals += self._next_voters.proposals(map_, self._quorum.is_voting)
+            proposals += self._autopilot.proposals(map_, self._next_voters.obstacle(map_), now)
         for split_brain in (self._quorum.split_brain, self._identity.rollback):
             proposals += split_brain_proposals(self._settings.id, split_brain, map_)
         may_join = self._identity.allows_join(map_, now) and not self._resumption.holds_join

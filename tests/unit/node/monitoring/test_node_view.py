@@ -10,7 +10,7 @@ from tiercluster.node.monitoring.health.findings import FindingKind
 
 
 def serving(*, is_in_minority: bool = False) -> World:
-    world = World("n2")
+    world = World("n2", "n3")
     world.tell(ServingChanged(True, "lease held", world.state.map.version, is_in_minority))
     return world
 

@@ -15,7 +15,7 @@ from enum import IntEnum, StrEnum, auto
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.last_copies import costly_values
-from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
+from tiercluster.cluster.protocol.node_status import CANNOT_VOTE, NodeStatus, TierReport
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.common.units import short_size, short_time
 from tiercluster.node.monitoring.unknown_commands import TOOLS
@@ -29,6 +29,7 @@ from tiercluster.tiermap import (
     TierRecord,
     TierRef,
     TierState,
+    growth,
     has_working_disk,
     listed,
 )
@@ -73,6 +74,7 @@ class FindingKind(StrEnum):
     OUT_OF_SYNC = auto()
     MOVING = auto()
     VOTERS_CHANGING = auto()
+    VOTERS_GROWING = auto()
     INDEX_TOO_LARGE = auto()
     OLD_CREDENTIALS = auto()
     DRAINING = auto()
@@ -84,6 +86,7 @@ class FindingKind(StrEnum):
     LOST = auto()
     COPIES_TOGETHER = auto()
     VOTERS_TOGETHER = auto()
+    FEW_VOTERS = auto()
     UNEVEN_DOMAINS = auto()
     UNKNOWN_COMMANDS = auto()
 
@@ -147,6 +150,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.OUT_OF_SYNC: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
     FindingKind.MOVING: Rule(Level.WARNING, "owners", None),
     FindingKind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}", Runbook.VOTER),
+    FindingKind.VOTERS_GROWING: Rule(Level.WARNING, "voters", Runbook.DOMAINS),
     FindingKind.INDEX_TOO_LARGE: Rule(
         Level.WARNING, "memory of {}", Runbook.SIZES, is_awaited=False
     ),
@@ -163,11 +167,17 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.LOST: Rule(Level.NOTE, "losses at {}", Runbook.COPIES, is_awaited=False),
     FindingKind.COPIES_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
     FindingKind.VOTERS_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
+    FindingKind.FEW_VOTERS: Rule(Level.NOTE, "voters", Runbook.DOMAINS, is_awaited=False),
     FindingKind.UNEVEN_DOMAINS: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
     FindingKind.UNKNOWN_COMMANDS: Rule(Level.NOTE, "Redis clients", None, is_awaited=False),
 }
 # They follow from where the nodes were started, and hold for every cluster on one machine.
-OF_LAYOUT = (FindingKind.COPIES_TOGETHER, FindingKind.VOTERS_TOGETHER, FindingKind.UNEVEN_DOMAINS)
+OF_LAYOUT = (
+    FindingKind.COPIES_TOGETHER,
+    FindingKind.VOTERS_TOGETHER,
+    FindingKind.FEW_VOTERS,
+    FindingKind.UNEVEN_DOMAINS,
+)
 # The node answers for no keys.
 IDLE = frozenset(
     {FindingKind.NOT_SERVING, FindingKind.NO_TIER, FindingKind.SYNCING, FindingKind.NODE_DRAINED}
@@ -221,6 +231,7 @@ def findings(view: View) -> list[Finding]:
     found = [*_of_cluster(view), *_of_votes(view), *_of_raft_members(view), *_of_digests(view)]
     found += _of_strangers(view)
     found += _of_domains(view.map)
+    found += _of_few_voters(view)
     found += _of_unknown_commands(view)
     for member in view.map.present:
         found += _of_member(view, member)
@@ -353,7 +364,7 @@ def _way_to_a_quorum(view: View) -> str:
 
 
 def _of_votes(view: View) -> Iterator[Finding]:
-    if (change := view.map.voter_change).since:
+    if (change := view.map.voter_change).since and not change.is_automatic:
         verb, undo = ("get", "remove") if change.raft else ("lose", "add")
         text = f"{change.node} will {verb} its vote once the resulting voters are ready"
         advice = f"if this persists, cancel it with `tiercluster voter {undo} {change.node}`"
@@ -409,6 +420,31 @@ def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
         if shared.instead is not None:
             advice = f"`tiercluster voter replace {shared.voters[-1].id} {shared.instead.id}`"
         yield Finding(FindingKind.VOTERS_TOGETHER, "", text, advice)
+
+
+def _of_few_voters(view: View) -> Iterator[Finding]:
+    """A finding if there are fewer than three voters, so that the quorum needs each of them."""
+    tier_map, voters = view.map, [node for node, _ in view.map.raft_voters]
+    if not 0 < len(voters) < growth.ENOUGH_VOTERS:
+        return
+    text = f"{voters[0]} is the only voter, so its machine is a single point of failure"
+    if len(voters) > 1:
+        text = f"{' and '.join(voters)} are the only voters, so each is a single point of failure"
+    candidates = growth.candidates(tier_map)
+    if candidates or growth.unfinished_since(tier_map):
+        notes = ((m.id, view.statuses.get(m.id, NodeStatus()).note) for m in candidates)
+        stuck = [f"{node} {note}" for node, note in notes if note.startswith(CANNOT_VOTE)]
+        text += f"; {stuck[0]}" if stuck else "; more voters are being added"
+        advice = (
+            "if this persists, open the nodes' Raft ports to each other, or keep the voters as "
+            "they are with `tiercluster voter remove NON_VOTER`"
+        )
+        yield Finding(FindingKind.VOTERS_GROWING, "", text, advice)
+        return
+    advice = "to survive a failure, run nodes on three machines"
+    if tier_map.autopilot.is_off:
+        advice += ", and make three voters with `tiercluster voter add NODE`"
+    yield Finding(FindingKind.FEW_VOTERS, "", text, advice)
 
 
 def _of_unknown_commands(view: View) -> Iterator[Finding]:

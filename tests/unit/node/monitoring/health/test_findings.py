@@ -23,6 +23,7 @@ from tiercluster.tiermap import (
     TierRecord,
     VoterChange,
 )
+from tiercluster.tiermap.types import AUTOPILOT_OFF
 
 NODES = ("n1", "n2", "n3")
 WELL = NodeStatus(version=9, leader="n1", quorum=True, hears_quorum=True, voting=True, serving=True)
@@ -147,6 +148,8 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"counters": {"parts_to_copy": 1}}), "lacks_copies n2", True),
     (view(says={"counters": {"redis_unknown:HSET": 1}}), "unknown_commands", False),
     (view(says={"counters": {"redis_unknown:SLOWLOG": 1, "redis_unknown:(other)": 1}}), "", False),
+    (view({"raft": ""}, voters_since=8), "voters_growing", True),
+    (view({"raft": ""}, voters_since=8, autopilot=AUTOPILOT_OFF), "few_voters", False),
     (view(hosts="h1 h1 h1"), "copies_together, voters_together", False),
     (view(hosts="h1 h1 h2"), "voters_together, uneven_domains", False),
 ]

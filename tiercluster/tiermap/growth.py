@@ -1,0 +1,61 @@
+"""Which members the autopilot may make voters, until there are three. Pure.
+
+`node/control/autopilot.py` proposes the steps, and `machine.py` applies them.
+"""
+
+from __future__ import annotations
+
+from .types import Member, MemberState, NodeState, TierMap
+
+ENOUGH_VOTERS = 3  # the fewest that survive the loss of one
+_STAYING = (MemberState.SERVING, MemberState.BACKFILLING)
+
+
+def candidates(tier_map: TierMap) -> list[Member]:
+    """The members that may get a vote, each on a machine without one. There are none unless they
+    suffice for ENOUGH_VOTERS, all voters are UP, and the voters are left to the autopilot."""
+    missing = ENOUGH_VOTERS - len(tier_map.raft_voters)
+    if missing <= 0 or tier_map.autopilot.is_off or not _are_all_voters_up(tier_map):
+        return []
+    taken, node_of = {m.machine for m in tier_map.voters}, tier_map.started_as()
+    staying = (m for m in tier_map.members if m.lifecycle in _STAYING)
+    found = [m for m in staying if m.machine not in taken and node_of[m.id] == m.id]
+    return found if len({m.machine for m in found}) >= missing else []
+
+
+def standby(tier_map: TierMap) -> Member | None:
+    """The candidate that has shown that it could vote, and waits to become the third voter."""
+    proven = tier_map.autopilot.standby
+    return next((m for m in candidates(tier_map) if m.incarnation == proven), None)
+
+
+def next_in_line(tier_map: TierMap) -> list[Member]:
+    """The candidates that may take the next step. Those in a zone without a vote go first."""
+    if tier_map.voter_change.since or tier_map.is_stopped:
+        return []
+    third = standby(tier_map)
+    if third and len(tier_map.voters) > 1:
+        return [third]
+    chosen = (*tier_map.voters, third) if third else tier_map.voters
+    machines, domains = {m.machine for m in chosen}, {m.domain for m in chosen}
+    free = [m for m in candidates(tier_map) if m.machine not in machines]
+    return [m for m in free if m.domain not in domains] or free
+
+
+def unfinished_since(tier_map: TierMap) -> int:
+    """The version in which the autopilot began the step that it still waits for; 0 if there is
+    none. A second voter that it has made waits for the third."""
+    if tier_map.voter_change.since:
+        return tier_map.voter_change.since if tier_map.voter_change.is_automatic else 0
+    return tier_map.voters_since if tier_map.autopilot.second else 0
+
+
+def is_stranded(tier_map: TierMap) -> bool:
+    """Whether the autopilot has made a second voter, and the third is gone."""
+    is_leaving = tier_map.voter_change.node == tier_map.autopilot.second
+    return bool(tier_map.autopilot.second) and not is_leaving and standby(tier_map) is None
+
+
+def _are_all_voters_up(tier_map: TierMap) -> bool:
+    up = [m for m in tier_map.voters if m.state is NodeState.UP and not m.stopping]
+    return 0 < len(up) == len(tier_map.raft_voters)
