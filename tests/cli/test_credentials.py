@@ -16,6 +16,12 @@ from tiercluster.contrib.settings import client_arguments
 from .conftest import Run
 
 
+@pytest.fixture(autouse=True)
+def _elsewhere(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`start` writes to its default data directory."""
+    monkeypatch.chdir(tmp_path_factory.mktemp("cwd"))
+
+
 @pytest.fixture
 def directory(tmp_path: Path) -> str:
     for name in ("cluster", "client"):

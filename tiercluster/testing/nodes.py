@@ -17,6 +17,7 @@ from .processes import Process, environment, spawn, wait_ready
 PROGRAM = python_command("-m", "tiercluster")
 PORTS_EACH = 4
 ALONE = {"TIERCLUSTER_DISCOVERY_WAIT_S": "0"}  # no other cluster has a member at a reserved port
+SMALL = {"TIERCLUSTER_COLD": "256MiB"}  # unless a flag says otherwise, whatever space is free
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +60,7 @@ class Nodes:
         return self.directory / "data" / node
 
     def environment(self, node: str) -> dict[str, str]:
-        return python_environment(environment(**ALONE))
+        return python_environment(environment(**ALONE, **SMALL))
 
     def command(self, node: str) -> list[str]:
         mine, host = self.ports[node], self.host(node)

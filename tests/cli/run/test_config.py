@@ -239,7 +239,8 @@ def test_config_check_of_a_bad_file_exits_2_with_one_line(run: Run, tmp_path: Pa
 def test_the_output_of_config_check_can_be_written_back(run: Run, tmp_path: Path) -> None:
     document = run("config", "check", str(write(tmp_path, 'peers = ["n2=h:1"]')), "--json").json
     given = {name: entry["value"] for name, entry in document.items() if entry["value"] is not None}
-    assert load(None, {}, given).settings == load(tmp_path / "node.toml", {}).settings
+    cold = {"cold.size": given["cold.size"]}  # by the free space at that moment
+    assert load(None, {}, given).settings == load(tmp_path / "node.toml", {}, cold).settings
 
 
 PAGE = ROOT / "docs" / "configuration.md"
@@ -248,7 +249,8 @@ PAGE = ROOT / "docs" / "configuration.md"
 def test_the_docs_describe_the_settings_for_operators_with_their_defaults() -> None:
     page = PAGE.read_text().replace("the machine's name", machine_name())
     described = dict(re.findall(r"^\| `([a-z_.]+)` \|[^|]*\| ?`?([^|`]*)`? \|", page, re.MULTILINE))
-    assert described == {name: _as_on_the_page(value) for name, value, _ in load(None, {}).rows()}
+    defaults = {name: _as_on_the_page(value) for name, value, _ in load(None, {}).rows()}
+    assert described == defaults | {"cold.size": "by free space"}
 
 
 def test_the_docs_name_the_settings_for_tests_on_one_list() -> None:

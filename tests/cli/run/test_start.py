@@ -16,6 +16,12 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap.raft import lock_directory
 
 
+@pytest.fixture(autouse=True)
+def _elsewhere(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`start` writes to its default data directory."""
+    monkeypatch.chdir(tmp_path_factory.mktemp("cwd"))
+
+
 @pytest.fixture
 def started(monkeypatch: pytest.MonkeyPatch) -> list[NodeSettings]:
     """Records the settings of each node instead of starting it."""

@@ -32,7 +32,7 @@ from tiercluster.node.settings import NOT_CONFIGURABLE, NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
 from tiercluster.tiermap import check_domain_name
 
-from . import layout
+from . import disk_size, layout
 
 ENV_PREFIX = "TIERCLUSTER_"
 DEFAULT_ORIGIN = "default"
@@ -182,7 +182,7 @@ def read_path(value: Any) -> Path:
 
 
 def read_credentials(value: Any) -> Path:
-    """Read the path of the credentials directory; reject a key given in its place."""
+    """Read the path of the credentials directory; reject a key or a line given in its place."""
     path = read_path(value)
     check_directory(path)
     return path
@@ -434,6 +434,14 @@ def combine(given: Mapping[str, Given]) -> Effective:
     return Effective(replace(settings, peers=others), origins)
 
 
+def with_disk_size(effective: Effective) -> Effective:
+    """Choose the size of the cold tier, unless a setting gives it. This looks at the disks."""
+    if effective.origins["cold.size"] != DEFAULT_ORIGIN:
+        return effective
+    settings, origin = disk_size.choose(effective.settings)
+    return Effective(settings, {**effective.origins, "cold.size": origin})
+
+
 def _raft_beside(listen: str) -> str:
     host, port = addresses.split(listen)
     return addresses.join(host, port + 100 if port + 100 < 65536 else port - 100)
@@ -574,7 +582,7 @@ def check(ctx: click.Context, file: Path, as_json: bool) -> None:
     variable = directory_in(os.environ)
     is_flag = credentials != (read_path(variable) if variable else None)
     effective = load_or_stop(file, {"credentials": credentials} if is_flag else {})
-    rows = effective.rows()
+    rows = with_disk_size(effective).rows()
     if as_json:
         print_json({name: {"value": value, "origin": origin} for name, value, origin in rows})
     else:

@@ -34,10 +34,12 @@ from tiercluster.common.clock import awake_time
 from tiercluster.common.files import replace_file
 from tiercluster.common.interpreter import python_command, python_environment
 from tiercluster.common.ports import HOST, reserved_ports
+from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT
 from tiercluster.tiermap import Tier
 from tiercluster.tiermap.raft import JournalError, groups
 
+from . import disk_size
 from .children import Children, Ended, Lifeline, Ready, StopRequested, how_it_ended
 from .config import DEFAULT_ORIGIN, ConfigError, Effective, load, load_or_stop, read_path
 
@@ -423,6 +425,9 @@ def dev(
 def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
     """Start the nodes, report when all serve, and watch them until we are asked to stop."""
     _check_ports(cluster)
+    for plan in cluster:
+        with suppress(OSError):  # the node reports what is wrong with its directory
+            disk_size.record(NodeSettings(data=plan.data))  # small, whatever space is free
     nodes = Nodes()
     previous = {s: signal.getsignal(s) for s in (signal.SIGTERM, signal.SIGINT)}
     for number in previous:

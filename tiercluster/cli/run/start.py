@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,8 +19,8 @@ from tiercluster.common.addresses import port_problem
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT, StartError, run_node
 
-from . import preflight
-from .config import load_or_stop
+from . import disk_size, preflight
+from .config import load_or_stop, with_disk_size
 from .machine import open_machine, supervise
 
 # Parameters whose name differs from that of their setting.
@@ -93,7 +94,12 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
 @click.option("--data", metavar="DIR", help="Data directory. [default: tiercluster-data]")
 @click.option("--hot", metavar="SIZE", help="Size of the hot tier (memory). [default: 64MiB]")
 @click.option("--warm", metavar="SIZE", help="Size of the warm tier (memory). [default: 64MiB]")
-@click.option("--cold", metavar="SIZE", help="Size of the cold tier (disk). [default: 256MiB]")
+@click.option(
+    "--cold",
+    metavar="SIZE",
+    help="Size of the cold tier (disk). [default: as at the last start; at first a quarter of the "
+    "free space, from 256MiB to 16GiB for each disk]",
+)
 @click.option(
     "--cold-dir",
     multiple=True,
@@ -172,11 +178,13 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
           --credentials credentials --join n1.example:7701
     """
     params["credentials"] = invocation_of(ctx).credentials
-    settings = load_or_stop(file, _flags(params)).settings
+    settings = with_disk_size(load_or_stop(file, _flags(params))).settings
     for problem in preflight.problems(settings):
         raise problem.stop()
     machine = open_machine(settings)
     _check_ports(settings)
+    with suppress(OSError):  # the node reports what is wrong with its directory
+        disk_size.record(settings)
     _watch_input(until_eof)
     if machine is not None:
         ctx.exit(supervise(machine, partial(_print_ready, settings, f" shards={machine.count}")))

@@ -46,10 +46,10 @@ from tiercluster.node.access.security import NODES
 from tiercluster.node.settings import DetectorSettings, MiB, NodeSettings, RecoverySettings
 
 from .process import Node, StartError, run_node, unusable_directory
+from .resources import default_disk_bytes
 from .saved_map import examine
 
 MEMORY_BYTES = 128 * MiB  # of hot, and of warm; the page cache holds more, and gives it back
-MIN_DISK_BYTES, MAX_DISK_BYTES, DISK_SHARE = 256 * MiB, 16 * 1024 * MiB, 4
 # There is no other node to fail over to, so a disk that a laptop keeps busy is better waited for.
 DISK_DEADLINE_S, STOP_GRACE_S = 5.0, 30.0
 # Nor is there an operator, and new values are lost if the node stops while its disk is out. So the
@@ -126,8 +126,7 @@ def _remove_if_beyond_repair(data: Path) -> None:
 
 def _settings(directory: LocalDirectory, given: Mapping[str, int], port: int) -> NodeSettings:
     """A size that is not given stays as it was: a smaller disk would lose entries."""
-    free_bytes = shutil.disk_usage(directory.path).free
-    disk_bytes = min(max(free_bytes // DISK_SHARE // MiB * MiB, MIN_DISK_BYTES), MAX_DISK_BYTES)
+    disk_bytes = default_disk_bytes(shutil.disk_usage(directory.path).free)
     last = directory.last_serving()
     first = {"hot": MEMORY_BYTES, "warm": MEMORY_BYTES, "cold": disk_bytes}
     sizes = {**first, **(last[1].sizes if last else {}), **given}

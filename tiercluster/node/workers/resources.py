@@ -1,4 +1,4 @@
-"""What the system allows this process: open files, and so connections, and cores."""
+"""What the system allows this process: open files, and so connections, cores, and disk space."""
 
 from __future__ import annotations
 
@@ -9,11 +9,18 @@ from contextlib import suppress
 from pathlib import Path
 
 from tiercluster.cluster.net.listener import Places
+from tiercluster.node.settings import MiB
 
 SPARE_DESCRIPTORS = 256  # for files, other sockets, and connections not yet closed
 MAX_DESCRIPTORS = 16_384  # our own upper limit; each connection may cost 33 KiB
 SURPLUS = 64  # connections accepted beyond the limit, only to be told so
 REMEDY = "allow this process more open files: ulimit -n, or LimitNOFILE= in its systemd unit"
+MIN_DISK_BYTES, MAX_DISK_BYTES, DISK_SHARE = 256 * MiB, 16 * 1024 * MiB, 4
+
+
+def default_disk_bytes(free_bytes: int) -> int:
+    """The size of a new cold tier on a file system with this much free space."""
+    return min(max(free_bytes // DISK_SHARE // MiB * MiB, MIN_DISK_BYTES), MAX_DISK_BYTES)
 
 
 def raise_limit() -> None:
