@@ -39,7 +39,10 @@ def with_keys() -> Iterator[str]:
 def test_a_member_that_wants_keys_is_not_taken_for_one_that_is_down(with_keys: str) -> None:
     """An operator who reads only "no member reachable" would restart healthy nodes."""
     text = what_get_raises(with_keys, timeout=10)
-    assert text == f"no member reachable at {with_keys}: it responds, but requires credentials"
+    assert text == (
+        f"no member reachable at {with_keys}: it responds, but requires credentials, and this "
+        "client was given none (see `tiercluster keygen --client NAME --line`)"
+    )
 
 
 def test_a_client_with_one_dead_address_is_told_to_list_several() -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
@@ -133,7 +133,7 @@ class Invocation:
     --local."""
 
     cluster: str = DEFAULT_CLUSTER
-    credentials: Path | None = None
+    credentials: Path | None = field(default=None, repr=False)  # may be a line, which is a secret
     make_admin: AdminMaker | None = None
     make_client: ClientMaker | None = None
     local: Path | None = None

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Never
 import click
 
 from tiercluster import __version__
-from tiercluster.common.credentials import directory_in
+from tiercluster.common.credentials import credentials_in
 from tiercluster.common.signals import accept_reloads, defer_reloads
 
 from .exit_codes import (
@@ -277,7 +277,7 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
     if ctx.invoked_subcommand != "start":  # which does so once it has its handler
         accept_reloads()
     given = ctx.obj if isinstance(ctx.obj, Invocation) else Invocation()
-    credentials = ctx.meta.pop(CREDENTIALS_META, None) or directory_in(os.environ)
+    credentials = ctx.meta.pop(CREDENTIALS_META, None) or credentials_in(os.environ)
     ctx.obj = given.at(cluster, Path(os.path.expanduser(credentials)) if credentials else None)
 
 

@@ -140,7 +140,7 @@ credentials_flag = click.option(
     metavar="DIR",
     expose_value=False,
     callback=_keep,
-    help="Directory created by `tiercluster keygen`. [env: TIERCLUSTER_CREDENTIALS]",
+    help="Directory or line from `tiercluster keygen`. [env: TIERCLUSTER_CREDENTIALS]",
 )
 
 

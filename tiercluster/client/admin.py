@@ -53,8 +53,7 @@ class Admin:
     Args:
         nodes: Addresses of one or more nodes, as for `Client`.
         timeout: Seconds allowed for one call.
-        credentials: A credentials directory created by ``tiercluster keygen``. Calls that change
-            the cluster require admin credentials.
+        credentials: As for `Client`. Calls that change the cluster require the operator's.
     """
 
     _kept: tuple[float, TierMap] = (-math.inf, TierMap())  # the last map fetched, and when
@@ -65,10 +64,10 @@ class Admin:
         timeout: float = 2.0,
         credentials: str | os.PathLike[str] | CurveKeys | None = None,
     ) -> None:
-        if credentials is None or isinstance(credentials, CurveKeys):
-            curve = credentials
+        if isinstance(credentials, CurveKeys):
+            curve: CurveKeys | None = credentials
         else:
-            curve = load_client_keys(credentials)
+            curve = load_client_keys(credentials) if credentials else None
         self._timeout = check_timeout(timeout)
         self._pool = Pool(parse_nodes(nodes), curve)
 

@@ -81,10 +81,12 @@ class Client(Handle[Pool]):
         persist: Whether values survive a crash of all their nodes, unless a call or a cached
             function says otherwise. With None, large values do, and those that took a second or
             more to compute.
-        credentials: A credentials directory created by ``tiercluster keygen``.
-        hmac_key: A secret of at least 16 bytes; by default that in ``TIERCLUSTER_HMAC_KEY``. With
-            it, cached functions store as signed pickles the results that ``"cbor"`` cannot. Whoever
-            has it can run code in their callers. Of a list, the first signs and all are accepted.
+        credentials: The line that ``tiercluster keygen --client NAME --line`` prints, or that
+            client's directory. An empty string counts as none.
+        hmac_key: A secret of at least 16 bytes; by default that in ``TIERCLUSTER_HMAC_KEY``, or
+            else in the line of ``credentials``. With it, cached functions store as signed pickles
+            the results that ``"cbor"`` cannot. Whoever has it can run code in their callers. Of a
+            list, the first signs and all are accepted.
 
     Raises:
         ValueError: An argument has an invalid value.

@@ -1,6 +1,6 @@
 """What `Client` and `AsyncClient` share: checked options, a namespace, a connection and threads.
 
-Pickled clients name this module, `_unpickled` and `_Module`.
+Pickled clients name this module, `_unpickled`, `_Module` and `_FromEnvironment`.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from importlib import import_module
 from types import ModuleType
@@ -17,7 +18,7 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.public_names import shown_as
 from tiercluster.calls.results import Stats
 from tiercluster.cluster.near_cache.near_cache import NearCache, NearFigures
-from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
+from tiercluster.cluster.net.curve_keys import CurveKeys, line_of, load_client_keys
 from tiercluster.cluster.options import (
     DEFAULT_DISK_CACHE_SIZE,
     DEFAULT_NODES,
@@ -28,6 +29,7 @@ from tiercluster.cluster.options import (
     make_options,
 )
 from tiercluster.cluster.session.steps import Procedure
+from tiercluster.common.credentials import credentials_in, hmac_key_in, is_line
 from tiercluster.large.transfer import Access
 from tiercluster.memoize import catalog
 from tiercluster.memoize.fingerprints import StandsFor
@@ -85,8 +87,10 @@ class Handle(StandsFor, Generic[C]):
             on_disk,
             persist,
         )
-        options = self._adapted(replace(options, secret=secret_of(hmac_key, os.environ)))
-        curve = None if credentials is None else self._load_keys(os.fspath(credentials), options)
+        given = "" if credentials is None else os.fsdecode(credentials)
+        secret = secret_of(hmac_key, os.environ, hmac_key_in(given))
+        options = self._adapted(replace(options, secret=secret))
+        curve = self._load_keys(given, options) if given.strip() else None
         near = (
             NearCache(options.near_cache, options.seeds, curve, options.values)
             if near_cache
@@ -158,8 +162,8 @@ class Handle(StandsFor, Generic[C]):
         self._owns_connection = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A client is pickled as its settings, with the path of its credentials but no secret. The
-        copies in one process share their connections."""
+        """A client is pickled as its settings, never with the secret for pickles. The copies in one
+        process share their connections."""
         options, keys = self._options, self._connection.keys
         serializer = options.serializer
         arguments = {
@@ -171,7 +175,7 @@ class Handle(StandsFor, Generic[C]):
             "on_error": options.on_error.value,
             "near_cache": options.near_cache,
             "persist": options.persist,
-            "credentials": keys and keys.directory,
+            "credentials": keys and _credentials_for_copy(keys),
         }
         if on_disk := options.disk_cache:
             arguments |= {"disk_cache": on_disk.given, "disk_cache_size": on_disk.size_bytes}
@@ -379,9 +383,27 @@ class _Module:
         self.name = module.__name__
 
 
+class _FromEnvironment:
+    """Stands in a pickle for the line in ``TIERCLUSTER_CREDENTIALS``."""
+
+
+def _credentials_for_copy(keys: CurveKeys) -> str | _FromEnvironment:
+    """Where a copy finds its credentials. A pickle may be stored, so it holds the keys themselves
+    only if there is no such place."""
+    if keys.directory:
+        return keys.directory
+    inherited = credentials_in(os.environ) or ""
+    with suppress(ValueError):  # a damaged line, which is not this client's
+        if is_line(inherited) and load_client_keys(inherited) == keys:
+            return _FromEnvironment()
+    return line_of(keys)
+
+
 def _unpickled(kind: type[Handle[C]], arguments: dict[str, Any]) -> Handle[C]:
     if isinstance(serializer := arguments["serializer"], _Module):
         arguments = {**arguments, "serializer": import_module(serializer.name)}
+    if isinstance(arguments["credentials"], _FromEnvironment):
+        arguments = {**arguments, "credentials": credentials_in(os.environ)}
     client = kind(**arguments)
     client._share_connections()
     return client

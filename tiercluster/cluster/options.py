@@ -13,7 +13,7 @@ from urllib.parse import parse_qsl, unquote
 from tiercluster.cluster.near_cache.copies import MAX_ENTRIES
 from tiercluster.cluster.session.members import ChangingSeeds
 from tiercluster.common.addresses import join, split
-from tiercluster.common.credentials import directory_in
+from tiercluster.common.credentials import credentials_in
 from tiercluster.common.units import size_argument
 from tiercluster.values.keys import encode_namespace
 from tiercluster.values.numbers import integer
@@ -199,6 +199,6 @@ def arguments_of_environment(environment: Mapping[str, str]) -> dict[str, Any]:
         for variable, name in _ENVIRONMENT.items()
         if environment.get(variable)
     }
-    if credentials := directory_in(environment):
+    if credentials := credentials_in(environment):
         arguments["credentials"] = credentials
     return arguments

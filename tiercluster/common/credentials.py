@@ -1,12 +1,89 @@
-"""Finds the credentials directory in the environment."""
+"""Finds a client's credentials in the environment, and writes and reads them as one line.
+
+A line is PREFIX and then, in URL-safe base64 without padding:
+
+    number of server keys | the client's secret key | server keys | secret for pickles | CRC-32
+
+No message quotes a line, or a text that may be part of one.
+"""
 
 from __future__ import annotations
 
+import os
+import re
+import zlib
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 VARIABLE = "TIERCLUSTER_CREDENTIALS"
+PREFIX = "tiercluster1_"
+KEY_BYTES = 32
+MAX_LINE_CHARS = 4096
+HOW_TO_GET = "`tiercluster keygen --client NAME --line`"
+
+_CRC_BYTES = 4
+_LINE = re.compile(rf"{PREFIX}[\w-]{{16}}|^\s*[\w-]{{80}}", re.ASCII)  # also without its start
 
 
-def directory_in(environ: Mapping[str, str]) -> str | None:
-    """The directory that the environment names. An empty variable counts as unset."""
-    return environ.get(VARIABLE) or None
+@dataclass(frozen=True, slots=True)
+class Line:
+    """``secret``: the client's CURVE key. ``servers``: the public keys that members may present.
+    ``hmac_key``: the secret that signs pickles; may be empty."""
+
+    secret: bytes = field(repr=False)
+    servers: tuple[bytes, ...]
+    hmac_key: bytes = field(default=b"", repr=False)
+
+
+def credentials_in(environ: Mapping[str, str]) -> str | None:
+    """The directory or the line in the environment. An empty variable counts as unset."""
+    return environ.get(VARIABLE, "").strip() or None
+
+
+def is_line(credentials: str) -> bool:
+    """Whether this is a line, intact or not, rather than the path of a directory."""
+    return bool(_LINE.search(credentials)) and not os.path.exists(credentials)
+
+
+def format_line(line: Line) -> str:
+    """ValueError if it would exceed MAX_LINE_CHARS."""
+    content = b"".join((bytes([len(line.servers)]), line.secret, *line.servers, line.hmac_key))
+    text = PREFIX + urlsafe_b64encode(content + _crc(content)).decode().rstrip("=")
+    if len(text) > MAX_LINE_CHARS:
+        raise ValueError(f"the secret for pickles is too long for a line of {MAX_LINE_CHARS}")
+    return text
+
+
+def parse_line(text: str) -> Line:
+    """ValueError unless it is intact. White space is ignored, as mail programs add some."""
+    content = _checked_content("".join(text.split()))
+    end = 1 + KEY_BYTES * (1 + content[0]) if content else 0
+    if not content or not content[0] or len(content) < end:
+        raise ValueError(
+            f"the credentials are a damaged line: copy all that {HOW_TO_GET} has printed, from "
+            f"{PREFIX} on and without quotes"
+        )
+    secret, *servers = (content[at : at + KEY_BYTES] for at in range(1, end, KEY_BYTES))
+    return Line(secret, tuple(servers), content[end:])
+
+
+def hmac_key_in(credentials: str | None) -> bytes:
+    """The secret for pickles in a line; empty for a directory. ValueError for a damaged line."""
+    return parse_line(credentials).hmac_key if credentials and is_line(credentials) else b""
+
+
+def _checked_content(text: str) -> bytes:
+    """Empty if the text is damaged."""
+    if not text.startswith(PREFIX) or len(text) > MAX_LINE_CHARS:
+        return b""
+    try:
+        decoded = urlsafe_b64decode(text.removeprefix(PREFIX) + "==")
+    except ValueError:
+        return b""
+    content, crc = decoded[:-_CRC_BYTES], decoded[-_CRC_BYTES:]
+    return content if crc == _crc(content) else b""
+
+
+def _crc(content: bytes) -> bytes:
+    return zlib.crc32(content).to_bytes(_CRC_BYTES)

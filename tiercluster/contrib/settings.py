@@ -22,8 +22,8 @@ def client_arguments(
     """Read the arguments of `Client`, ``url`` (their text form) and ``hmac_key``.
 
     An option counts before the URL, and the URL before the adapter's ``namespace`` and
-    ``serializer``. ``nodes`` may be a URL too. Empty ``nodes``, ``url`` and ``namespace`` count as
-    not given, and so do ``credentials`` that are None. TypeError for an unknown option, ValueError
+    ``serializer``. ``nodes`` may be a URL too. Empty ``nodes``, ``url``, ``namespace`` and
+    ``credentials`` count as not given. TypeError for an unknown option, ValueError
     for an invalid URL or secret."""
     if unknown := sorted(options.keys() - OURS):
         raise TypeError(f"unknown option {unknown[0]!r}; valid options: {', '.join(sorted(OURS))}")
@@ -65,7 +65,5 @@ def without(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
 
 
 def _without_blanks(options: Mapping[str, Any]) -> dict[str, Any]:
-    blank = [name for name in ("nodes", "url", "namespace") if options.get(name) in (None, "")]
-    if options.get("credentials") is None:
-        blank.append("credentials")
-    return without(options, *blank)
+    names = "nodes", "url", "namespace", "credentials"
+    return without(options, *(name for name in names if options.get(name) in (None, "")))

@@ -66,11 +66,14 @@ class Secret:
         raise SerializationError("a secret cannot be pickled")
 
 
-def secret_of(hmac_key: HmacKey | None, environment: Mapping[str, str]) -> Secret | None:
-    """That of a client's argument, or else of the environment. ValueError if it is too short."""
+def secret_of(
+    hmac_key: HmacKey | None, environment: Mapping[str, str], of_line: bytes = b""
+) -> Secret | None:
+    """That of a client's argument, or else of the environment, or else of its credentials.
+    ValueError if it is too short."""
     if hmac_key is not None:
         return Secret(checked_secrets(hmac_key))
-    text = environment.get(VARIABLE)
+    text = environment.get(VARIABLE) or of_line
     return Secret(checked_secrets(text, VARIABLE)) if text else None
 
 

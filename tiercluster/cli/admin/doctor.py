@@ -22,7 +22,7 @@ from tiercluster.cli.run import preflight
 from tiercluster.cli.run.config import ConfigError, load
 from tiercluster.cluster.local_directory import NODE_ID as LOCAL_CLUSTER
 from tiercluster.common.addresses import port_problem
-from tiercluster.common.credentials import VARIABLE
+from tiercluster.common.credentials import VARIABLE, is_line
 from tiercluster.errors import TierclusterError
 from tiercluster.node.monitoring.health.findings import RULES, FindingKind, Level, Runbook, findings
 from tiercluster.node.monitoring.health.machines import machines
@@ -106,8 +106,9 @@ def _diagnose_settings(
     file: Path | None, invocation: Invocation, admin: AdminLike, *, cluster_responds: bool
 ) -> Iterator[Diagnosis]:
     """The defaults say nothing about a running cluster, but may explain why none has started."""
+    environ = {k: v for k, v in os.environ.items() if not (k == VARIABLE and is_line(v))}
     try:
-        effective = load(file, os.environ)
+        effective = load(file, environ)
     except ConfigError as error:
         for problem in error.problems:
             yield Diagnosis(FAIL, "configuration", problem, "fix the configuration")

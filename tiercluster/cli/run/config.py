@@ -26,7 +26,7 @@ from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.suggestions import correction
 from tiercluster.cluster.net.curve_keys import check_directory
 from tiercluster.common import addresses
-from tiercluster.common.credentials import directory_in
+from tiercluster.common.credentials import credentials_in
 from tiercluster.common.units import exact_size, parse_size
 from tiercluster.node.settings import NOT_CONFIGURABLE, NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
@@ -579,7 +579,7 @@ def check(ctx: click.Context, file: Path, as_json: bool) -> None:
       TIERCLUSTER_HOT_SIZE=1GiB tiercluster config check node.toml --json
     """
     credentials = invocation_of(ctx).credentials
-    variable = directory_in(os.environ)
+    variable = credentials_in(os.environ)
     is_flag = credentials != (read_path(variable) if variable else None)
     effective = load_or_stop(file, {"credentials": credentials} if is_flag else {})
     rows = with_disk_size(effective).rows()

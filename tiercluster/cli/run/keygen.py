@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -22,6 +23,7 @@ import zmq
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.options import Location, file_name, json_flag
 from tiercluster.cli.rendering import print_json
+from tiercluster.client.local.secret import read_or_create
 from tiercluster.cluster.net.curve_keys import (
     CLIENT,
     GENERATIONS,
@@ -29,10 +31,14 @@ from tiercluster.cluster.net.curve_keys import (
     OLD,
     SERVER,
     is_in_rotation,
+    line_of,
+    load_client_keys,
     make_keys,
+    read_pair,
     read_public,
     write_for_rotation,
 )
+from tiercluster.common.credentials import VARIABLE
 from tiercluster.common.files import replace_file
 from tiercluster.node.access.rights import Rights
 from tiercluster.node.access.security import (
@@ -46,9 +52,11 @@ from tiercluster.node.access.security import (
     rights_in,
     with_rights,
 )
+from tiercluster.values.signed import checked_secrets, secret_of
 
 START, SWITCH, FINISH = "start", "switch", "finish"
 STEPS = (START, SWITCH, FINISH)
+HMAC_KEY = "hmac_key"  # the file with the secret for pickles; no node gets it
 DEFAULT_NODES = ("n1", "n2", "n3")
 _DONE = {
     START: "created the next",
@@ -110,6 +118,12 @@ class OutOfOrder(Exception):
     metavar="NEW",
     help="Also write NEW/ID for every node, with only the files that this node needs.",
 )
+@click.option("--line", is_flag=True, help="Print the credentials of the --client as one line.")
+@click.option(
+    "--no-pickles",
+    is_flag=True,
+    help="Leave the secret for signed pickles out of the line, for jobs that run strangers' code.",
+)
 @json_flag
 def keygen(
     out: Path,
@@ -119,6 +133,8 @@ def keygen(
     write: tuple[str, ...],
     step: str | None,
     export: Path | None,
+    line: bool,
+    no_pickles: bool,
     as_json: bool,
 ) -> None:
     """Create credentials (CURVE key pairs) for nodes, clients and the operator.
@@ -128,6 +144,10 @@ def keygen(
     `cluster.key_secret` and its own in DIR/nodes. --export writes such a copy for each node, into a
     directory that does not exist yet. DIR/clients/NAME is self-contained and lets one application
     read and write.
+
+    --line prints all that one application needs, for TIERCLUSTER_CREDENTIALS or a secret of your
+    CI. It includes the secret for signed pickles: TIERCLUSTER_HMAC_KEY if that is set, or else
+    DIR/hmac_key, which is created if necessary.
 
     --read and --write restrict an application to these namespaces, and replace its earlier rights.
     Without either, a new application may use all namespaces. See docs/rights.md.
@@ -140,6 +160,7 @@ def keygen(
     \b
     Example:
       tiercluster keygen --out credentials --node n1 --node n2 --node n3 --client web
+      tiercluster keygen --out credentials --client web --line
       tiercluster keygen --out credentials --client ci --read 'team-a*' --write ci
       tiercluster keygen --out credentials --export nodes
       tiercluster start --id n1 --listen 10.0.0.1:7701 --credentials nodes/n1
@@ -155,13 +176,19 @@ def keygen(
         raise click.UsageError("--export needs a directory of its own, apart from --out")
     if (read or write) and (step or not clients):
         raise click.UsageError("--read and --write need --client NAME, and no --rotate")
+    if (line or no_pickles) and (step or len(clients) != 1 or not line):
+        raise click.UsageError(
+            "to print a line, pass --line and one --client NAME, and no --rotate"
+        )
     try:
         rights = Rights(read, write) if read or write else None
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     try:
         if step is None:
-            _create(out, nodes, clients, rights, as_json)
+            made, kept = _create(out, nodes, clients, rights)
+            text = _line(out, clients[0], has_hmac_key=not no_pickles) if line else ""
+            _report(out, made, kept, text, as_json)
         else:
             _rotate(out, nodes, clients, step, as_json)
         if export is not None:
@@ -180,8 +207,8 @@ def _create(
     nodes: tuple[str, ...],
     clients: tuple[str, ...],
     rights: Rights | None,
-    as_json: bool,
-) -> None:
+) -> tuple[list[str], list[str]]:
+    """Return the stems of the key pairs that were made, and of those that were kept."""
     is_new = not any(key_files(out, folder) for folder in key_folders(out))
     ids = nodes or (DEFAULT_NODES if is_new else ())
     wanted = [
@@ -200,14 +227,45 @@ def _create(
             file = _public(out / CLIENTS / name / CLIENT)
             replace_file(file, with_rights(file.read_bytes(), rights))
             print_note(f"set the rights in {file}: distribute it, and send SIGHUP to every node")
-    kept = [stem for stem in wanted if stem not in made]
+    return made, [stem for stem in wanted if stem not in made]
+
+
+def _report(out: Path, made: list[str], kept: list[str], line: str, as_json: bool) -> None:
     if as_json:
-        print_json({"directory": str(out), "made": made, "kept": kept})
+        facts = {"directory": str(out), "made": made, "kept": kept}
+        print_json({**facts, "line": line} if line else facts)
+        return
+    if made and SERVER in kept:
+        print_note("running nodes accept new credentials after they get the .key file and SIGHUP")
+    if line:
+        print_note(f"keep this line secret; a client takes it from {VARIABLE}:")
+        click.echo(line)
         return
     for word, those in (("made", made), ("kept", kept)):
         for stem in those:
             files = filter(os.path.exists, (f"{out / stem}{PUBLIC}", f"{out / stem}{SECRET}"))
             click.echo(f"{word} {' and '.join(files)}")
+    print_note("to get a client's credentials as one line, add --client NAME --line")
+
+
+def _line(out: Path, client: str, has_hmac_key: bool) -> str:
+    """A line cannot follow a rotation as a directory does. So once a rotation has started, the line
+    has the client's next key and both of the cluster's, and outlasts the remaining steps."""
+    folder = out / CLIENTS / client
+    keys = load_client_keys(folder)
+    if is_in_rotation(following := _public(folder / NEXT / CLIENT)):
+        public, secret = read_pair(following.with_suffix(SECRET))
+        keys = replace(keys, public=public, secret=secret)
+    return line_of(keys, _hmac_key(out) if has_hmac_key else b"")
+
+
+def _hmac_key(out: Path) -> bytes:
+    if (secret := secret_of(None, os.environ)) is not None:
+        return secret.keys()[0]
+    try:
+        return checked_secrets(read_or_create(out / HMAC_KEY), "its content")[0]
+    except ValueError as error:
+        raise ValueError(f"the secret {out / HMAC_KEY} cannot be used: {error}") from None
 
 
 def _rotate(
@@ -231,6 +289,8 @@ def _rotate(
     for name in names:
         click.echo(f"{_DONE[step]} {out / name}{PUBLIC}")
     print_note("now distribute the credentials (see --export) and send SIGHUP to every node")
+    if step == START:
+        print_note("then replace every client's --line: those from before fail after the switch")
     if step == FINISH:
         print_note("replace each node's directory: copying over it would keep the old keys valid")
 

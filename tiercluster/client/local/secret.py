@@ -33,7 +33,7 @@ class LocalSecret(Secret):
             path = secret_path()
             try:
                 _check_place(path, self._directory)
-                self._keys = checked_secrets(_read_or_create(path), "its content")
+                self._keys = checked_secrets(read_or_create(path), "its content")
             except (OSError, ValueError) as error:
                 raise SerializationError(f"the secret {path} cannot be used: {error}") from None
         return self._keys
@@ -61,7 +61,7 @@ def _real(path: str | Path) -> Path:
     return Path(os.path.realpath(os.path.expanduser(path)))
 
 
-def _read_or_create(path: Path) -> bytes:
+def read_or_create(path: Path) -> bytes:
     if not os.path.lexists(path):
         _create(path)
     with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:  # a pipe must not block

@@ -26,6 +26,14 @@ import zmq
 import zmq.auth
 from zmq.utils import z85
 
+from tiercluster.common.credentials import (
+    HOW_TO_GET,
+    KEY_BYTES,
+    Line,
+    format_line,
+    is_line,
+    parse_line,
+)
 from tiercluster.common.files import replace_file
 
 SERVER = "cluster"
@@ -34,14 +42,13 @@ NEXT, OLD = "next", "old"
 GENERATIONS = ("", NEXT, OLD)  # subfolders of a key directory, the current one first
 MAX_FILE_BYTES = 64 * 1024
 KEY_CHARACTERS = 40
-KEY_BYTES = 32
 
 
 @dataclass(frozen=True, slots=True)
 class CurveKeys:
     """A client's key pair and the cluster's public key (Z85 text). ``others``: further public keys
-    that a member may present during a rotation; ``directory``: where the keys were read;
-    ``reload`` reads them again, or raises ValueError."""
+    that a member may present during a rotation; ``directory``: where the keys were read, unless
+    from a line; ``reload`` reads them again, or raises ValueError."""
 
     public: bytes
     secret: bytes = field(repr=False)
@@ -75,23 +82,43 @@ def make_keys(directory: str | os.PathLike[str], name: str) -> Path:
 
 
 def check_directory(directory: str | os.PathLike[str]) -> None:
-    """ValueError if a key was given instead of a directory of keys; the message does not quote
-    it."""
+    """ValueError if a key or a line was given instead of a directory of keys; the message does not
+    quote it."""
     text = os.fspath(directory)
+    if is_line(text):
+        raise ValueError("a node needs a credentials directory, but this is a client's line")
     if _is_key(text.encode(errors="replace")) and not os.path.exists(text):
         raise ValueError("expected a credentials directory, but this looks like a key")
 
 
-def load_client_keys(directory: str | os.PathLike[str], name: str = CLIENT) -> CurveKeys:
-    """A client's key pair and the cluster's public keys; ValueError names a missing or invalid
-    file."""
-    check_directory(directory)
-    directory = os.path.expanduser(directory)
-    public, secret = read_pair(Path(directory) / f"{name}.key_secret")
+def load_client_keys(credentials: str | os.PathLike[str], name: str = CLIENT) -> CurveKeys:
+    """A client's key pair and the cluster's public keys, from a directory or a line. ValueError
+    names a missing or invalid file."""
+    if is_line(text := os.fspath(credentials)):
+        return _keys_of(parse_line(text))
+    check_directory(text)
+    directory = os.path.expanduser(text)
+    if not is_present(own := Path(directory) / f"{name}.key_secret"):
+        raise ValueError(
+            f"cannot read {own}: no such file; ask the cluster's operator for the line that "
+            f"{HOW_TO_GET} prints, or for that client's directory"
+        )
+    public, secret = read_pair(own)
     server, *others = server_keys(Path(directory))
     absolute = os.path.abspath(directory)
     reload = partial(load_client_keys, absolute, name)
     return CurveKeys(public, secret, server, tuple(others), absolute, reload)
+
+
+def _keys_of(line: Line) -> CurveKeys:
+    secret, server, *others = map(z85.encode, (line.secret, *line.servers))
+    return CurveKeys(zmq.curve_public(secret), secret, server, tuple(others))
+
+
+def line_of(keys: CurveKeys, hmac_key: bytes = b"") -> str:
+    """These keys as one line, which is a secret."""
+    secret, *servers = map(z85.decode, (keys.secret, keys.server, *keys.others))
+    return format_line(Line(secret, tuple(servers), hmac_key))
 
 
 def renewed(keys: CurveKeys) -> CurveKeys:

@@ -23,6 +23,7 @@ import zmq
 
 from tiercluster.cluster.protocol.codec import decode_reply
 from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, Reply
+from tiercluster.common.credentials import HOW_TO_GET
 from tiercluster.common.names import NAMES
 from tiercluster.errors import TierclusterError, Unauthorized
 
@@ -172,7 +173,9 @@ class Link:
         """Why a reachable peer rejects us; empty if no peer is known to be listening."""
         if self.is_up or not self._keys_in_doubt:
             return ""
-        return "requires credentials" if self._keys is None else "rejects these credentials"
+        if self._keys is None:
+            return f"requires credentials, and this client was given none (see {HOW_TO_GET})"
+        return "rejects these credentials"
 
     # --- keys -----------------------------------------------------------------------------------
 

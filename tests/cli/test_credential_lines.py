@@ -1,0 +1,165 @@
+"""A client's credentials as one line: where it works, and where it must not show."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from tiercluster import Client
+from tiercluster.cli.main import cli
+from tiercluster.client.setup import connection_of
+from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
+from tiercluster.common.credentials import MAX_LINE_CHARS, VARIABLE, parse_line
+from tiercluster.node.access.security import load_node_keys
+
+from .conftest import Run
+
+MakeLine = Callable[..., str]
+HMAC_KEY = "TIERCLUSTER_HMAC_KEY"
+
+
+@pytest.fixture
+def make_line(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MakeLine:
+    monkeypatch.chdir(tmp_path)
+
+    def make(*flags: str, client: str = "web") -> str:
+        (line,) = run("keygen", "--out=keys", f"--client={client}", "--line", *flags).out.split()
+        return line
+
+    return make
+
+
+def keys_of(client: Client) -> tuple[bytes, ...]:
+    with client:
+        keys = connection_of(client).keys
+        return (keys.public, keys.secret, keys.server) if keys else ()
+
+
+def secrets_of(client: Client) -> tuple[bytes, ...]:
+    with client:
+        secret = client._options.secret  # noqa: SLF001 - only a cluster would show it
+        return secret.keys() if secret else ()
+
+
+def test_a_line_works_wherever_its_directory_does(
+    make_line: MakeLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    line = make_line()
+    monkeypatch.setenv(VARIABLE, line + "\n")
+    clients = (
+        Client(credentials=line),
+        Client(credentials=f" {line[:70]}\r\n{line[70:]}"),
+        Client(credentials=Path(line)),
+        Client.from_env(),
+        Client.from_url(f"tier://a:1?credentials={line}"),
+    )
+    assert set(map(keys_of, clients)) == {keys_of(Client(credentials="keys/clients/web"))}
+
+
+def test_all_lines_share_one_secret_for_pickles_which_no_node_gets(
+    make_line: MakeLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    web, ci = make_line(), make_line("--export=nodes", client="ci")
+    shared = Path("keys/hmac_key").read_bytes().strip()
+    assert secrets_of(Client(credentials=web)) == secrets_of(Client(credentials=ci)) == (shared,)
+    assert not list(Path("nodes").rglob("hmac_key"))
+    assert secrets_of(Client(credentials=make_line("--no-pickles"))) == ()
+    monkeypatch.setenv(HMAC_KEY, "the team's own secret")
+    assert secrets_of(Client(credentials=web)) == (b"the team's own secret",)
+    assert parse_line(make_line()).hmac_key == b"the team's own secret"
+
+
+def test_a_secret_that_is_too_long_for_a_line_is_refused(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(HMAC_KEY, "x" * MAX_LINE_CHARS)
+    ran = run("keygen", f"--out={tmp_path}", "--client=web", "--line")
+    assert (ran.code, "too long" in ran.err) == (1, True)
+
+
+@pytest.mark.parametrize("flags", [("--line",), ("--line", "--client=a", "--client=b")])
+def test_a_line_is_for_one_client(run: Run, tmp_path: Path, flags: tuple[str, ...]) -> None:
+    assert run("keygen", f"--out={tmp_path}", *flags).code == 2
+    assert "--line" in run("keygen", f"--out={tmp_path}").err
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda line: line[:-1],
+        lambda line: line[:40],
+        lambda line: line[5:],
+        lambda line: line[:30] + line[30:].swapcase(),
+        lambda line: f'"{line}"',
+        lambda line: f"{VARIABLE}={line}",
+        lambda line: line + "é",
+        lambda line: line * 100,
+    ],
+)
+def test_a_damaged_line_is_refused_and_not_quoted(
+    make_line: MakeLine, damage: Callable[[str], str]
+) -> None:
+    damaged = damage(make_line())
+    with pytest.raises(ValueError, match="damaged line: copy all") as refused:
+        Client(credentials=damaged)
+    ran = CliRunner().invoke(cli, ["status", "--credentials", damaged])
+    assert "damaged line" in ran.stderr
+    assert damaged[25:40] not in f"{refused.value}{ran.stderr}"
+
+
+@pytest.mark.parametrize("command", ["start", "dev", "config check node.toml", "doctor"])
+def test_no_command_of_a_node_takes_or_shows_a_line(
+    make_line: MakeLine, run: Run, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setenv(VARIABLE, line := make_line())
+    Path("node.toml").touch()
+    ran = run(*command.split())
+    assert line[20:40] not in ran.out + ran.err
+    assert ("a node needs a credentials directory" in ran.out + ran.err) == (command != "doctor")
+
+
+def test_a_pickle_holds_keys_only_if_a_worker_cannot_get_them_from_its_environment(
+    make_line: MakeLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Client(credentials=(line := make_line())) as client:
+        assert line[20:40] not in repr(client) + repr(vars(client)) + repr(parse_line(line))
+        carrying = pickle.dumps(client)
+        monkeypatch.setenv(VARIABLE, line)
+        referring = pickle.dumps(client)
+    expected = keys_of(Client(credentials=line))
+    assert line[20:40].encode() not in referring
+    assert keys_of(pickle.loads(referring)) == expected
+    assert secrets_of(pickle.loads(referring)) == (parse_line(line).hmac_key,)
+    monkeypatch.delenv(VARIABLE)
+    assert keys_of(pickle.loads(carrying)) == expected
+    assert secrets_of(pickle.loads(carrying)) == ()
+
+
+@pytest.mark.parametrize("empty", ["", "\n"])
+def test_an_empty_secret_counts_as_no_credentials(
+    empty: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(VARIABLE, empty)
+    assert keys_of(Client(credentials=empty)) == keys_of(Client.from_env()) == ()
+
+
+def test_a_line_from_after_the_start_of_a_rotation_outlasts_it(
+    make_line: MakeLine, run: Run
+) -> None:
+    def works(keys: CurveKeys) -> bool:
+        node = load_node_keys(Path("keys"), "n1")
+        return keys.public in node.known and node.server.public in (keys.server, *keys.others)
+
+    before = load_client_keys(make_line())
+    assert "--line" in run("keygen", "--out=keys", "--rotate=start").err
+    during = load_client_keys(make_line())
+    assert works(before)
+    assert works(during)
+    for step in ("switch", "finish"):
+        run("keygen", "--out=keys", f"--rotate={step}")
+        assert works(during)
+        assert not works(before)
