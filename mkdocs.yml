@@ -97,6 +97,7 @@ nav:
           - Streamlit: streamlit.md
           - Jupyter: jupyter.md
       - Running a cluster:
+          - One server for a team: one-server.md
           - Deploy a cluster: deployment.md
           - Maintain a cluster: maintenance.md
           - Observability: observability.md

@@ -8,11 +8,13 @@ It uses the engine that `docker` finds (DOCKER_HOST); BASE and PIP_FLAGS as in c
 from __future__ import annotations
 
 import json
+import re
 import time
 from pathlib import Path
 
 import pytest
 
+from tests import ROOT
 from tests.harness.cluster import wait_until
 from tests.harness.containers import ComposeProject, missing, told_by
 from tests.harness.lab.clients import LIGHT
@@ -76,6 +78,26 @@ def test_a_cluster_in_containers_survives_the_steps_of_its_guide(tmp_path: Path)
     verdict.report("containers")
     assert verdict.violations == 0, (verdict.examples, verdict.clash)
     assert verdict.lost == 0, verdict.missing
+
+
+@pytest.mark.slow
+def test_one_server_is_reached_from_outside_and_keeps_its_values(tmp_path: Path) -> None:
+    if reason := missing():
+        pytest.skip(reason)
+    file = "compose/one-server.yaml"
+    _, up, keygen = re.findall(r"^#   (.+)$", (ROOT / file).read_text(), re.MULTILINE)
+    value = tmp_path / "value"
+    value.write_text("large" * 2**22)
+    with ComposeProject(tmp_path, COMPOSE_FILE=file, SERVER="cache.invalid") as project:
+        project.sh(f"docker compose build && {up}")
+        line = project.sh(f"{keygen} 2>/dev/null").strip()
+        laptop = "docker run --rm -i --no-healthcheck --network=host"
+        laptop += f" --env=TIERCLUSTER_CREDENTIALS={line} tiercluster:dev"
+        project.sh(f"{laptop} set result - <{value}")
+        project.sh("docker compose up -d --wait --force-recreate server")
+        project.sh(f"{laptop} get result | cmp -n {value.stat().st_size} - {value}")
+        assert line not in project.sh("docker compose logs")
+        assert "single point of failure" in project.cli("doctor")
 
 
 @pytest.mark.slow

@@ -44,13 +44,14 @@ def told_by(page: str) -> list[str]:
 class ComposeProject:
     """Has its own containers, volumes and network, and removes them on exit."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, **env: str) -> None:
         self._directory = directory
         self.name = f"tiercluster-test-{os.getpid()}"
         self._env = os.environ | {
             "COMPOSE_PROJECT_NAME": self.name,
             "COMPOSE_FILE": "compose/compose.yaml",
             "COMPOSE_PROGRESS": "quiet",
+            **env,
         }
 
     def __enter__(self) -> Self:

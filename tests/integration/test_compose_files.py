@@ -54,3 +54,13 @@ def test_the_image_has_a_configurable_base_and_copies_only_files_that_exist() ->
     for source in re.findall(r"^COPY (.+) \S+$", text, re.MULTILINE):
         for name in source.split():
             assert (COMPOSE.parent / name).exists(), name
+
+
+def test_one_server_publishes_the_ports_that_it_tells_others_to_use() -> None:
+    server = yaml.safe_load((COMPOSE / "one-server.yaml").read_text())["services"]["server"]
+    given = {k: re.sub(r"\$\{SERVER.*\}", "cache", v) for k, v in server["environment"].items()}
+    settings = load(None, given).settings
+    assert (settings.address, settings.raft_address) == ("cache:7701", "cache:7801")
+    assert settings.direct == "0.0.0.0:7601"
+    assert server["ports"] == ["7701:7701", "7601:7601", "7801:7801", "127.0.0.1:7901:7901"]
+    assert settings.credentials is not None

@@ -1,0 +1,111 @@
+"""A team follows docs/one-server.md. Each machine is a directory, with a port and a host name."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.harness.pages import left_to
+from tests.harness.process import WAIT_TIMEOUT_S, environment, output_of
+from tiercluster import Client
+from tiercluster.common.ports import HOST, reserved_ports
+from tiercluster.testing.processes import Process, spawn, wait_ready
+
+pytestmark = pytest.mark.slow
+
+REPORT = "an expensive report for 2026\n"
+WITH_A_WORKER = """
+import argparse, concurrent.futures, multiprocessing, tiercluster
+
+cache = tiercluster.Client.from_env(nodes="10.0.0.1:7701", timeout=30)
+
+@cache.cached
+def only_pickle_stores():
+    print("computing")
+    return argparse.ArgumentTypeError("a model")
+
+def read(client):
+    return client.get("sent")
+
+if __name__ == "__main__":
+    cache.set("sent", str(only_pickle_stores()))
+    with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        print(pool.submit(read, cache).result())
+"""
+
+
+class Machines:
+    def __init__(self, directory: Path, port: int, stack: ExitStack) -> None:
+        self.directory, self._port, self._stack = directory, port, stack
+
+    def here(self, code: str) -> str:
+        """With this test's addresses."""
+        return re.sub(r"10\.0\.0\.(\d):7701", lambda n: f"{HOST}:{self._port + int(n[1])}", code)
+
+    def sh(self, machine: str, commands: str, **env: str) -> str:
+        command, variables = self._command(machine, commands, env)
+        return output_of(command, variables, 2 * WAIT_TIMEOUT_S)
+
+    def python(self, machine: str, code: str, line: str) -> str:
+        (self.directory / "job.py").write_text(self.here(code))
+        return self.sh(machine, "python ../job.py 2>log", TIERCLUSTER_CREDENTIALS=line)
+
+    def start(self, machine: str, command: str) -> Process:
+        start = partial(spawn, *self._command(machine, f"exec {command}", {}))
+        node = Process(self.directory / machine, start)
+        self._stack.callback(node.kill)
+        wait_ready([node])
+        return node
+
+    def _command(
+        self, machine: str, commands: str, env: dict[str, str]
+    ) -> tuple[list[str], dict[str, str]]:
+        (home := self.directory / machine).mkdir(exist_ok=True)
+        path = f"{Path(sys.executable).parent}:/usr/bin:/bin"
+        variables = environment(PATH=path, TIERCLUSTER_HOST=machine, **env)
+        return ["bash", "-ec", f"cd {home}\n{self.here(commands)}"], variables
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    with reserved_ports((1, 2, 3, 101, 102, 103)) as port, ExitStack() as stack:
+        yield Machines(tmp_path, port, stack)
+
+
+def test_the_guide_leads_to_a_hit_and_to_three_voters(machines: Machines, tmp_path: Path) -> None:
+    begin, job, export, join, wait = left_to("test_the_guide_leads_to_a_hit_and_to_three_voters")
+    keygen, start = begin.splitlines()
+    line = machines.sh("n1", f"{keygen} 2>log").strip()
+    first = machines.start("n1", start)
+    doctor = "tiercluster doctor --cluster 10.0.0.1:7701"
+
+    assert machines.python("mine", job, line) == f"computing\n{REPORT}"
+    assert machines.python("colleague", job, line) == REPORT
+    assert machines.python("fork", job, "") == f"computing\n{REPORT}"
+    assert "requires credentials" in (tmp_path / "fork/log").read_text()
+    assert machines.python("mine", WITH_A_WORKER, line) == "computing\na model\n"
+    assert machines.python("colleague", WITH_A_WORKER, line) == "a model\n"
+    assert "single point of failure" in machines.sh("mine", doctor, TIERCLUSTER_CREDENTIALS=line)
+
+    values = {f"small {n}": b"%d" % n for n in range(200)} | {"large": bytes(20 * 2**20)}
+    nodes = machines.here("10.0.0.1:7701,10.0.0.2:7701,10.0.0.3:7701")
+    with Client(nodes, credentials=line, timeout=WAIT_TIMEOUT_S) as client:
+        assert not client.set_many(values)
+    machines.sh("n1", export)
+    for node in ("n2", "n3"):
+        shutil.copytree(tmp_path / "n1/nodes" / node, tmp_path / node / "credentials")
+        machines.start(node, join.replace("n2", node).replace("0.0.2", f"0.0.{node[1]}"))
+    machines.sh("n1", wait)
+    first.kill()
+
+    with Client(nodes, credentials=line, timeout=WAIT_TIMEOUT_S) as client:
+        assert client.get_many(values) == values
+    assert machines.python("colleague", job.replace("10.0.0.1:7701", nodes), line) == REPORT
+    assert not any(line[20:40] in log.read_text() for log in tmp_path.glob("n?.err"))
