@@ -50,6 +50,7 @@ from .fingerprints import HashBy
 from .function_keys import FunctionKeys, KeyMaker, Version
 from .hits import Hits
 from .outside import Dependency, NoValidator
+from .projects import Home
 from .reports import RESULT_HEADINGS, CachedResult, Explanation, Table
 from .result_codec import api_for_results
 from .results import Computed, Results
@@ -113,7 +114,7 @@ class Caching:
     untracked: Sequence[str] = ()
     serializer: str | Serializer | None = None
     previews: bool = True
-    home: str = ""  # `home_of` the function where it was decorated; a worker's directory may differ
+    home: Home | None = None  # found where it was decorated: a worker may lack those directories
     batching: Batching | None = None
 
     def allows(self, value: Any) -> bool:
@@ -413,7 +414,7 @@ class CachedCalls:
         return Table(RESULT_HEADINGS, (yield from self._catalog.results(self._version())))
 
     def prune(self) -> Procedure[int]:
-        return self._catalog.prune(self._version())
+        return self._catalog.prune([self._version()])
 
     def _version(self) -> str:
         return "" if self._keys.default is None else self._keys.default.current()[1]

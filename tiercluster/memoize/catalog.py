@@ -21,7 +21,7 @@ from __future__ import annotations
 import re
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import compress, islice
@@ -81,6 +81,7 @@ from .records import (
     unpacked,
 )
 from .reports import CachedResult, FunctionStats, visible
+from .versions import current_versions, earlier_than
 
 T = TypeVar("T")
 
@@ -212,13 +213,14 @@ class Catalog:
             yield DeleteOp((_uncached_key(self.start),))
         yield from self._mark(found)
 
-    def prune(self, version: str) -> Procedure[int]:
-        """Delete the results of all other versions, with their entries here. Returns how many."""
-        other = f"(?!{re.escape(version)})"
-        result = rf"\{{\w{{32}}\}}:{other}\w{{16}}:\w{{32}}"
+    def prune(self, current: Collection[str]) -> Procedure[int]:
+        """Delete the results of the versions `earlier_than` these, with their entries here. Returns
+        how many."""
+        earlier = earlier_than(current)
+        result = rf"\{{\w{{32}}\}}:{earlier}:\w{{32}}"
         results = re.compile(re.escape(self._prefix) + result)
         count = yield from scans.delete_matching(self._api, self._prefix + "{", results)
-        entries = re.compile(rf"{self.start}(r{result}|v{other}\w+)")
+        entries = re.compile(rf"{self.start}(r{result}|v{earlier})")
         yield from scans.delete_matching(self._own, self.start, entries)
         self._added = "", 0.0
         return count
@@ -246,7 +248,9 @@ class Catalog:
 
     def results(self, version: str) -> Procedure[list[CachedResult]]:
         """The stored results, newest first. ``version``: the current one."""
-        return results_of((yield from _stored(self._api, (yield from self.records()))), version)
+        records = yield from self.records()
+        stored = yield from _stored(self._api, records)
+        return results_of(stored, current_versions(records, version))
 
     def _version_key(self, version: str) -> bytes:
         return _SPACE.encode_key(f"{self.start}v{version:.16}")
@@ -256,10 +260,10 @@ class Catalog:
 
 
 class Listed(NamedTuple):
-    """A function in the catalog. ``version``: that of its newest result."""
+    """A function in the catalog. ``current``: see `current_versions`."""
 
     stats: FunctionStats
-    version: str
+    current: frozenset[str]
     stored: list[Record]
     catalog: Catalog
 
@@ -301,25 +305,25 @@ def _listed(api: Api, name: str, records: list[Record], note: Uncached | None) -
     counts = yield from _read(counters := _counter_keys(catalog.start), _count)
     hits, saved_us = (counts[key] for key in counters)
     newest = max(records, key=lambda one: one.stored_at, default=None)
-    version = newest.version if newest else ""
+    current = current_versions(records)
     is_outdated = note and newest and newest.stored_at > note.noted_at
     stats = FunctionStats(
         namespace=decode_text(api.space.name),
         name=name,
         results=len(stored),
         size_bytes=sum(one.size_bytes for one in stored),
-        earlier_bytes=sum(one.size_bytes for one in stored if one.version != version),
+        earlier_bytes=sum(one.size_bytes for one in stored if one.version not in current),
         hits=hits,
         saved_s=saved_us / 1e6,
         uncached=note.why if note and not is_outdated else "",
     )
-    return Listed(stats, version, stored, catalog)
+    return Listed(stats, current, stored, catalog)
 
 
-def results_of(records: Sequence[Record], version: str) -> list[CachedResult]:
+def results_of(records: Sequence[Record], current: Collection[str]) -> list[CachedResult]:
     return [
         CachedResult(
-            decode_text(r.key), r.arguments, r.size_bytes, r.age_s, r.cost_s, r.version == version
+            decode_text(r.key), r.arguments, r.size_bytes, r.age_s, r.cost_s, r.version in current
         )
         for r in sorted(records, key=lambda one: -one.stored_at)
     ]

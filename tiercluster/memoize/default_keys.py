@@ -4,9 +4,10 @@
     '-prefix--'
     '------group---------'
 
-``arguments`` hashes the arguments, with code and files only by name. ``version`` hashes the
-function's `reach`, and ``inputs`` everything. So the results that differ only in code, globals and
-files form a *group*, which the braces put into one slot: one request can delete it.
+``arguments`` hashes the arguments, with code and files only by name. ``version`` stands for the
+function's `reach` (`versions`), and ``inputs`` hashes everything. So the results that differ only
+in code, globals and files form a *group*, which the braces put into one slot: one request can
+delete it.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from .outside import Dependency, Outside
 from .reach import INTROSPECTED, Reach, Tracking, UnknownVariable, log_parameters, reach_of
 from .references import DataPath
 from .traces import Surroundings
+from .versions import version_of
 from .watching import Watch
 
 MAX_REACHES: Final = 64  # kept by one function, for the classes and functions in its arguments
@@ -174,7 +176,7 @@ def listed(names: Sequence[str]) -> str:
 
 class DefaultKeys:
     """Derives the default keys of one function. ``options``: the fingerprints of those options of
-    the decorator that belong to its version."""
+    the decorator that belong to its version. ``checkout``: that of its `Home`, if it has one."""
 
     def __init__(
         self,
@@ -184,11 +186,12 @@ class DefaultKeys:
         tracking: Tracking,
         options: Mapping[str, bytes],
         caveats: Caveats,
+        checkout: str = "",
     ) -> None:
         self.function, self._name, self._prefix = function, name, prefix
         self._tracking, self.options = tracking, options
         self._parameters = Parameters(function, tracking.ignored)
-        self._checkout, inner = checkout_of(function), innermost(function)
+        self._checkout, inner = checkout or checkout_of(function), innermost(function)
         self._logs = log_parameters(inner)
         self._seeds = seed_parameters(inner) - tracking.untracked
         self.surroundings = Surroundings(self._checkout, tracking.untracked, self._settings)
@@ -203,7 +206,7 @@ class DefaultKeys:
             self._caveats.add(*import_ahead(self.function, self._tracking.leaves_out))
             reach = self._walk(self.function, self._tracking, is_argument=False)
             self._parameters = Parameters(self.function, self._tracking.ignored)
-            self._current = current = reach, digest_of([reach.digest, self.options]).hex()[:16]
+            self._current = current = reach, version_of(digest_of([reach.digest, self.options]))
         return current
 
     @property

@@ -32,6 +32,7 @@ from .records import Digests, Record
 from .reports import Explanation, Reason, visible
 from .result_codec import ResultCodec
 from .traces import Input, unpacked
+from .versions import python_of
 
 MAX_COMPARED: Final = 100  # records among which the most similar call is sought
 MAX_COMPARED_VERSIONS: Final = 8
@@ -172,21 +173,34 @@ class Explainer:
         return self.said("no longer stored", f"{when}, then evicted, deleted or lost")
 
     def _differences(self, call: Call, records: Sequence[Record]) -> Procedure[list[str]]:
-        """The labels in which the call differs from the most similar record, or else the newest."""
-        records = sorted(records, key=lambda one: -one.stored_at)
+        """The labels in which the call differs from the most similar record, or else the newest.
+        Code cannot be compared across versions of Python, so records of this one come first."""
+        own = python_of(call.version)
+        records = sorted(records, key=lambda one: (python_of(one.version) != own, -one.stored_at))
         inputs, symbols = shortened(call.inputs), shortened(self._symbols(call))
         in_code: dict[str, list[str]] = {call.version: []}
         for version in (one.version for one in records):
-            if version not in in_code and len(in_code) <= MAX_COMPARED_VERSIONS:
+            if version in in_code:
+                continue
+            if own and (other := python_of(version)) not in ("", own):
+                in_code[version] = [f"the version of Python (from {other} to {own})"]
+            elif len(in_code) <= MAX_COMPARED_VERSIONS:
                 then = yield from self.catalog.symbols(version)
                 in_code[version] = _changed(then or symbols, symbols) or ["its code or globals"]
         known = [one for one in records if one.version in in_code]
-        found = [_changed(one.inputs, inputs) + in_code[one.version] for one in known]
+        found = [_changed_inputs(one, inputs, own) + in_code[one.version] for one in known]
         return min(found, key=len, default=[])
 
     def _symbols(self, call: Call) -> dict[str, bytes]:
         default = self._keys.default
         return {} if default is None else {**default.options, **call.reaches[0].symbols}
+
+
+def _changed_inputs(record: Record, now: Digests, python: str) -> list[str]:
+    changed = _changed(record.inputs, now)
+    if python_of(record.version) == python:
+        return changed
+    return [label for label in changed if not label.startswith("code of ")]
 
 
 def _changed(then: Digests, now: Digests) -> list[str]:

@@ -676,7 +676,9 @@ class Description:
         parsed = (PureWindowsPath if isinstance(path, PureWindowsPath) else PurePath)(str(path))
         if (segments := (path.drive, path.parts)) != (parsed.drive, parsed.parts):
             added["parts"] = segments  # Python 3.11 prints some different paths alike
-        return ["path", self._class(type(path)), name, self.of(added, levels)]
+        is_standard = package_of(type(path)) == "pathlib"  # its module differs among Pythons
+        kind = type(path).__name__ if is_standard else self._class(type(path))
+        return ["path", kind, name, self.of(added, levels)]
 
     # --- the general rule -----------------------------------------------------------------------
 

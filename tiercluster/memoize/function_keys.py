@@ -31,6 +31,7 @@ from .bytecode import analyze, digest_of
 from .caveats import Caveats
 from .default_keys import Call, DefaultKeys, NoKey
 from .origins import innermost
+from .projects import Home
 from .reach import Tracking, fingerprint
 
 KeyMaker = str | Callable[..., Key] | None
@@ -64,7 +65,7 @@ class FunctionKeys:
         tags: Sequence[str],
         version: Version,
         tracking: Tracking = _DEFAULTS,
-        home: str = "",
+        home: Home | None = None,
         serializer: str = "",
         has_ttl: bool = False,
     ) -> None:
@@ -82,7 +83,8 @@ class FunctionKeys:
         named = function if hasattr(function, "__qualname__") else innermost(function)
         named = named if hasattr(named, "__qualname__") else type(named)
         self.name = f"{module_of(named)}.{named.__qualname__}"
-        self.prefix = _prefix(self.name, function, home)
+        script, checkout = home or Home()
+        self.prefix = _prefix(self.name, function, script)
         options = {"option version": digest_of(version), "option serializer": digest_of(serializer)}
         # A result from before these were added would never expire, or be out of the tags' reach.
         options["option ttl"] = digest_of(has_ttl)
@@ -90,7 +92,7 @@ class FunctionKeys:
         code = getattr(innermost(function), "__code__", None)  # equal after each compilation
         self.caveats = Caveats(self.name, (self.name, code, code and code.co_filename))
         self.default = (
-            DefaultKeys(function, self.name, self.prefix, tracking, options, self.caveats)
+            DefaultKeys(function, self.name, self.prefix, tracking, options, self.caveats, checkout)
             if key is None
             else None
         )

@@ -52,6 +52,7 @@ _WRITER = re.compile(
     r"(im)?write\w*|\w*Writer|(sink|save|dump|export)\w*|COPY|copy\w+|create_\w+|download\w*"
     r"|to_(csv|parquet|file|hdf|netcdf|feather|zarr|disk|raster)" + _WORKERS
 )
+_OF_DIRECTORY = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute"))
 _OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))  # these are seen
 _EXISTENCE_TESTS = frozenset(("exists", "isfile", "is_file"))  # these raise no audit event
 _FILE_NAME = re.compile(r"[^\n\0]*[^\n\0/.]\.[A-Za-z\d][\w-]{0,11}|[^\s\0]*/[^\s\0]+")
@@ -359,6 +360,11 @@ class Names:
         texts = {*self.texts, *self._paths} - movable
         starts = (re.split(r"[{*]", text)[0] for text in texts if text.startswith("/"))
         return tuple(one for one in starts if one.count("/") > 1)
+
+    def has_start_in(self, project: str) -> bool:
+        """Whether its code has an absolute path in the project from which to build others."""
+        has_path = any(f"{one}/".startswith(project) for one in self._paths)
+        return has_path or not _OF_DIRECTORY.isdisjoint(self.words)
 
     def first_segments(self) -> set[str]:
         """What its relative paths may begin with."""

@@ -29,11 +29,12 @@ from tiercluster.values.classes import (
     set_label,
 )
 
+from .projects import Home, home_at, is_project
+
 MAX_MODULES: Final = 4096  # whose origin is remembered
 STANDARD_LIBRARY: Final = os.path.dirname(inspect.__file__) + os.sep
 THIS_LIBRARY: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _INSTALLED = ("/site-packages/", "/dist-packages/")
-_PROJECT_FILES = (".git", "pyproject.toml", "setup.py")
 _MODULE_DICT = vars(ModuleType)["__dict__"]
 _adopted: set[str] = set()  # see `adopt_package`
 
@@ -148,11 +149,11 @@ def module_name(known: Mapping[str, Any]) -> str:
     return SCRIPT if name in SCRIPTS else str(name)
 
 
-def home_of(function: Any) -> str:
-    """The path of the function's script or the working directory of its notebook, which tell apart
+def home_of(function: Any) -> Home:
+    """That of the function's script or of the working directory of its notebook, which tells apart
     programs that are all called ``__main__``. Empty for a function of a module."""
     script = script_of(function)
-    return (file_of(script) or os.getcwd()) if script else ""
+    return home_at(os.path.abspath(file_of(script) or "")) if script else Home()
 
 
 def script_of(function: Any) -> Mapping[str, Any]:
@@ -163,7 +164,7 @@ def script_of(function: Any) -> Mapping[str, Any]:
 
 def checkout_of(function: Any) -> str:
     """The directory of the project whose module defines this function, with a final slash. Empty
-    for a script."""
+    for a script, whose `Home` has it."""
     known = _globals_of(function)
     name, file = module_name(known), known.get("__file__")
     return _checkout(name, str(file)) if file and name != SCRIPT else ""
@@ -175,13 +176,9 @@ def _checkout(module: str, file: str) -> str:
     for _ in module.split("."):
         root = os.path.dirname(root)
     above = os.path.dirname(root)
-    if not _is_project(root) and (root.endswith("/src") or _is_project(above)):
+    if not is_project(root) and (root.endswith("/src") or is_project(above)):
         root = above
     return "" if root == os.sep else root + os.sep
-
-
-def _is_project(directory: str) -> bool:
-    return any(os.path.exists(os.path.join(directory, name)) for name in _PROJECT_FILES)
 
 
 def portable(path: str, checkout: str) -> str:
@@ -199,8 +196,8 @@ def file_of(script: Mapping[str, Any]) -> str | None:
 
 
 def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
-    """Identify a class by its module and name, and a script's class also by the script's path. For
-    a copy in a worker process, both come from its label (`label_script_classes`)."""
+    """Identify a class by its module and name, and a script's class also by the script's `Home`.
+    For a copy in a worker process, both come from its label (`label_script_classes`)."""
     if native_base(kind) is kind:
         return [kind.__module__, kind.__qualname__]
     if module_of(kind) != SCRIPT:
@@ -208,8 +205,7 @@ def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
     if label := note_copy(kind):
         return [*label]
     scope = current_scope.get()
-    path = file_of(scope.script) if scope and scope.script else _script_path()
-    return [_name_of(kind, may_be_replaced), path]
+    return [_name_of(kind, may_be_replaced), _script_name(scope.script if scope else {})]
 
 
 def _name_of(kind: type, may_be_replaced: bool) -> str:
@@ -219,14 +215,16 @@ def _name_of(kind: type, may_be_replaced: bool) -> str:
     return name if is_known else name_of(kind)
 
 
-def _script_path() -> str | None:
-    return file_of(vars(sys.modules[SCRIPT]))
+def _script_name(script: Mapping[str, Any]) -> str | None:
+    """The name in the `Home` of the script with these globals, or else of the running one."""
+    file = file_of(script or vars(sys.modules[SCRIPT]))
+    return file and home_at(os.path.abspath(file)).name
 
 
 def label_script_classes(within: Any = None, outer: str = "") -> None:
     """Let worker processes derive the same keys as the script for instances of its classes. Each
     class at the script's top level, or nested in such a class, gets a *label*: an attribute with
-    the class's name and the script's path.
+    the names of the class and of the script.
 
     joblib's workers get pickled copies of these classes, which cannot be looked up by name and have
     lost even the ``<locals>`` in their names. The label travels with a copy, so that workers derive
@@ -243,4 +241,4 @@ def label_script_class(kind: type) -> None:
     name. See `label_script_classes`."""
     if not vars(kind).get("_is_protocol"):  # a Protocol would require the label of its instances
         with suppress(TypeError):  # not written in Python
-            set_label(kind, _script_path())
+            set_label(kind, _script_name({}))

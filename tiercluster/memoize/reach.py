@@ -67,6 +67,7 @@ from .origins import (
     is_users,
     is_users_package,
     module_name,
+    portable,
 )
 from .outside import Outside
 from .packages import (
@@ -723,10 +724,11 @@ class _Walk:
         self._defaults(label, function, context)
         self._attributes(label, function, context)
         self._if_introspected(label, function, context)
+        script = file_of(known) if module_name(known) == SCRIPT else None
         return [
             code.digest,
             self._guards.attribute(function, "__name__"),  # pandas names a column after it
-            file_of(known) if module_name(known) == SCRIPT else None,
+            portable(script, self._origin.checkout) if script else None,
             list(self._closure(label, function, code.uses, context)),
             [self._global(known, use, context) for use in code.uses if use.is_global],
             [list(self._imported(function, one, code, context)) for one in imports],

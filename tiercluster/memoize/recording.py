@@ -416,13 +416,13 @@ class Recording:
         Libraries make paths absolute, so one below the working directory may have been relative.
         It is then checked in both places, and need not exist in the less likely one."""
         strict = [state, *also]
-        if not os.path.isabs(name) or name.startswith(self._fixed_starts):
-            yield _input(kind, Root.NONE, name, pattern, strict)
-            return
         lenient = [*strict, digest_of([]) if kind is Kind.LISTING else ABSENT]
         root, rest = self._rooted(name)
-        relative = os.path.relpath(name, self._watch.directory or os.sep)
-        if relative.partition("/")[0] not in self._first_segments:
+        is_fixed = not os.path.isabs(name) or name.startswith(self._fixed_starts)
+        relative = "" if is_fixed else os.path.relpath(name, self._watch.directory or os.sep)
+        if is_fixed:
+            yield _input(kind, Root.NONE, name, pattern, strict)
+        elif relative.partition("/")[0] not in self._first_segments:
             yield _input(kind, root, rest, pattern, strict)
         elif root is Root.PROJECT:
             yield _input(kind, root, rest, pattern, strict)
@@ -430,13 +430,31 @@ class Recording:
         else:
             yield _input(kind, Root.NONE, relative, pattern, strict)
             yield _input(kind, root, rest, pattern, lenient)
+        # A path outside the project may have been built from one inside:
+        # 1. /a/project/train.py reads `Path(__file__).parents[1] / "data.csv"`, so /a/data.csv.
+        # 2. The same script in /b/project has the same key, but would read /b/data.csv.
+        # 3. If only /a/data.csv were checked, it would get the result for that file.
+        project = self._surroundings.project
+        is_outside = project and os.path.isabs(name) and root is not Root.PROJECT
+        may_move = "__file__" in self._names.words or (self._has_own_start and not is_fixed)
+        if is_outside and may_move:
+            yield _input(kind, Root.PROJECT, os.path.relpath(name, project), pattern, lenient)
 
     def _rooted(self, path: str) -> tuple[Root, str]:
-        for root in (Root.PROJECT, Root.HOME):
-            start = self._surroundings.start_of(root)
+        for root, start in self._roots:
             if len(start) > 1 and f"{path}/".startswith(start):
                 return root, path[len(start) :]
         return Root.NONE, path
+
+    @cached_property
+    def _roots(self) -> list[tuple[Root, str]]:
+        project, home = map(self._surroundings.start_of, (Root.PROJECT, Root.HOME))
+        resolved = project and os.path.join(os.path.realpath(project), "")
+        return [(Root.PROJECT, project), (Root.PROJECT, resolved), (Root.HOME, home)]
+
+    @cached_property
+    def _has_own_start(self) -> bool:
+        return self._names.has_start_in(self._surroundings.project)
 
     @cached_property
     def _fixed_starts(self) -> tuple[str, ...]:

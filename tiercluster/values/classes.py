@@ -56,9 +56,9 @@ class Scope(NamedTuple):
 current_scope = ContextVar[Scope | None]("tiercluster_scope", default=None)
 
 
-def set_label(kind: type, script_path: str | None) -> None:
+def set_label(kind: type, script: str | None) -> None:
     """Note the name and origin of a script's class in an attribute, which its copies keep."""
-    type.__setattr__(kind, _LABEL, (f"{SCRIPT}:{kind.__qualname__}", script_path))
+    type.__setattr__(kind, _LABEL, (f"{SCRIPT}:{kind.__qualname__}", script))
     _labeled_here[id(kind)] = kind
 
 

@@ -24,7 +24,7 @@ from tiercluster.values.labels import DEFAULT
     "--prune",
     is_flag=True,
     help="Delete the results of earlier code: all that have other code or globals than the "
-    "newest result of their function.",
+    "newest result of their function on the same version of Python.",
 )
 @click.option(
     "--namespace",
@@ -61,7 +61,7 @@ def functions(
         found = found if name is None else _named(name, found)
         if prune:
             count = sum(
-                run(one.catalog.prune(one.version))
+                run(one.catalog.prune(one.current))
                 for one in found
                 if one.stored or not one.stats.uncached
             )
@@ -93,7 +93,7 @@ def _print_functions(found: list[catalog.Listed], as_json: bool) -> None:
 
 def _print_results(found: list[catalog.Listed], as_json: bool) -> None:
     rows = [
-        (one.stats, row) for one in found for row in catalog.results_of(one.stored, one.version)
+        (one.stats, row) for one in found for row in catalog.results_of(one.stored, one.current)
     ]
     if as_json:
         listed = [{"namespace": of.namespace, "function": of.name, **asdict(r)} for of, r in rows]

@@ -1,0 +1,197 @@
+"""Scripts and notebooks share results across checkouts, but not across projects or Pythons."""
+
+from __future__ import annotations
+
+import pickle
+import runpy
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+import pytest
+from click.testing import CliRunner
+
+from tests.harness.projects import Project
+from tests.harness.served_cluster import ServedCluster
+from tiercluster import Client
+from tiercluster.cli.main import cli
+from tiercluster.memoize import versions
+from tiercluster.memoize.projects import home_at
+
+Patch = pytest.MonkeyPatch
+Run = Callable[[Path], dict[str, Any]]
+NAMED = {"pyproject.toml": '[project]\nname = "shop"\n'}
+TRAIN = """
+import os
+from dataclasses import dataclass
+from pathlib import Path
+HERE = Path(__file__).parent
+NAME = os.path.join(os.path.dirname(__file__), "data.csv")
+@dataclass
+class Config:
+    year: int
+@cache.cached
+def load(config):
+    return {read}
+hit = bool(load.explain(Config(2026)))
+result = load(Config(2026))
+"""
+BY_GLOBAL = TRAIN.format(read='(HERE / "data.csv").read_text()')
+
+
+def write(folder: Path, files: dict[str, str]) -> Path:
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+    return folder
+
+
+def origin(url: str) -> dict[str, str]:
+    return {".git/config": f'[core]\n\tbare = false\n[remote "origin"]\n\turl = {url}\n'}
+
+
+def name_in(folder: Path) -> str:
+    return home_at(str(folder / "jobs/train.py")).name
+
+
+@pytest.fixture
+def run(cache: Client) -> Run:
+    return lambda script: runpy.run_path(str(script), {"cache": cache}, "__main__")
+
+
+# --- the name of a project ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("files", "name"),
+    [
+        (NAMED, "shop"),
+        (NAMED | origin("git@host:team/other.git"), "shop"),
+        ({"pyproject.toml": '[tool.poetry]\nname = "shop"\n'}, "shop"),
+        (origin("git@host:shop.git"), "shop"),
+        (origin("https://me:secret@host/fork/Shop/"), "shop"),
+        (origin("/srv/shop.git") | {"jobs/pyproject.toml": "[tool.ruff]\n"}, "shop"),
+        ({"pyproject.toml": "[not toml"}, "folder"),
+        ({"pyproject.toml": "project = 1"}, "folder"),
+        ({"setup.py": ""}, "folder"),
+    ],
+)
+def test_a_script_is_known_by_its_project_and_its_path_there(
+    files: dict[str, str], name: str, tmp_path: Path
+) -> None:
+    assert name_in(write(tmp_path / "folder", files)) == f"{name}/jobs/train.py"
+
+
+def test_a_script_outside_any_project_is_known_by_its_whole_path(tmp_path: Path) -> None:
+    assert home_at(f"{tmp_path}/train.py") == (f"{tmp_path}/train.py", "")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_a_repository_without_an_origin_has_one_name_in_its_clones_worktrees_and_copies(
+    tmp_path: Path,
+) -> None:
+    def git(words: str) -> None:
+        user = "-c user.name=a -c user.email=a@b -c commit.gpgsign=false"
+        subprocess.run(f"git {user} {words}".split(), cwd=tmp_path, check=True)
+
+    for place in ("a", "b"):
+        git(f"init -q {place}/shop")
+        git(f"-C {place}/shop commit -q --allow-empty -m {place}")
+    git("clone -q a/shop clone")
+    git("-C a/shop worktree add -q ../../tree")
+    shutil.copytree(tmp_path / "a/shop", tmp_path / "copy")
+    (name,) = {name_in(tmp_path / one) for one in ("a/shop", "clone", "tree", "copy")}
+    assert name != name_in(tmp_path / "b/shop")
+
+
+# --- results --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("read", "data"),
+    [
+        ('(HERE / "data.csv").read_text()', "link/jobs/data.csv"),
+        ("Path(NAME).read_text()", "link/jobs/data.csv"),
+        ('(Path(__file__).resolve().parents[1] / "data.csv").read_text()', "link/data.csv"),
+        ('(Path(__file__).resolve().parents[2] / "data.csv").read_text()', "data.csv"),
+        ('(HERE.parent.parent / "data.csv").read_text()', "data.csv"),
+    ],
+)
+def test_another_checkout_hits_unless_its_data_differs(
+    read: str, data: str, run: Run, tmp_path: Path
+) -> None:
+    def run_in(home: str, text: str) -> tuple[bool, str]:
+        project = write(tmp_path / home / home, NAMED | {"jobs/train.py": TRAIN.format(read=read)})
+        (tmp_path / home / "link").symlink_to(project)
+        write(tmp_path / home, {data: text})
+        found = run(tmp_path / home / "link/jobs/train.py")
+        return found["hit"], found["result"]
+
+    assert run_in("ada", "1") == (False, "1")
+    assert run_in("bob", "1") == (True, "1")
+    assert run_in("eve", "2") == (False, "2")
+
+
+def test_a_notebook_is_known_by_its_directory_in_the_project(
+    cache: Client, tmp_path: Path, monkeypatch: Patch
+) -> None:
+    def hits_in(folder: str) -> bool:
+        write(tmp_path / folder.partition("/")[0], NAMED)
+        monkeypatch.chdir(write(tmp_path / folder, {"notes.ipynb": ""}))
+        cells = {"__name__": "__main__", "cache": cache}
+        exec("@cache.cached\ndef f(): return 1\nhit = bool(f.explain())\nf()", cells)  # noqa: S102
+        return bool(cells["hit"])
+
+    assert [*map(hits_in, ("ada/books", "bob/books", "bob/other"))] == [False, True, False]
+
+
+def test_a_worker_without_the_checkout_derives_the_same_key(run: Run, tmp_path: Path) -> None:
+    text = BY_GLOBAL.replace("Config(2026)", "1").replace('"data.csv").read_text()', '"a").name')
+    load = run(write(tmp_path / "ada", NAMED | {"train.py": text}) / "train.py")["load"]
+    key, sent = load.key_for(1), cloudpickle.dumps(load)
+    shutil.rmtree(tmp_path / "ada")
+    home_at.cache_clear()
+    assert pickle.loads(sent).key_for(1) == key
+
+
+def prune(served: ServedCluster, cache: Client) -> str:
+    words = ["functions", "--prune", "--cluster", served.address, "--namespace", cache.namespace]
+    return CliRunner().invoke(cli, words).output.split()[-1]
+
+
+def test_two_projects_neither_share_nor_prune_the_results_of_their_scripts(
+    run: Run, served: ServedCluster, cache: Client, tmp_path: Path
+) -> None:
+    found = []
+    for name, text in (
+        ("a", BY_GLOBAL),
+        ("b", BY_GLOBAL),
+        ("c", BY_GLOBAL.replace("()\n", "()*2\n")),
+    ):
+        files = origin(f"git@host:{name}") | {"train.py": text, "data.csv": "1"}
+        found.append(run(write(tmp_path / name / "project", files) / "train.py"))
+    assert [one["hit"] for one in found] == [False] * 3
+    assert [prune(served, cache), found[-1]["load"].prune()] == ["0", 0]
+
+
+def test_another_python_is_named_as_the_reason_for_a_miss_and_keeps_its_results(
+    project: Project, served: ServedCluster, cache: Client, monkeypatch: Patch
+) -> None:
+    def load(python: str, factor: int) -> Any:
+        monkeypatch.setattr(versions, "PYTHON", python)
+        return project.load(f"from caches import *\n@cache.cached\ndef f(x): return x * {factor}").f
+
+    load("0311", 1)(1)
+    load("0311", 2)(1)
+    f = load("0313", 3)
+    assert f.explain(1).changed == ("the version of Python (from 3.11 to 3.13)",)
+    f(1)
+    assert load("0311", 4).explain(1).changed == ("function app.f",)
+    assert [one.is_current for one in f.results()] == [True, True, False]
+    assert [f.prune(), prune(served, cache), prune(served, cache)] == [0, "1", "0"]
+    assert load("0311", 2).explain(1)
+    assert load("0313", 3).explain(1)
