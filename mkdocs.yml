@@ -84,6 +84,8 @@ nav:
           - Caching functions: caching-functions.md
           - Caching batches: batches.md
           - Running without a cluster: local.md
+          - Moving results between caches: archives.md
+          - Caching in CI: ci.md
           - Framework integrations: frameworks.md
           - Calls to language models: language-models.md
           - Testing your code: testing.md
@@ -113,6 +115,7 @@ nav:
           - AsyncClient: api-async-client.md
           - Local cache: api-local.md
           - Cached functions: api-functions.md
+          - Archives: api-archives.md
           - Locks, pipelines and files: api-objects.md
           - Result types: api-results.md
           - Exceptions: api-errors.md

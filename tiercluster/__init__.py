@@ -9,6 +9,8 @@ from tiercluster import errors
 
 if TYPE_CHECKING:
     from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
+    from tiercluster.client.archives.exports import Exported, export_archive
+    from tiercluster.client.archives.imports import Imported, import_archive
     from tiercluster.client.async_client import AsyncClient, AsyncLock, AsyncPipeline
     from tiercluster.client.client import Client, Lock, Pipeline
     from tiercluster.client.files import AsyncFile
@@ -37,7 +39,9 @@ __all__ = [
     "Client",
     "Event",
     "Explanation",
+    "Exported",
     "FunctionStats",
+    "Imported",
     "Item",
     "Lock",
     "Pipeline",
@@ -50,6 +54,8 @@ __all__ = [
     "cached_off",
     "cached_refresh",
     "errors",
+    "export_archive",
+    "import_archive",
     "local",
     "register_type",
 ]
@@ -69,7 +75,9 @@ _HOMES = {
     "DEFAULT": "values.serialization",
     "Event": "tiermap",
     "Explanation": "memoize.reports",
+    "Exported": "client.archives.exports",
     "FunctionStats": "memoize.reports",
+    "Imported": "client.archives.imports",
     "Item": "calls.results",
     "Lock": "client.client",
     "Pipeline": "client.client",
@@ -80,6 +88,8 @@ _HOMES = {
     "async_local": "client.local.async_client",
     "cached_off": "memoize.switches",
     "cached_refresh": "memoize.switches",
+    "export_archive": "client.archives.exports",
+    "import_archive": "client.archives.imports",
     "local": "client.local.client",
     "register_type": "values.shapes",
 }

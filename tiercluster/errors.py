@@ -6,6 +6,7 @@ from pickle import PicklingError
 
 __all__ = [
     "AccessDenied",
+    "ArchiveError",
     "CannotWrite",
     "DeadlineExceeded",
     "DiskCacheError",
@@ -62,7 +63,8 @@ class Refused(TierclusterError):
 
 
 class UnknownRef(TierclusterError):
-    """An administrative command named a node or tier that is not in the tier map."""
+    """An administrative command named a node or tier that is not in the tier map, or an export a
+    function or key that is not in the cache."""
 
 
 class InvalidKey(TierclusterError, ValueError):
@@ -108,6 +110,10 @@ class DiskCacheError(TierclusterError):
 
     No call raises this: the value is read from the cluster. It is logged, and counted in
     `Stats`."""
+
+
+class ArchiveError(TierclusterError):
+    """An archive cannot be written or read, is damaged, or is not an archive of tiercluster."""
 
 
 class ProtocolError(TierclusterError):

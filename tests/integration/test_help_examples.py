@@ -174,6 +174,7 @@ CASES = {
     "voter recover n1 --force": Case(only_n1_left),
     "voter remove": Case(five_voters),
     "events --follow": Case(shows="n2/cold", keys=CTRL_C, code=130),
+    "import": Case(before="tiercluster export results.zip"),
     "ttl": Case(before="tiercluster set greeting hello --ttl 60"),
     "ping": Case(secured, before=CREDENTIALS),
     "doctor": Case(healthy),

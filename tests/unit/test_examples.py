@@ -38,10 +38,11 @@ def test_every_fence_is_seen_and_names_a_language_that_is_checked(page: Path) ->
     text = page.read_text()
     fences = re.findall(r"^[ >]*(?:```|~~~)", text, re.MULTILINE)
     assert len(fences) == 2 * (len(blocks_of(page)) - text.count("<!-- setup\n"))
-    assert {block.language for block in blocks_of(page)} <= {"python", "sh", "text", "toml"}
+    languages = {block.language for block in blocks_of(page)}
+    assert languages <= {"python", "sh", "text", "toml", "yaml"}
 
 
-@written_in("python", "sh")
+@written_in("python", "sh", "yaml")
 def test_a_test_runs_the_block(block: Block) -> None:
     if block.note == "tested by":
         assert reads(block.detail, block.page), "that test does not take its code from the page"

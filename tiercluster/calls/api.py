@@ -936,12 +936,11 @@ class Tags:
         """The metadata to store with an entry that has these tags; call this before computing the
         value. None if no tier can store the tokens, or the tags keep being invalidated.
         ``persist``: the entry is sure to be persistent, so new tokens are made so."""
-        return with_one_timeout(self._metadata(tags, given, persist))
+        return with_one_timeout(self.metadata_of_ids(tag_ids(tags), given, persist))
 
-    def _metadata(
-        self, tags: Iterable[Key], given: Metadata, persist: bool
+    def metadata_of_ids(
+        self, ids: Sequence[bytes], given: Metadata, persist: bool
     ) -> Procedure[Metadata | None]:
-        ids = tag_ids(tags)
         known = yield from self._tokens(ids, meta=persist)
         for _ in range(TAG_TRIES):
             missing = [one for one in ids if one not in known]

@@ -105,6 +105,14 @@ class KeyScan:
                 self._cursors[slot] = max(self._cursors[slot], reached)
 
 
+def all_keys(api: Api, prefix: Key, most: int | None = None) -> Procedure[list[bytes]]:
+    """The encoded keys with this prefix."""
+    scan, found = KeyScan(api, prefix, None, most), []
+    while not scan.is_done:
+        found += yield from scan.encoded_keys()
+    return found
+
+
 def _ask_owner(router: Router, operation: NodeOp) -> Procedure[Router]:
     """Send a member a request about all of its slots, and return the newest map.
 

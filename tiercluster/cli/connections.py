@@ -72,10 +72,12 @@ def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterato
 
 
 @contextmanager
-def join_local(directory: Path | None) -> Iterator[tuple[Path, str, Path]]:
+def join_local(directory: Path | None, creates: bool) -> Iterator[tuple[Path, str, Path]]:
     """The directory, the address and the keys of a local node, which is started if need be."""
     node = LocalNode.of(directory)
     parent = node.directory.parent
+    if creates:
+        node.prepare()
     if not os.path.lexists(node.directory.path):
         advice = "pass the directory that was given to tiercluster.local(), as in --local DIR"
         why = node.directory.foreign_cache() or advice

@@ -150,8 +150,9 @@ class Invocation:
         )
 
 
-def invocation_of(ctx: click.Context) -> Invocation:
-    """The invocation of the root command, with this command's flags applied."""
+def invocation_of(ctx: click.Context, *, creates: bool = False) -> Invocation:
+    """The invocation of the root command, with this command's flags applied. ``creates``: --local
+    makes a cache if there is none."""
     invocation = ctx.find_object(Invocation) or Invocation()
     if LOCAL_META in ctx.meta:
         if CLUSTER_META in ctx.meta or CREDENTIALS_META in ctx.meta:
@@ -159,7 +160,7 @@ def invocation_of(ctx: click.Context) -> Invocation:
                 "--local cannot be combined with --cluster or --credentials", ctx
             )
         join_local = import_module("tiercluster.cli.connections").join_local  # not for --help
-        directory, address, keys = ctx.with_resource(join_local(ctx.meta.pop(LOCAL_META)))
+        directory, address, keys = ctx.with_resource(join_local(ctx.meta.pop(LOCAL_META), creates))
         ctx.meta[CLUSTER_META], ctx.meta[CREDENTIALS_META] = address, keys
         ctx.obj = invocation = replace(invocation, local=directory)
     return invocation.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(CREDENTIALS_META))

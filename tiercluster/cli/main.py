@@ -57,6 +57,8 @@ def load(lazy: LazyCommand) -> click.Command:
 SECTIONS = {
     "Everyday Commands (on a laptop, add --local)": (
         ("functions", "admin.functions:functions", "List cached functions and the time they save."),
+        ("export", "admin.archives:export", "Write results to one file."),
+        ("import", "admin.archives:import_", "Add the results in such a file to the cache."),
         ("status", "admin.status:status", "Show the state of the cluster, its nodes and tiers."),
     ),
     "Application Developer Commands": (
@@ -109,6 +111,9 @@ OTHER_NAMES = {
     "rm": "delete",
     "unlink": "delete",
     "put": "set",
+    "dump": "export",
+    "backup": "export",
+    "load": "import",
     "ls": "scan",
     "expire": "set",
     "increment": "incr",

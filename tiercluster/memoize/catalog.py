@@ -92,6 +92,8 @@ REWRITE_S: Final = 60.0  # between two tries to add the same version for cheap r
 CHECKED_PARTS: Final = 4  # of a large result, for a listing
 BATCH: Final = 1000  # keys that are asked for at once
 
+NOTE_NAME: Final = re.compile(r"[0-9a-f]{16}:[iv][0-9a-f]{0,64}")  # see `note_names`
+
 _SPACE = Space(CATALOG)
 _MARK = b""
 _DEFAULT_KEY = re.compile(r"\{[0-9a-f]{32}\}:([0-9a-f]{16}):[0-9a-f]{32}$")
@@ -136,7 +138,7 @@ class Catalog:
     """
 
     def __init__(self, api: Api, prefix: str) -> None:
-        self._api, self._own, self._prefix = api, _api_for(api, CATALOG), prefix
+        self._api, self._own, self._prefix = api, api_for(api, CATALOG), prefix
         self.start = _start(api.space.name, prefix)
         self._added = "", 0.0  # the last version, and until when not to add it again
         self._uncached = "", 0.0  # the same for `note_uncached`
@@ -147,10 +149,10 @@ class Catalog:
         kind = bytes((RAW | flags & ~ENCODING,))
         ttl_s = _extended(record.ttl_s, record.kept_s)
         key, now = _record_key(self.start, record.key), monotonic()
-        writes = [StoreOp(Mode.SET, (key,), (_packed(record),), kind, ttl_s)]
+        writes = [StoreOp(Mode.SET, (key,), (packed(record),), kind, ttl_s)]
         if symbols and (is_costly or self._added[0] != record.version or now > self._added[1]):
             self._added = record.version, now + REWRITE_S
-            key, data = self._version_key(record.version), _packed(Symbols(shortened(symbols)))
+            key, data = self._version_key(record.version), packed(Symbols(shortened(symbols)))
             writes.append(OnceStoreOp(Mode.ADD, (key,), (data,), kind, _extended(ttl_s, REWRITE_S)))
         with suppress(TierclusterError):
             for write in writes:
@@ -161,7 +163,7 @@ class Catalog:
         self, call: str, modules: Sequence[str], ttl_s: float | None
     ) -> Procedure[None]:
         """``call``: from `DefaultKeys.imports_id`. ``ttl_s``: that of its result."""
-        data = _packed(Imports(tuple(modules[:MAX_SYMBOLS])))
+        data = packed(Imports(tuple(modules[:MAX_SYMBOLS])))
         kind = bytes((RAW | PERSISTENT | cost_flags(COSTLY_S),))
         key, ttl_s = self._imports_key(call), _extended(ttl_s, BRIEFLY_KEPT_S)
         write = StoreOp(Mode.SET, (key,), (data,), kind, ttl_s)
@@ -177,9 +179,7 @@ class Catalog:
         self._uncached = why, now + REWRITE_S
         function = self._prefix.removesuffix(":")
         entry = Uncached(self._api.space.name, function, why[:MAX_LABEL_CHARS], time.time())
-        write = StoreOp(
-            Mode.SET, (_uncached_key(self.start),), (_packed(entry),), RAW_FLAGS, KEPT_S
-        )
+        write = StoreOp(Mode.SET, (_uncached_key(self.start),), (packed(entry),), RAW_FLAGS, KEPT_S)
         write.until = now + MAX_WRITE_S
         with suppress(TierclusterError):
             yield write
@@ -206,7 +206,7 @@ class Catalog:
         """Delete all records, and mark as many as can be found within one timeout."""
         found: list[bytes] = []
         with suppress(TierclusterError):
-            scan = _scan(self._own, f"{self.start}r", MAX_MARKED)
+            scan = scans.all_keys(self._own, f"{self.start}r", MAX_MARKED)
             found = yield from with_deadline(self._api.end_of_call(), scan)
         with suppress(TierclusterError):
             yield from scans.delete_prefix(self._own, f"{self.start}r")
@@ -233,13 +233,15 @@ class Catalog:
         """The records for the same arguments as this key, and whether it was invalidated: by its
         own mark, or by that of another version if no record is left."""
         own = _record_key(self.start, key)
-        others = yield from _scan(self._own, _SPACE.text(own).partition("}")[0] + "}", most)
+        others = yield from scans.all_keys(
+            self._own, _SPACE.text(own).partition("}")[0] + "}", most
+        )
         entries = yield from _read([own, *({*others} - {own})], _record_or_mark)
         found = [one for one in entries.values() if isinstance(one, Record)]
         return found, entries[own] == _MARK or (_MARK in entries.values() and not found)
 
     def records(self, most: int | None = None) -> Procedure[list[Record]]:
-        keys = yield from _scan(self._own, f"{self.start}r", most)
+        keys = yield from scans.all_keys(self._own, f"{self.start}r", most)
         return [*filter(None, (yield from _read(keys, _record)).values())]
 
     def symbols(self, version: str) -> Procedure[Digests | None]:
@@ -276,7 +278,7 @@ def functions(
     `MAX_CHECKED` functions with the largest recorded results, and to what is read in time."""
     start = "" if everywhere else scope_prefix(api.space.name)
     until = inf if most is None else monotonic() + api.options.timeout / 2
-    keys = yield from _scan(_api_for(api, CATALOG), start, most)
+    keys = yield from scans.all_keys(api_for(api, CATALOG), start, most)
     record_keys = {key for key in keys if b":r{" in key}
     entries = yield from _read([*record_keys], _record, until)
     by_function = defaultdict[tuple[bytes, str], list[Record]](list)
@@ -291,7 +293,7 @@ def functions(
     try:
         for (namespace, name), records in ranked if most is None else ranked[:MAX_CHECKED]:
             note = uncached.get((namespace, name))
-            found.append((yield from _listed(_api_for(api, namespace), name, records, note)))
+            found.append((yield from _listed(api_for(api, namespace), name, records, note)))
     except DeadlineExceeded:
         if most is None:
             raise
@@ -318,6 +320,11 @@ def _listed(api: Api, name: str, records: list[Record], note: Uncached | None) -
         uncached=note.why if note and not is_outdated else "",
     )
     return Listed(stats, current, stored, catalog)
+
+
+def is_named(full: str, name: str) -> bool:
+    """Whether a function has this name, which may lack its module and its place."""
+    return name == full or f".{full.partition('@')[0]}".endswith(f".{name}")
 
 
 def results_of(records: Sequence[Record], current: Collection[str]) -> list[CachedResult]:
@@ -352,10 +359,38 @@ def add_hits(start: str, hits: Mapping[Key, int], more: int) -> Procedure[None]:
         yield IncrOp(Incr(key, min(delta, 2**62), 0, None))
 
 
+# --- archives -----------------------------------------------------------------------------------
+
+
+def note_names(api: Api, names: Collection[str] | None) -> Procedure[list[str]]:
+    """The keys of the `Symbols` and `Imports` of the functions with these names, or of all in the
+    namespace, without their NAMESPACE."""
+    scope = scope_prefix(api.space.name)
+    starts = [scope] if names is None else [_start(api.space.name, f"{one}:") for one in names]
+    found: list[str] = []
+    for start in starts:
+        keys = yield from scans.all_keys(api_for(api, CATALOG), start)
+        found += filter(NOTE_NAME.fullmatch, (_SPACE.text(key)[len(scope) :] for key in keys))
+    return found
+
+
+def note_key(namespace: bytes, name: str) -> bytes:
+    return _SPACE.encode_key(scope_prefix(namespace) + name)
+
+
+def write_of_records(mode: Mode, records: Sequence[tuple[Record, int, float | None]]) -> StoreOp:
+    """``records``: each with its flags, and the TTL that its result has left."""
+    keys = [_record_key(_start(r.namespace, f"{r.function}:"), r.key) for r, _, _ in records]
+    datas, flags = [packed(r) for r, _, _ in records], bytes(flags for _, flags, _ in records)
+    write = (StoreOp if mode is Mode.SET else OnceStoreOp)(mode, keys, datas, flags, None)
+    write.ttls = [_extended(ttl_s, record.kept_s) for record, _, ttl_s in records]
+    return write
+
+
 # --- entries ------------------------------------------------------------------------------------
 
 
-def _api_for(api: Api, namespace: bytes) -> Api:
+def api_for(api: Api, namespace: bytes) -> Api:
     """With no pending invalidations: those of the catalog must not take the room of real ones."""
     return Api(api.options, Space(namespace), Swallowed(), None, api.holds, api.access)
 
@@ -386,7 +421,7 @@ def _extended(ttl_s: float | None, by_s: float) -> float | None:
     return None if ttl_s is None else min(ttl_s + by_s, MAX_TTL_S)
 
 
-def _packed(entry: Record | Symbols | Imports | Uncached) -> bytes:
+def packed(entry: Record | Symbols | Imports | Uncached) -> bytes:
     return codec.dumps(codec.to_plain(entry))
 
 
@@ -429,18 +464,11 @@ def _token(encoded_key: bytes, data: bytes | None) -> bytes | None:
     return data if data and len(data) == TOKEN_BYTES else None
 
 
-def _scan(own: Api, start: str, most: int | None) -> Procedure[list[bytes]]:
-    scan, found = scans.KeyScan(own, start, None, most), []
-    while not scan.is_done:
-        found += yield from scan.encoded_keys()
-    return found
-
-
-class _ShortGetOp(GetOp):
+class ShortGetOp(GetOp):
     """Ends with one reply from each owner. ``left_out``: the keys whose values did not fit."""
 
-    def __init__(self, keys: Sequence[bytes]) -> None:
-        super().__init__(keys)
+    def __init__(self, keys: Sequence[bytes], meta: bool = False) -> None:
+        super().__init__(keys, meta)
         self.left_out: set[bytes] = set()
 
     def read_reply(self, symbol: KeyIndices, reply: Reply) -> KeyIndices:
@@ -457,7 +485,7 @@ def _read(
     largest values would take gigabytes, and fail."""
     found, left = dict[bytes, T](), deque(encoded_keys)
     while left:
-        yield (read := _ShortGetOp([left.popleft() for _ in range(min(BATCH, len(left)))]))
+        yield (read := ShortGetOp([left.popleft() for _ in range(min(BATCH, len(left)))]))
         for key, data in zip(read.keys, read.datas, strict=True):
             if monotonic() > until:
                 return found
@@ -473,15 +501,16 @@ def _stored(api: Api, records: Sequence[Record]) -> Procedure[list[Record]]:
     there: list[Record] = []
     for start in range(0, len(records), BATCH):
         some = records[start : start + BATCH]
-        yield (peek := PeekOp([api.space.encode_key(one.key) for one in some], with_heads=True))
-        there += compress(some, (yield from _are_results(api, peek)))
+        _, are_there = yield from peek_results(api, [api.space.encode_key(one.key) for one in some])
+        there += compress(some, are_there)
     needed = [_tokens_of(api, one) for one in there]
     tokens = yield from _read([*{key for one in needed for key in one}], _token)
     return [*compress(there, (one.items() <= tokens.items() for one in needed))]
 
 
-def _are_results(api: Api, peek: PeekOp) -> Procedure[list[bool]]:
+def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[PeekOp, list[bool]]]:
     """For each key: it has an entry, which is neither a claim nor a manifest without its parts."""
+    yield (peek := PeekOp(encoded_keys, with_heads=True))
     entries = [*zip(peek.keys, peek.versions, peek.heads, peek.flags, strict=True)]
     parts = [part for key, _, head, flags in entries for part in _first_parts(key, head, flags)]
     transfer, broken = Transfer(api.access, peek.router), set[bytes]()
@@ -489,7 +518,7 @@ def _are_results(api: Api, peek: PeekOp) -> Procedure[list[bool]]:
         transfer.note_progress()
         missing = yield from transfer.missing(parts[start : start + MAX_FOUND_PARTS], Use.NONE)
         broken.update(part.key for part in missing)
-    return [
+    return peek, [
         version > 0 and key not in broken and not is_claim(head, flags)
         for key, version, head, flags in entries
     ]

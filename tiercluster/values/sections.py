@@ -12,13 +12,21 @@ import ctypes
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import sha256
-from typing import Final
+from typing import Final, Protocol
 
 Buffer = bytes | bytearray | memoryview  # flat, so that `len` counts its bytes
 
 ALIGNMENT: Final = 64  # as in .npy and Arrow
 MIN_ALIGNMENT: Final = 16  # of an address: what any element needs, and what `bytearray` gives
 _LENGTH = struct.Struct(">Q")
+
+
+class Sliceable(Protocol):
+    """Bytes that need not all be in memory."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, span: slice, /) -> Buffer: ...
 
 
 class Section:
@@ -56,13 +64,20 @@ def join(sections: Iterable[Sequence[Buffer]]) -> list[Buffer]:
 def split(data: Buffer) -> Iterator[memoryview]:
     """The sections, each writable and aligned: within ``data`` if that allows it, else a copy.
     ValueError if more are taken than there are."""
-    whole, end = memoryview(data), 0
-    while (start := _start_after(end)) <= len(whole):
-        end = start + _LENGTH.unpack_from(whole, end)[0]
-        if end > len(whole):
-            break
+    whole = memoryview(data)
+    for start, end in spans(whole):
         section = whole[start:end]
         yield section if _is_usable(section) else memoryview(bytearray(section))
+
+
+def spans(data: Sliceable) -> Iterator[tuple[int, int]]:
+    """Where each section starts and ends. Raises as `split`."""
+    end = 0
+    while (start := _start_after(end)) <= len(data):
+        end = start + _LENGTH.unpack(data[end : end + _LENGTH.size])[0]
+        if end > len(data):
+            break
+        yield start, end
     raise ValueError("the value is cut off")
 
 

@@ -14,14 +14,15 @@ from __future__ import annotations
 import hmac
 import os
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib import import_module
+from itertools import chain
 from typing import Any, Final, NamedTuple, NoReturn
 
 from tiercluster.errors import SerializationError
 
 from . import sections
-from .sections import Buffer
+from .sections import Buffer, Sliceable
 
 VARIABLE: Final = "TIERCLUSTER_HMAC_KEY"
 MIN_KEY_BYTES: Final = 16
@@ -118,6 +119,57 @@ def verified(data: Buffer, secret: Secret, encoded_key: bytes) -> Pickled:
     return Pickled(notes, stream, arrays)
 
 
+def signed_anew(
+    data: Sliceable, origin: tuple[Iterable[bytes], bytes] | None, key: bytes, encoded_key: bytes
+) -> bytes:
+    """What must replace the first bytes of ``data`` to sign it with ``key`` for ``encoded_key``.
+    ``data`` is read in steps, and is not unpickled.
+
+    ``origin``: some keys, and an encoded key. SerializationError unless one of those has signed
+    ``data`` for that. With None, any pickle is signed."""
+    # Each byte is read once, for the check and for the new signature. Otherwise another process
+    # could let us check one pickle, and sign another.
+    signers, signed_for = origin or ((), b"")
+    found, keys, salt = sections.spans(data), [key, *signers], os.urandom(32)
+    try:
+        signature = _small_section(data, next(found), 32)
+        of_arrays = _small_section(data, next(found), _ARRAYS.size)
+        notes_and_stream = [next(found), next(found)]
+        count, old_salt, old_tag = _ARRAYS.unpack(of_arrays)
+        gmacs = [_gmac(key, salt), *(_gmac(one, old_salt) for one in keys[1:])] if count else []
+        arrays = (next(found) for _ in range(count))
+        _feed([one.authenticate_additional_data for one in gmacs], data, arrays)
+    except ValueError:  # it is cut off
+        raise SerializationError(_FORGED) from None
+    tag, *old_tags = [_tag_of(one) for one in gmacs] or [old_tag] * len(keys)
+    new_of_arrays = _ARRAYS.pack(count, salt, tag) if count else _NO_ARRAYS
+    new = _begin_hmac(key, (_SIGNING, encoded_key, new_of_arrays))
+    olds = [_begin_hmac(one, (_SIGNING, signed_for, of_arrays)) for one in keys[1:]]
+    _feed([one.update for one in (new, *olds)], data, notes_and_stream)
+    proofs = (one.digest() + its_tag for one, its_tag in zip(olds, old_tags, strict=True))
+    if origin and not any(hmac.compare_digest(signature + old_tag, one) for one in proofs):
+        raise SerializationError(_FORGED)
+    return b"".join(sections.join([[new.digest()], [new_of_arrays]]))
+
+
+def _small_section(data: Sliceable, span: tuple[int, int], size_bytes: int) -> bytes:
+    start, end = span
+    if end - start != size_bytes:
+        raise ValueError("a section has the wrong size")
+    return bytes(data[start:end])
+
+
+def _feed(
+    updates: Sequence[Callable[[Buffer], object]], data: Sliceable, spans: Iterable[tuple[int, int]]
+) -> None:
+    """Give all of ``updates`` the length of each span, and then its bytes."""
+    for start, end in spans:
+        steps = (data[at : min(at + STEP_BYTES, end)] for at in range(start, end, STEP_BYTES))
+        for step in chain([(end - start).to_bytes(8, "big")], steps):
+            for update in updates:
+                update(step)
+
+
 def _signer(keys: Iterable[bytes], message: Sequence[bytes], signature: bytes) -> bytes:
     for key in keys:
         if hmac.compare_digest(signature, _hmac(key, message)):
@@ -126,20 +178,30 @@ def _signer(keys: Iterable[bytes], message: Sequence[bytes], signature: bytes) -
 
 
 def _hmac(key: bytes, parts: Iterable[bytes]) -> bytes:
+    return _begin_hmac(key, parts).digest()
+
+
+def _begin_hmac(key: bytes, parts: Iterable[bytes]) -> hmac.HMAC:
     signed = hmac.new(key, b"tiercluster", "sha256")
     for part in parts:
         signed.update(len(part).to_bytes(8, "big"))
         signed.update(part)
-    return signed.digest()
+    return signed
 
 
 def _tag(key: bytes, salt: bytes, arrays: Iterable[Buffer]) -> bytes:
+    gmac = _gmac(key, salt)
+    for array in arrays:
+        _feed([gmac.authenticate_additional_data], memoryview(array), [(0, len(array))])
+    return _tag_of(gmac)
+
+
+def _gmac(key: bytes, salt: bytes) -> Any:
     ciphers = import_module("cryptography.hazmat.primitives.ciphers")  # most clients never need it
     algorithm = ciphers.algorithms.AES(_hmac(key, (_DERIVING, salt)))
-    gmac = ciphers.Cipher(algorithm, ciphers.modes.GCM(_NONCE)).encryptor()
-    for array in arrays:
-        gmac.authenticate_additional_data(len(array).to_bytes(8, "big"))
-        for start in range(0, len(array), STEP_BYTES):
-            gmac.authenticate_additional_data(memoryview(array)[start : start + STEP_BYTES])
+    return ciphers.Cipher(algorithm, ciphers.modes.GCM(_NONCE)).encryptor()
+
+
+def _tag_of(gmac: Any) -> bytes:
     gmac.finalize()
     return bytes(gmac.tag)

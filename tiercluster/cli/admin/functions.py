@@ -75,10 +75,7 @@ def functions(
 
 
 def _named(name: str, listed: list[catalog.Listed]) -> list[catalog.Listed]:
-    def matches(full: str) -> bool:
-        return name == full or f".{full.partition('@')[0]}".endswith(f".{name}")
-
-    if found := [one for one in listed if matches(one.stats.name)]:
+    if found := [one for one in listed if catalog.is_named(one.stats.name, name)]:
         return found
     raise not_found("function", name, (visible(one.stats.name) for one in listed))
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from tiercluster.cluster.local_directory import LocalDirectory
+from tiercluster.cluster.local_directory import LocalDirectory, default_parent
 from tiercluster.errors import SerializationError
 from tiercluster.values.signed import Secret, checked_secrets
 
@@ -37,6 +37,14 @@ class LocalSecret(Secret):
             except (OSError, ValueError) as error:
                 raise SerializationError(f"the secret {path} cannot be used: {error}") from None
         return self._keys
+
+
+def existing_keys(directory: LocalDirectory | None) -> tuple[bytes, ...]:
+    """This user's secret, if there is a usable one. ``directory``: a cache that is in use."""
+    with suppress(SerializationError):
+        if os.path.lexists(secret_path()):
+            return LocalSecret(directory or LocalDirectory(default_parent())).keys()
+    return ()
 
 
 def secret_path() -> Path:

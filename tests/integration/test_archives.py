@@ -1,0 +1,227 @@
+"""`tiercluster export` and `import` with real nodes, and the two guides that use them."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.harness.cluster import ClusterUnderTest, wait_until
+from tests.harness.pages import left_to
+from tests.harness.process import WAIT_TIMEOUT_S, environment
+from tiercluster import export_archive, import_archive, local
+
+NOBODY = 65534
+# The interpreter may be in root's home.
+AS_NOBODY = (
+    *("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"),
+    *("--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"),
+)
+PIPELINE = """
+import os, sys, numpy, tiercluster
+is_remote = "TIERCLUSTER_CLUSTER" in os.environ and sys.argv[1:] != ["local"]
+cache = tiercluster.Client.from_env(timeout=60) if is_remote else tiercluster.local(linger=0)
+
+class Model:
+    def __init__(self, size): self.weights = numpy.arange(size)
+
+@cache.cached(tags=["models"])
+def fit(size):
+    print("computed", size)
+    return Model(size)
+
+@cache.cached(ttl=3600)
+def load(size):
+    print("computed", size)
+    return numpy.arange(size)
+
+for size in (10, 300_000, 5_000_000):
+    assert (fit(size).weights == load(size)).all() and load(size)[-1] == size - 1
+assert [one.results for one in cache.functions()] == [3, 3]
+"""
+MEASURED = """
+import re, sys, tiercluster
+with tiercluster.local(sys.argv[2], linger=0) as cache:
+    getattr(tiercluster, sys.argv[1])(cache, sys.argv[3])
+print(re.search(r"VmHWM:\\s*(\\d+)", open("/proc/self/status").read())[1])
+"""
+
+
+class Machine:
+    """A home directory with a checkout, in which commands run."""
+
+    def __init__(self, home: Path, is_stranger: bool = False) -> None:
+        self.home, self.checkout = home, home / f"checkout-of-{home.name}"
+        (self.checkout / ".git").mkdir(parents=True)
+        (self.checkout / "pyproject.toml").write_text('[project]\nname = "models"')
+        (self.checkout / "pipeline.py").write_text(PIPELINE)
+        self.launcher = AS_NOBODY if is_stranger and os.geteuid() == 0 else ()
+        for path in (home, self.checkout) if self.launcher else ():
+            os.chown(path, NOBODY, NOBODY)
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        self.env = environment(HOME=str(home), PATH=path, XDG_CACHE_HOME="", XDG_STATE_HOME="")
+
+    def run(self, command: str, code: int = 0, **env: str) -> subprocess.CompletedProcess[str]:
+        done = subprocess.run(
+            [*self.launcher, "sh", "-ec", command],
+            cwd=self.checkout,
+            env=self.env | env,
+            capture_output=True,
+            text=True,
+            timeout=4 * WAIT_TIMEOUT_S,
+            check=False,
+        )
+        assert done.returncode == code, done.stderr
+        return done
+
+    def stop_node(self) -> None:
+        if [*self.home.glob(".cache/tiercluster-*")]:
+            self.run("python -c 'import tiercluster; tiercluster.local(linger=0).close()'")
+
+
+@pytest.fixture
+def machines() -> Iterator[tuple[Machine, Machine]]:
+    """The second is another user's, if this one is root."""
+    with tempfile.TemporaryDirectory() as folder:
+        os.chmod(folder, 0o755)
+        both = Machine(Path(folder, "one")), Machine(Path(folder, "two"), is_stranger=True)
+        yield both
+        for one in both:
+            one.stop_node()
+
+
+class Server(ClusterUnderTest):
+    def __init__(self, directory: Path) -> None:
+        self.keys = directory / "credentials"
+        env = {"TIERCLUSTER_CREDENTIALS": str(self.keys)}
+        super().__init__(directory, nodes=1, flags=["--cold=256MiB"], env=env)
+        assert self.cli("keygen", f"--out={self.keys}", "--node=n1").code == 0
+
+    def variables(self, client: str, *flags: str) -> dict[str, str]:
+        made = self.cli("keygen", f"--out={self.keys}", f"--client={client}", "--line", *flags)
+        return {"TIERCLUSTER_CLUSTER": self.address(), "TIERCLUSTER_CREDENTIALS": made.out.strip()}
+
+
+def steps_of(workflow: str) -> str:
+    return "\n".join(re.findall(r"- run: (.+)", workflow))
+
+
+def test_export_and_import_move_a_value_and_refuse_a_cut_file(tmp_path: Path) -> None:
+    def run(*words: str) -> tuple[int, str]:
+        command = [sys.executable, "-m", "tiercluster", *words]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+        return done.returncode, done.stderr
+
+    file, value = tmp_path / "results.zip", os.urandom(9 * 2**20)
+    with local(tmp_path / "cache", linger=0) as cache:
+        cache.set("large", value)
+        assert export_archive(cache, file).values == 1
+        cache.delete("large")
+        assert [import_archive(cache, file).imported for _ in range(2)] == [1, 0]
+        assert cache.get("large") == value
+    os.truncate(file, file.stat().st_size - 1)
+    code, said = run("import", "results.zip", "--local=new")
+    assert (code, said.count("\n")) == (1, 1)
+    assert said.startswith("error: results.zip is damaged, cut off")
+    assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.slow
+def test_the_guide_for_ci(machines: tuple[Machine, Machine], tmp_path: Path) -> None:
+    carrying, keygen, sharing = left_to("test_the_guide_for_ci")
+    first, second = machines
+    (secret,) = re.findall(r"(\w+): \$\{\{ secrets", carrying)
+    assert first.run(steps_of(carrying), **{secret: "0" * 64}).stdout.count("computed") == 6
+    os.link(first.home / "results.zip", second.home / "results.zip")  # with its owner and mode
+    without = second.run("tiercluster import ~/results.zip --local", code=1).stderr
+    assert "imported: 3, already there: 0, expired: 0, refused: 3" in without
+    assert secret in without
+    assert "computed" not in second.run(steps_of(carrying), **{secret: "0" * 64}).stdout
+
+    with Server(tmp_path) as server:
+        line = first.run(f"cd {tmp_path}; {keygen}").stdout.strip()
+        server.processes["n1"].send(signal.SIGHUP)
+        env = dict(zip(re.findall(r"(TIER\w+):", sharing), (server.address(), line), strict=True))
+        ping = "tiercluster ping >/dev/null && echo up || true"
+        wait_until(lambda: first.run(ping, **env).stdout, "the node accepts the credential")
+        assert first.run(steps_of(sharing), **env).stdout.count("computed") == 6
+        assert "computed" not in second.run(steps_of(sharing), **env).stdout
+
+
+@pytest.mark.slow
+def test_results_go_from_a_laptop_to_a_server_and_back(
+    machines: tuple[Machine, Machine], tmp_path: Path
+) -> None:
+    (commands,) = left_to("test_results_go_from_a_laptop_to_a_server_and_back")
+    there, back = commands.splitlines()[:2], commands.splitlines()[2:]
+    laptop, colleague = machines
+    server = Server(tmp_path)
+    team, reader = server.variables("team"), server.variables("reader", "--read=*")
+    with server:
+        laptop.run("python pipeline.py")
+        laptop.run(there[0], **team)
+        denied = laptop.run(f"{there[1]} --json", code=6, **reader)
+        assert json.loads(denied.stdout)["denied"] == 6
+        assert "may not write" in denied.stderr
+        said = laptop.run(there[1], TIERCLUSTER_NAMESPACE="mine", **team).stderr
+        assert "imported: 6," in said
+        assert "pass --into mine" in said
+        assert "computed" not in colleague.run("python pipeline.py", **team).stdout
+        assert "already there: 6," in laptop.run(there[1], **reader).stderr
+        assert "imported: 3," in colleague.run("\n".join(back), **reader).stderr
+        assert colleague.run("python pipeline.py local", **reader).stdout.count("computed") == 3
+
+        assert server.cli("namespace", "limit", "small", "20MiB").code == 0
+        full = laptop.run(f"{there[1]} --into small --json", code=1, **team)
+        assert [json.loads(full.stdout)[name] for name in ("imported", "no_room")] == [4, 2]
+        assert "quota" in full.stderr
+
+
+@pytest.mark.slow
+def test_a_large_value_is_streamed_and_a_terminal_shows_progress(tmp_path: Path) -> None:
+    file, source, target = (str(tmp_path / name) for name in ("large.zip", "source", "target"))
+    with local(source, linger=0) as cache, cache.open("large", "wb") as writer:
+        for number in range(200):
+            writer.write(bytes([number]) * 2**20)
+    for call, directory in (("export_archive", source), ("import_archive", target)):
+        command = [sys.executable, "-c", MEASURED, call, directory, file]
+        assert int(subprocess.check_output(command)) < 130_000  # KiB
+    with local(target, linger=0) as cache, cache.open("large") as reader:
+        assert all(reader.read(2**20) == bytes([number]) * 2**20 for number in range(200))
+        ours, theirs = pty.openpty()
+        command = [sys.executable, "-m", "tiercluster", "export", file, f"--local={target}"]
+        with subprocess.Popen(command, stderr=theirs, env=environment(TERM="xterm")):
+            os.close(theirs)
+            shown = b""
+            with open(ours, "rb", buffering=0) as terminal, suppress(OSError):
+                while some := terminal.read(4096):
+                    shown += some
+    assert re.search(rb"exporting.*100%", shown)
+
+
+@pytest.mark.slow
+def test_an_export_gets_one_whole_value_of_a_key_that_is_overwritten(tmp_path: Path) -> None:
+    file, keys = tmp_path / "results.zip", ("a", "b")
+
+    def overwrite(stage: str, fraction: float) -> None:
+        if 0 < fraction < 1 and cache.get("a")[0] == 1:
+            old = {*(tmp_path / "cache").rglob("*.part")}
+            cache.set_many(dict.fromkeys(keys, b"\2" * 9 * 2**20))
+            wait_until(lambda: not any(map(Path.exists, old)), "the old parts are removed")
+
+    with local(tmp_path / "cache", linger=0) as cache:
+        cache.set_many(dict.fromkeys(keys, b"\1" * 9 * 2**20))
+        assert export_archive(cache, file, progress=overwrite).values == 2
+        cache.clear()
+        import_archive(cache, file)
+        assert {frozenset(cache.get(key)) for key in keys} == {frozenset([1]), frozenset([2])}

@@ -1,0 +1,197 @@
+"""`tiercluster export` and `tiercluster import`: results travel in one file."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+import rich.progress
+from rich.console import Console
+
+from tiercluster import Client
+from tiercluster.cli.connections import open_client
+from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cli.invocation import invocation_of
+from tiercluster.cli.options import Location, deadline_flag, json_flag, reach_cluster
+from tiercluster.cli.rendering import print_json
+from tiercluster.client.archives import container
+from tiercluster.client.archives.exports import export_archive
+from tiercluster.client.archives.imports import Import, Imported
+from tiercluster.common.units import short_size
+from tiercluster.memoize.reports import visible
+from tiercluster.values.labels import DEFAULT
+from tiercluster.values.signed import VARIABLE
+
+
+def _file(ctx: click.Context, param: click.Parameter, path: Path) -> Path:
+    if str(path) == "-":
+        raise click.BadParameter("an archive cannot go through a pipe: name a file.")
+    return path
+
+
+file_argument = click.argument("file", type=Location(readable=False), callback=_file)
+
+
+@click.command()
+@file_argument
+@click.option(
+    "--function",
+    "functions",
+    multiple=True,
+    metavar="NAME",
+    help="Only the results of this cached function. Repeatable.",
+)
+@click.option("--key", "keys", multiple=True, metavar="KEY", help="Only this key. Repeatable.")
+@click.option(
+    "--namespace",
+    "namespaces",
+    multiple=True,
+    metavar="NAME",
+    help="Only this namespace, instead of all. Repeatable. [env: TIERCLUSTER_NAMESPACE]",
+)
+@deadline_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def export(
+    ctx: click.Context,
+    file: Path,
+    functions: tuple[str, ...],
+    keys: tuple[str, ...],
+    namespaces: tuple[str, ...],
+    timeout: float,
+    as_json: bool,
+) -> None:
+    """Write the cache's values to one FILE, for `tiercluster import`.
+
+    The archive has their TTLs, costs and tags, and the records of cached functions. The cache may
+    be in use. FILE is replaced only once the archive is complete.
+
+    \b
+    Example:
+      tiercluster export results.zip
+    """
+    with open_client(invocation_of(ctx), _own_namespace(), timeout) as client, _bar() as progress:
+        assert isinstance(client, Client)
+        with _as_usage_error():
+            done = export_archive(
+                client,
+                file,
+                functions=functions,
+                namespaces=namespaces,
+                keys=keys,
+                progress=progress,
+            )
+    if as_json:
+        print_json(asdict(done))
+    print_note(f"values exported to {file}: {done.values:,} ({short_size(done.size_bytes)})")
+    if done.signed_pickles:
+        print_note(
+            f"signed pickles among them: {done.signed_pickles:,}. Their secret is not in the "
+            f"archive: another user or machine needs the same {VARIABLE}, or --trust-pickles"
+        )
+    for gap in done.gaps:
+        print_note(f"warning: {gap}")
+
+
+@click.command("import")
+@file_argument
+@click.option(
+    "--into", metavar="NAME", help="Put the values into this namespace, instead of their own."
+)
+@click.option(
+    "--trust-pickles",
+    is_flag=True,
+    help="Also import pickles that none of your secrets has signed. Whoever could write to the "
+    "archive, or to the cache that it came from, can then run code in their readers.",
+)
+@deadline_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def import_(
+    ctx: click.Context,
+    file: Path,
+    into: str | None,
+    trust_pickles: bool,
+    timeout: float,
+    as_json: bool,
+) -> None:
+    """Add the values in a FILE of `tiercluster export` to the cache.
+
+    No value that is there is replaced, but an import can bring back what was deleted or invalidated
+    since the export. A damaged archive is refused before anything is written. With --local, the
+    cache is created if there is none.
+
+    Exits with 1 if values were left out for lack of room or as untrusted pickles, and with 6 if for
+    lack of rights. The others are imported all the same.
+
+    \b
+    Example:
+      tiercluster import results.zip
+    """
+    with (
+        _bar() as progress,
+        container.opened(file, progress) as archive,
+        open_client(invocation_of(ctx, creates=True), "", timeout) as client,
+    ):
+        assert isinstance(client, Client)
+        with _as_usage_error():
+            work = Import(client, archive, into, trust_pickles, progress)
+        done = work.all()
+    if as_json:
+        print_json({**asdict(done), "refused": done.refused})
+    _print_counts(done)
+    if done.refused:
+        code = Code.REFUSED if done.denied else Code.FAILED
+        raise Stop(code, f"values left out: {done.refused:,}; " + "; ".join(done.reasons))
+
+
+def _print_counts(done: Imported) -> None:
+    counts = f"imported: {done.imported:,}, already there: {done.present:,}"
+    counts += f", expired: {done.expired:,}, refused: {done.refused:,}"
+    if done.refused:
+        counts += f" (untrusted pickles: {done.untrusted:,}, no room: {done.no_room:,}"
+        counts += f", no right: {done.denied:,})"
+    print_note(counts)
+    if any(done.namespaces):
+        print_note("namespaces: " + ", ".join(visible(one) or DEFAULT for one in done.namespaces))
+    if done.namespaces and (own := _own_namespace()) and own not in done.namespaces:
+        print_note(f"none went into your namespace {own}: for that, pass --into {own}")
+
+
+def _own_namespace() -> str:
+    return os.environ.get("TIERCLUSTER_NAMESPACE", "")
+
+
+@contextmanager
+def _as_usage_error() -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        raise Stop(Code.USAGE, str(error)) from error
+
+
+@contextmanager
+def _bar() -> Iterator[container.Progress]:
+    """A progress bar on a terminal, which is erased at the end."""
+    if not sys.stderr.isatty():
+        yield container.ignore_progress
+        return
+    with rich.progress.Progress(console=Console(stderr=True), transient=True) as bar:
+        task = bar.add_task("", total=1.0)
+        shown = ""
+
+        def show(stage: str, fraction: float) -> None:
+            nonlocal shown
+            if stage != shown:
+                shown = stage
+                bar.reset(task, description=stage)
+            bar.update(task, completed=fraction)
+
+        yield show

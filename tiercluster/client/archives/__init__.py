@@ -1,0 +1,1 @@
+"""Results that travel: `export_archive`, `import_archive`, and the file between them."""

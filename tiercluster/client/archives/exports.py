@@ -1,0 +1,349 @@
+"""`export_archive`: copies values out of a cache that is in use.
+
+    the namespaces --> their functions and keys --> the values, in bulk --> each large one, in turn
+
+It reads as any client does, so it is no snapshot: each value is one that its key had meanwhile.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from tiercluster.calls import cluster, scans
+from tiercluster.calls.api import READ_TRIES, Api
+from tiercluster.client.client import Client, RunProcedure
+from tiercluster.client.setup import api_of, runner_of
+from tiercluster.cluster.protocol.messages import Kind, Reply, UsageQuery, Values
+from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, NodeUsage, decode_usage
+from tiercluster.cluster.session.operations import KeyIndices, NodeOp
+from tiercluster.cluster.session.steps import Pause, Procedure
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, UnknownRef
+from tiercluster.large.download import Download, PartGone
+from tiercluster.large.parts import PART_PIECES, bytes_of, read_manifest
+from tiercluster.memoize import catalog
+from tiercluster.memoize.records import MAX_ENTRY_BYTES, Record
+from tiercluster.memoize.traces import MAX_TRACE_BYTES
+from tiercluster.tiermap import NodeState, TierMap, TierState
+from tiercluster.values.keys import Key, decode_text, encode_key, encode_namespace
+from tiercluster.values.limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
+from tiercluster.values.serialization import (
+    COST,
+    COST_SHIFT,
+    COSTS_S,
+    ENVELOPE,
+    MANIFEST,
+    NO_METADATA,
+    SIGNED,
+    Envelope,
+)
+
+from . import container
+from .container import Entry, Note, Progress, Retention, Writer, ignore_progress
+
+MAX_COUNT_S: Final = 300.0  # for a node to find its namespaces
+COUNT_PAUSE_S: Final = 0.05
+COUNT_TRIES: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class Exported:
+    """What `export_archive` has written.
+
+    Attributes:
+        values: The number of values, results of cached functions included.
+        size_bytes: Their size.
+        signed_pickles: How many of them are signed pickles, which only an importer with their
+            secret accepts by default.
+        gaps: What the archive may lack, and why. Usually there are none.
+    """
+
+    values: int
+    size_bytes: int
+    signed_pickles: int
+    gaps: tuple[str, ...]
+
+
+def export_archive(
+    cache: Client,
+    path: str | os.PathLike[str],
+    *,
+    functions: Iterable[str] = (),
+    namespaces: Iterable[str] = (),
+    keys: Iterable[Key] = (),
+    progress: Progress | None = None,
+) -> Exported:
+    """Write values to one file, with their TTLs, costs, tags and records, for `import_archive`.
+
+    The cache may be in use. The file is replaced only once the archive is complete.
+
+    Args:
+        cache: The client to read with.
+        path: The file to write, such as ``"results.zip"``.
+        functions: Only the results of the cached functions with these names, which may be given
+            with or without their module.
+        namespaces: Only these namespaces. The default is the client's namespace if it has one, and
+            otherwise all that it may read.
+        keys: Only these keys, besides the results of ``functions``.
+        progress: Called with the name of a stage, and the fraction of it that is done.
+
+    Raises:
+        ArchiveError: The file cannot be written.
+        UnknownRef: One of the functions or keys is not in the cache.
+    """
+    api, run = api_and_runner(cache)
+    chosen = [encode_namespace(one) for one in _listed("namespaces", namespaces)]
+    choice = _Choice(_listed("functions", functions), [*map(encode_key, _listed("keys", keys))])
+    with container.created(path) as writer:
+        export = _Export(api, run, writer, progress or ignore_progress)
+        return export.all(chosen or ([api.space.name] if api.space.name else []), choice)
+
+
+def api_and_runner(cache: object) -> tuple[Api, RunProcedure]:
+    if not isinstance(cache, Client):
+        raise TypeError(f"archives need a blocking Client, not {type(cache).__name__}")
+    return api_of(cache), runner_of(cache)
+
+
+def _listed(argument: str, given: Iterable[Key]) -> list[str]:
+    if isinstance(given, str | bytes):
+        raise TypeError(f"{argument} must be a list, not {given!r}")
+    found = list(given)
+    if not all(isinstance(one, str | bytes) for one in found):
+        raise TypeError(f"{argument} must be a list of strings, not {found!r}")
+    return [decode_text(one) if isinstance(one, bytes) else one for one in found]
+
+
+# --- what to export -------------------------------------------------------------------------------
+
+
+class _Choice(NamedTuple):
+    """With neither functions nor keys, everything."""
+
+    functions: Sequence[str]
+    keys: Sequence[bytes]
+
+
+class _Contents(NamedTuple):
+    """What to export of one namespace. ``keys``: encoded ones, each with its record if any."""
+
+    api: Api
+    functions: list[str]
+    keys: dict[bytes, Record | None]
+    notes: list[str]
+
+
+def _contents(api: Api, choice: _Choice) -> Procedure[_Contents]:
+    listed, _ = yield from catalog.functions(api)
+    records = {api.space.encode_key(r.key): r for one in listed for r in one.stored}
+    names = [one.stats.name for one in listed]
+    chosen = {name for name in names if any(catalog.is_named(name, n) for n in choice.functions)}
+    keys = [key for key, record in records.items() if record.function in chosen]
+    # A result whose record was evicted still hits, and so is worth a scan.
+    for prefix in [f"{name}:{{" for name in chosen] if any(choice) else [""]:
+        keys += yield from scans.all_keys(api, prefix)
+    found = {key: records.get(key) for key in (*keys, *api.space.encode_keys(choice.keys))}
+    with_results = {record.function for record in found.values() if record}
+    notes = yield from catalog.note_names(api, with_results if any(choice) else None)
+    return _Contents(api, names, found, notes)
+
+
+def _usages() -> Procedure[list[NodeUsage]]:
+    """A new count of each member's namespaces. No scan goes across namespaces."""
+    for _ in range(COUNT_TRIES):  # a failover voids the counts
+        before = (yield from cluster.fetch_map()).tier_map
+        for member in before.serving:
+            yield NodeOp(Kind.USAGE, member.id, UsageQuery(recount=True))
+        found = []
+        for member in before.serving:
+            found.append((yield from _counted(member.id)))
+        if (yield from cluster.fetch_map()).tier_map.ring_version == before.ring_version:
+            return found
+    raise Unavailable("members keep joining and leaving: name the namespaces to export")
+
+
+def _counted(node: str) -> Procedure[NodeUsage]:
+    until = monotonic() + MAX_COUNT_S
+    while monotonic() < until:
+        yield (ask := NodeOp(Kind.USAGE, node, UsageQuery()))
+        if not (usage := decode_usage(ask.result)).is_counting:
+            return usage
+        yield Pause(COUNT_PAUSE_S)
+    raise DeadlineExceeded(f"{node} has not listed its namespaces in time: name those to export")
+
+
+def _failures(tier_map: TierMap) -> Iterator[str]:
+    for member in tier_map.members:
+        down = [f"{member.id}/{one.tier}" for one in member.tiers if one.state is TierState.DOWN]
+        for name in {NodeState.UP: down, NodeState.DOWN: [member.id]}.get(member.state, []):
+            yield f"{name} is down: the archive lacks the values that have no other copy"
+
+
+# --- reading it -----------------------------------------------------------------------------------
+
+
+class _Read(catalog.ShortGetOp):
+    """Keeps the bits of each entry's cost, which other reads drop."""
+
+    def __init__(self, keys: Sequence[bytes]) -> None:
+        super().__init__(keys, meta=True)
+        self._read_at = time.time()
+        self._marks: dict[int, int] = {}
+
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
+        left = super().read_reply(subset, reply)
+        assert isinstance(reply.fields, Values)
+        self._marks.update(zip(subset, reply.fields.flags, strict=True))
+        return left
+
+    def retention(self, index: int, cost_s: float = 0.0) -> Retention:
+        """``cost_s``: the exact one, if the entry has an envelope."""
+        found = self.found(index)
+        assert found is not None
+        ttl_s = None if found.ttl is None else min(max(found.ttl, 0.0), MAX_TTL_S)
+        cost_s = min(cost_s, MAX_COST_S) or COSTS_S[(self._marks[index] & COST) >> COST_SHIFT]
+        return Retention(self._read_at, ttl_s, cost_s, found.is_persistent)
+
+
+def _read_some(left: deque[bytes]) -> Procedure[_Read]:
+    """Take keys from ``left``, and put back those whose values did not fit the replies."""
+    yield (read := _Read([left.popleft() for _ in range(min(container.MAX_ENTRIES, len(left)))]))
+    left.extendleft(read.left_out)
+    return read
+
+
+def _valid(api: Api, read: _Read) -> Procedure[dict[int, Envelope]]:
+    """The entries that a read would return, by index: no claims, and none with an invalid tag."""
+    datas = {at: data for at, data in enumerate(read.datas) if data is not None}
+    sealed = {at: data for at, data in datas.items() if read.flags[at] == ENVELOPE}
+    plain = {at: Envelope(NO_METADATA, datas[at], read.flags[at]) for at in datas.keys() - sealed}
+    return plain | (yield from api.tags.valid(sealed, float("inf")))
+
+
+class _Export:
+    def __init__(self, api: Api, run: RunProcedure, writer: Writer, progress: Progress) -> None:
+        self._api, self._run, self._writer, self._progress = api, run, writer, progress
+        self._gaps: list[str] = []
+        self._values = self._size_bytes = self._signed_pickles = self._outrun = 0
+        self._keys_done = self._key_count = 0
+        self._unfound: set[bytes] = set()
+
+    def all(self, namespaces: Collection[bytes], choice: _Choice) -> Exported:
+        self._progress("listing", 0.0)
+        self._gaps += _failures(self._run(cluster.fetch_map()).tier_map)
+        apis = [catalog.api_for(self._api, one) for one in sorted({*namespaces} or self._names())]
+        contents = [self._run(_contents(api, choice)) for api in apis]
+        _require_functions(choice.functions, [name for one in contents for name in one.functions])
+        self._unfound, self._key_count = set(choice.keys), sum(len(one.keys) for one in contents)
+        for one in contents:
+            self._copy_notes(one)
+            self._copy_values(one)
+        if self._unfound:
+            raise UnknownRef(f"no key {decode_text(min(self._unfound))}: see `tiercluster scan`")
+        if self._outrun:
+            self._gaps.append(f"large values that changed whenever they were read: {self._outrun}")
+        self._progress("exporting", 1.0)
+        return Exported(self._values, self._size_bytes, self._signed_pickles, tuple(self._gaps))
+
+    def _names(self) -> set[bytes]:
+        held = [one for usage in self._run(_usages()) for one in usage.held]
+        if unnamed := sum(one.entries for one in held if one.namespace is None):
+            self._gaps.append(
+                f"about {unnamed:,} values may be missing, because a node lists only its "
+                f"{MAX_NAMESPACES} largest namespaces: name the others"
+            )
+        names = (one.namespace for one in held)
+        return {name for name in names if name is not None and not name.startswith(b"\0")}
+
+    def _copy_notes(self, contents: _Contents) -> None:
+        namespace = contents.api.space.name
+        names = {catalog.note_key(namespace, name): name for name in contents.notes}
+        left = deque(names)
+        while left:
+            read = self._run(_read_some(left))
+            for at, data in enumerate(read.datas):
+                if data is not None and len(data) <= MAX_ENTRY_BYTES:
+                    note = Note(names[read.keys[at]], data, read.retention(at))
+                    self._writer.add_note(namespace, note)
+
+    def _copy_values(self, contents: _Contents) -> None:
+        left = deque(contents.keys)
+        while left:
+            read = self._run(_read_some(left))
+            valid = self._run(_valid(contents.api, read))
+            self._keys_done += len(read.keys) - len(read.left_out) - len(valid)
+            for at, envelope in valid.items():
+                self._copy_latest(contents, read, at, envelope)
+                self._keys_done += 1
+                self._note_progress(0.0)
+
+    def _copy_latest(self, contents: _Contents, read: _Read, at: int, envelope: Envelope) -> None:
+        """If a part of a large value is gone, the key may have a newer value, as in `Api.head`."""
+        for _ in range(READ_TRIES):
+            with suppress(PartGone):
+                return self._copy(contents, read, at, envelope)
+            read = self._run(_read_some(deque([read.keys[at]])))
+            latest = self._run(_valid(contents.api, read)).get(0)
+            if latest is None or latest == envelope:
+                return None
+            at, envelope = 0, latest
+        self._outrun += 1
+        return None
+
+    def _copy(self, contents: _Contents, read: _Read, at: int, envelope: Envelope) -> None:
+        """What no client could read is left out, so that it cannot spoil the archive."""
+        space, encoded_key, (metadata, data, encoding) = contents.api.space, read.keys[at], envelope
+        value: bytes | int = data
+        size_bytes = len(data)
+        if encoding == MANIFEST:
+            with suppress(SerializationError):
+                manifest = read_manifest(data)
+                value = self._download(
+                    Download(self._api.access, read.router, encoded_key, manifest)
+                )
+                encoding, size_bytes = manifest.flags, manifest.size_bytes
+        if encoding not in container.VALUE_ENCODINGS or len(metadata.trace) > MAX_TRACE_BYTES:
+            return
+        key, retention = encoded_key[len(space.prefix) :], read.retention(at, metadata.cost_s)
+        tags = tuple(tag for tag, _ in metadata.tokens)
+        entry = Entry(key, encoding, value, retention, bool(metadata.cost_s), tags, metadata.trace)
+        if record := contents.keys[encoded_key]:
+            entry = replace(entry, record=catalog.packed(record))
+        self._writer.add_entry(space.name, entry)
+        self._unfound.discard(key)
+        self._values += 1
+        self._size_bytes += size_bytes
+        if encoding == SIGNED:
+            self._signed_pickles += 1
+
+    def _download(self, download: Download) -> bytes | int:
+        """As the ``value`` of an `Entry`. A local cache has files for small values, too."""
+        if download.manifest.size_bytes <= MAX_VALUE_BYTES:
+            return bytes(self._run(download.whole(is_writable=False)))
+        self._run(download.check())
+        return self._writer.add_large(self._pieces(download))
+
+    def _pieces(self, download: Download) -> Iterator[memoryview]:
+        """Each is overwritten by the next."""
+        size_bytes = download.manifest.size_bytes
+        buffer = memoryview(bytearray(min(size_bytes, bytes_of(PART_PIECES))))
+        for start in range(0, size_bytes, len(buffer)):
+            self._run(download.keep())
+            self._run(download.read(start, piece := buffer[: size_bytes - start]))
+            yield piece
+            self._note_progress((start + len(piece)) / size_bytes)
+
+    def _note_progress(self, of_this_value: float) -> None:
+        self._progress("exporting", (self._keys_done + of_this_value) / self._key_count)
+
+
+def _require_functions(wanted: Iterable[str], known: Collection[str]) -> None:
+    for name in wanted:
+        if not any(catalog.is_named(full, name) for full in known):
+            raise UnknownRef(f"no function {name}: `tiercluster functions` lists the known ones")

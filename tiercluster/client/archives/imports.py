@@ -1,0 +1,430 @@
+"""`import_archive`: adds the values of an archive to a cache, and replaces none.
+
+    check the whole file --> for each batch: which keys are absent? --> may their pickles come in?
+                             --> this cache's tokens for their tags --> the values --> the records
+                         --> which of the values has a full cache evicted again?
+
+Each step is one request for all small values of a batch. Why tags get new tokens, and when a pickle
+gets a new signature: docs/decisions/0086-archives.md.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from enum import StrEnum, auto
+from functools import cached_property, partial
+from math import inf
+from typing import Any, Final, NamedTuple
+
+from tiercluster.calls.api import NO_ROOM, Api
+from tiercluster.client.client import Client
+from tiercluster.client.local.secret import existing_keys
+from tiercluster.cluster.protocol.messages import UNSTORED, Mode
+from tiercluster.cluster.session.operations import OnceStoreOp
+from tiercluster.cluster.session.steps import Procedure
+from tiercluster.common.credentials import credentials_in, hmac_key_in
+from tiercluster.errors import AccessDenied, SerializationError, Unavailable, ValueTooLarge
+from tiercluster.large.parts import PIECE_BYTES
+from tiercluster.large.upload import NotKept
+from tiercluster.memoize import catalog
+from tiercluster.memoize.records import Record, unpacked
+from tiercluster.values import signed
+from tiercluster.values.keys import Space, decode_text, encode_namespace
+from tiercluster.values.serialization import (
+    ENVELOPE,
+    RAW,
+    SIGNED,
+    Encoding,
+    Large,
+    Metadata,
+    as_entry,
+    in_envelope,
+    is_manifest,
+)
+
+from . import container
+from .container import Archive, Batch, Entry, LargeValue, Progress, Retention, ignore_progress
+from .exports import api_and_runner
+
+MAX_REASONS: Final = 10
+
+# A serializer of the user's may be a pickler, too.
+_UNSIGNED_PICKLES = frozenset((Encoding.PICKLE, Encoding.PICKLE_SECTIONS, Encoding.CUSTOM))
+_OR_TRUST = "if you would run a program from its source, pass --trust-pickles (trust_pickles=True)"
+UNSIGNED: Final = f"values of pickle or a custom serializer can run code when read: {_OR_TRUST}"
+OTHER_SECRET: Final = (
+    f"results are pickles that another secret has signed: set {signed.VARIABLE} to that, or, "
+    f"{_OR_TRUST}"
+)
+NO_SECRET: Final = (
+    f"results are signed pickles: set {signed.VARIABLE} to the secret of their readers"
+)
+EVICTED: Final = "values were evicted again: the cache is too small, or the quota of the namespace"
+
+
+@dataclass(frozen=True, slots=True)
+class Imported:
+    """What `import_archive` has done. Each value of the archive is in exactly one count.
+
+    Attributes:
+        imported: The values that were added, and were still there at the end.
+        present: Those whose keys already had a value, which was kept.
+        expired: Those whose TTL has run out since the export.
+        untrusted: Pickles that were left out.
+        no_room: Those that a full cache or a quota has refused, or evicted again.
+        denied: Those in namespaces that the client's credential may not write.
+        reasons: Why values are in the last three counts, and what to do.
+        namespaces: The namespaces that were imported into.
+    """
+
+    imported: int
+    present: int
+    expired: int
+    untrusted: int
+    no_room: int
+    denied: int
+    reasons: tuple[str, ...]
+    namespaces: tuple[str, ...]
+
+    @property
+    def refused(self) -> int:
+        """The sum of ``untrusted``, ``no_room`` and ``denied``."""
+        return self.untrusted + self.no_room + self.denied
+
+
+def import_archive(
+    cache: Client,
+    path: str | os.PathLike[str],
+    *,
+    into: str | None = None,
+    trust_pickles: bool = False,
+    progress: Progress | None = None,
+) -> Imported:
+    """Add the values in a file of `export_archive` to a cache, without replacing any.
+
+    The whole file is checked before anything is written. An import can bring back what was deleted
+    or invalidated since the export. One that was interrupted can be repeated.
+
+    Args:
+        cache: The client to write with. Its secret signs the imported pickles.
+        path: The archive.
+        into: The namespace for the values of an archive that has only one. By default each value
+            returns to the namespace that it came from, whatever the client's.
+        trust_pickles: Also import the pickles that none of your secrets has signed. Whoever could
+            write to the archive, or to the cache that it came from, can then run code in their
+            readers.
+        progress: Called with the name of a stage, and the fraction of it that is done; possibly
+            from another thread.
+
+    Raises:
+        ArchiveError: The file cannot be read, is damaged, or is not an archive.
+        ValueError: ``into`` is invalid, or the archive has several namespaces.
+    """
+    api_and_runner(cache)
+    progress = progress or ignore_progress
+    with container.opened(path, progress) as archive:
+        return Import(cache, archive, into, trust_pickles, progress).all()
+
+
+class Fate(StrEnum):
+    """The counts of `Imported`."""
+
+    IMPORTED = auto()
+    PRESENT = auto()
+    EXPIRED = auto()
+    UNTRUSTED = auto()
+    NO_ROOM = auto()
+    DENIED = auto()
+
+
+@dataclass(slots=True)
+class _Arrival:
+    """An entry on its way into the cache.
+
+    Attributes:
+        dead_version: That of an entry under its key that reads as absent; 0 if there is none.
+        has_manifest: That entry is a manifest.
+        head: Replaces the first bytes of its value: a new signature.
+        flags: Those of its entry, once it is to be stored.
+    """
+
+    entry: Entry
+    encoded_key: bytes
+    fate: Fate | None = None
+    dead_version: int = 0
+    has_manifest: bool = False
+    head: bytes = b""
+    metadata: Metadata = Metadata()  # noqa: RUF009 - it is immutable
+    flags: int = 0
+
+
+class _Added(NamedTuple):
+    encoded_key: bytes
+    retention: Retention
+
+
+class Import:
+    """One import of an open archive. `import_archive` describes the arguments."""
+
+    def __init__(
+        self, cache: Client, archive: Archive, into: str | None, trusts: bool, progress: Progress
+    ) -> None:
+        if into is not None and len(archive.namespaces) > 1:
+            raise ValueError(
+                f"the archive has {len(archive.namespaces)} namespaces, whose keys would be mixed "
+                "in one: export one at a time"
+            )
+        self._api, self._run = api_and_runner(cache)
+        self._archive, self._trusts, self._progress = archive, trusts, progress
+        self._into = None if into is None else encode_namespace(into)
+        self._counts = Counter[Fate]()
+        self._reasons: dict[str, None] = {}
+        self._added: dict[bytes, list[_Added]] = {}  # by namespace
+        self._done_bytes = 0
+
+    def all(self) -> Imported:
+        for batch, size_bytes in self._archive.batches():
+            self._import_batch(batch)
+            self._done_bytes += size_bytes
+            self._note_progress(0)
+        for namespace, added in self._added.items():
+            self._count_evicted(catalog.api_for(self._api, namespace), added)
+        self._progress("importing", 1.0)
+        return Imported(
+            **{fate.value: self._counts[fate] for fate in Fate},
+            reasons=tuple(self._reasons),
+            namespaces=tuple(decode_text(name) for name, added in self._added.items() if added),
+        )
+
+    def _import_batch(self, batch: Batch) -> None:
+        api = catalog.api_for(self._api, batch.namespace if self._into is None else self._into)
+        arrivals = [_Arrival(one, api.space.encode_key(one.key)) for one in batch.entries]
+        for one in arrivals:
+            one.fate = Fate.EXPIRED if one.entry.retention.is_expired else None
+        try:
+            self._run(_find_present(api, _undecided(arrivals)))
+            for one in _undecided(arrivals):
+                self._admit(one, Space(batch.namespace))
+            self._run(self._add_notes(api, batch))
+            self._run(self._add_tokens(api, _with_fate(arrivals, None, Fate.PRESENT)))
+            self._run(self._add_values(api, _undecided(arrivals)))
+            self._run(_add_records(api, arrivals))
+        except AccessDenied as error:
+            for one in _undecided(arrivals):
+                self._refuse(one, Fate.DENIED, str(error))
+        self._counts.update(one.fate for one in arrivals if one.fate)
+        self._added.setdefault(api.space.name, []).extend(
+            _Added(one.encoded_key, one.entry.retention)
+            for one in _with_fate(arrivals, Fate.IMPORTED)
+        )
+
+    def _refuse(self, arrival: _Arrival, fate: Fate, reason: str) -> None:
+        arrival.fate = fate
+        if len(self._reasons) < MAX_REASONS:
+            self._reasons[reason] = None
+
+    def _note_progress(self, more_bytes: int) -> None:
+        self._progress("importing", (self._done_bytes + more_bytes) / self._archive.size_bytes)
+
+    # --- pickles ----------------------------------------------------------------------------------
+
+    def _admit(self, arrival: _Arrival, source: Space) -> None:
+        """Refuse a value that could run a stranger's code, and sign a pickle that could not."""
+        entry, secret = arrival.entry, self._api.options.secret
+        if entry.encoding in _UNSIGNED_PICKLES and not self._trusts:
+            self._refuse(arrival, Fate.UNTRUSTED, UNSIGNED)
+        elif entry.encoding == SIGNED and secret is None:
+            self._refuse(arrival, Fate.UNTRUSTED, NO_SECRET)
+        elif entry.encoding == SIGNED and secret is not None:
+            self._sign(arrival, secret, source)
+
+    @cached_property
+    def _users_keys(self) -> tuple[bytes, ...]:
+        """That of the user's local caches. Those also take the results of the user's server."""
+        local, of_line = self._api.access.local, b""
+        with suppress(ValueError):  # a damaged line has no secret
+            of_line = hmac_key_in(credentials_in(os.environ)) if local else b""
+        return (*existing_keys(local), *filter(None, [of_line]))
+
+    def _sign(self, arrival: _Arrival, secret: signed.Secret, source: Space) -> None:
+        try:
+            keys = secret.keys()
+        except SerializationError as error:
+            return self._refuse(arrival, Fate.UNTRUSTED, f"{error}; set {signed.VARIABLE}")
+        origin = (
+            None
+            if self._trusts
+            else ({*keys, *self._users_keys}, source.encode_key(arrival.entry.key))
+        )
+        value = self._archive.value_of(arrival.entry)
+        try:
+            arrival.head = signed.signed_anew(value, origin, keys[0], arrival.encoded_key)
+        except SerializationError:
+            self._refuse(arrival, Fate.UNTRUSTED, OTHER_SECRET)
+        return None
+
+    # --- writes -----------------------------------------------------------------------------------
+
+    def _metadata(self, retention: Retention) -> Metadata:
+        """A client that makes all its values persistent, as a local one does, makes these so."""
+        persist = retention.is_persistent or bool(self._api.options.persist)
+        return Metadata(cost_s=retention.cost_s, is_optional=True, persist=persist)
+
+    def _add_notes(self, api: Api, batch: Batch) -> Procedure[None]:
+        if notes := [one for one in batch.notes if not one.retention.is_expired]:
+            keys = [catalog.note_key(api.space.name, one.name) for one in notes]
+            flags = bytes(api.mark(RAW, self._metadata(one.retention)) for one in notes)
+            add = OnceStoreOp(Mode.ADD, keys, [one.value for one in notes], flags, None)
+            add.ttls = [one.retention.left_s for one in notes]
+            yield add
+
+    def _add_tokens(self, api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
+        """Give each its metadata. The tokens are never those of the source: putting one back would
+        also revive the entries of this cache that were invalidated by its removal."""
+        ids = tuple({tag for one in arrivals for tag in one.entry.tags})
+        persist = any(self._metadata(one.entry.retention).persist for one in arrivals)
+        shared = yield from api.tags.metadata_of_ids(ids, Metadata(), persist)
+        if shared is not None and persist and not shared.has_persistent_tokens:
+            yield from api.tags.persist(shared.tokens)
+        tokens = dict(shared.tokens if shared else ())
+        for one in arrivals:
+            entry = one.entry
+            if entry.tags and shared is None and one.fate is None:
+                self._refuse(one, Fate.NO_ROOM, NO_ROOM)
+            one.metadata = self._metadata(entry.retention)._replace(
+                tokens=tuple((tag, tokens[tag]) for tag in entry.tags if tag in tokens),
+                keeps_cost=entry.keeps_cost,
+                trace=entry.trace,
+            )
+
+    def _add_values(self, api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
+        small: list[tuple[_Arrival, bytes]] = []
+        for one in arrivals:
+            data, one.flags = api.entry(*self._encoded(api, one), one.metadata)
+            if isinstance(data, Large) or one.has_manifest:
+                yield from self._add_alone(api, one, data)
+            else:
+                small.append((one, data))
+        yield from self._add_together(Mode.ADD, [one for one in small if not one[0].dead_version])
+        yield from self._add_together(Mode.CAS, [one for one in small if one[0].dead_version])
+        for one, data in small:
+            if one.fate is None:  # its dead entry has changed, or gone
+                yield from self._add_alone(api, one, data)
+
+    def _encoded(self, api: Api, arrival: _Arrival) -> tuple[bytes | Large, int]:
+        value = self._archive.value_of(arrival.entry)
+        head, encoding = arrival.head, arrival.entry.encoding
+        if isinstance(value, bytes):
+            return as_entry((head + value[len(head) :],), encoding, api.values.max_entry_bytes)
+        pieces = _Pieces(value, head, self._note_progress)
+        return Large(pieces, encoding), ENVELOPE
+
+    def _add_alone(self, api: Api, arrival: _Arrival, data: bytes | Large) -> Procedure[None]:
+        retention = arrival.entry.retention
+        if retention.is_expired:  # during the uploads before it
+            arrival.fate = Fate.EXPIRED
+            return
+        add = partial(api.store_encoded_once, Mode.ADD, arrival.encoded_key)
+        try:
+            version = yield from add(data, arrival.flags, retention.left_s)
+            arrival.fate = Fate.IMPORTED if version else Fate.PRESENT
+        except (Unavailable, ValueTooLarge) as error:
+            if not (isinstance(error, NotKept | ValueTooLarge) or str(error) == NO_ROOM):
+                raise
+            self._refuse(arrival, Fate.NO_ROOM, str(error))
+        if isinstance(value := self._archive.value_of(arrival.entry), LargeValue):
+            self._done_bytes += len(value)
+
+    def _add_together(self, mode: Mode, small: list[tuple[_Arrival, bytes]]) -> Procedure[None]:
+        """If another client has stored a value since `_find_present`, that one stays."""
+        if not small:
+            return
+        arrivals = [one for one, _ in small]
+        keys, flags = [one.encoded_key for one in arrivals], bytes(one.flags for one in arrivals)
+        write = OnceStoreOp(mode, keys, [data for _, data in small], flags, None)
+        write.ttls = [one.entry.retention.left_s for one in arrivals]
+        write.each_expected = [one.dead_version for one in arrivals]
+        yield write
+        for one, version in zip(arrivals, write.versions, strict=True):
+            if version == UNSTORED:
+                self._refuse(one, Fate.NO_ROOM, NO_ROOM)
+            elif version or mode is Mode.ADD:
+                one.fate = Fate.IMPORTED if version else Fate.PRESENT
+
+    def _count_evicted(self, api: Api, added: Sequence[_Added]) -> None:
+        """A full cache takes a value by evicting another, which may be one of this import."""
+        for start in range(0, len(added), container.MAX_ENTRIES):
+            some = added[start : start + container.MAX_ENTRIES]
+            _, are_there = self._run(catalog.peek_results(api, [one.encoded_key for one in some]))
+            for one, is_there in zip(some, are_there, strict=True):
+                if not is_there:
+                    self._counts[Fate.IMPORTED] -= 1
+                    self._counts[Fate.EXPIRED if one.retention.is_expired else Fate.NO_ROOM] += 1
+                if not (is_there or one.retention.is_expired):
+                    self._reasons[EVICTED] = None
+
+
+def _with_fate(arrivals: Sequence[_Arrival], *fates: Fate | None) -> list[_Arrival]:
+    return [one for one in arrivals if one.fate in fates]
+
+
+def _undecided(arrivals: Sequence[_Arrival]) -> list[_Arrival]:
+    return _with_fate(arrivals, None)
+
+
+def _find_present(api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
+    """Decide as `Api.add_entry` does, but in bulk, and before any value is sent."""
+    if not arrivals:
+        return
+    peek, are_there = yield from catalog.peek_results(api, [one.encoded_key for one in arrivals])
+    heads = {at: head for at, head in enumerate(peek.heads) if head and are_there[at]}
+    valid = yield from api.tags.valid(heads, inf, awaits_disk=api.access.local is not None)
+    for at, one in enumerate(arrivals):
+        if are_there[at] and (at in valid or at not in heads):
+            one.fate = Fate.PRESENT
+        one.dead_version = peek.versions[at]
+        one.has_manifest = is_manifest(peek.heads[at], peek.flags[at])
+
+
+def _add_records(api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
+    """An imported result replaces any record of an earlier one. A result that was there gets a
+    record only if it has none, as after an import that was interrupted."""
+    for mode, fate in ((Mode.SET, Fate.IMPORTED), (Mode.ADD, Fate.PRESENT)):
+        records = []
+        for one in _with_fate(arrivals, fate):
+            if record := unpacked(Record, one.entry.record):
+                tokens = in_envelope(b"", RAW, one.metadata._replace(trace=b""))
+                moved = replace(record, namespace=api.space.name, key=one.entry.key, tokens=tokens)
+                records.append((moved, api.mark(RAW, one.metadata), one.entry.retention.left_s))
+        if records:
+            yield catalog.write_of_records(mode, records)
+
+
+class _Pieces(Sequence[bytes]):
+    """A value as the buffers of a `Large`, each of which is read when it is needed. An upload
+    iterates over them to add up their sizes, and indexes those that it sends."""
+
+    def __init__(self, value: LargeValue, head: bytes, progress: Callable[[int], None]) -> None:
+        self._value, self._head, self._progress = value, head, progress
+        self._starts = range(0, len(value), PIECE_BYTES)
+        self._sent: set[int] = set()
+
+    def __len__(self) -> int:
+        return len(self._starts)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return map(self._read, self._starts)
+
+    def __getitem__(self, index: Any) -> Any:
+        piece = self._read(self._starts[index])
+        self._progress(len(self._sent) * PIECE_BYTES)
+        self._sent.add(index)
+        return piece
+
+    def _read(self, start: int) -> bytes:
+        piece = self._value[start : start + PIECE_BYTES]
+        return piece if start else self._head + piece[len(self._head) :]
