@@ -88,11 +88,13 @@ def test_one_server_is_reached_from_outside_and_keeps_its_values(tmp_path: Path)
     _, up, keygen = re.findall(r"^#   (.+)$", (ROOT / file).read_text(), re.MULTILINE)
     value = tmp_path / "value"
     value.write_text("large" * 2**22)
-    with ComposeProject(tmp_path, COMPOSE_FILE=file, SERVER="cache.invalid") as project:
+    gateway = "docker network inspect bridge -f '{{(index .IPAM.Config 0).Gateway}}'"
+    server = ComposeProject(tmp_path).sh(gateway).strip()  # an address of the engine's machine
+    with ComposeProject(tmp_path, COMPOSE_FILE=file, SERVER=server) as project:
         project.sh(f"docker compose build && {up}")
         line = project.sh(f"{keygen} 2>/dev/null").strip()
-        laptop = "docker run --rm -i --no-healthcheck --network=host"
-        laptop += f" --env=TIERCLUSTER_CREDENTIALS={line} tiercluster:dev"
+        laptop = "docker run --rm -i --no-healthcheck"
+        laptop += f" --env=TIERCLUSTER_CREDENTIALS={line} tiercluster:dev --cluster={server}"
         project.sh(f"{laptop} set result - <{value}")
         project.sh("docker compose up -d --wait --force-recreate server")
         project.sh(f"{laptop} get result | cmp -n {value.stat().st_size} - {value}")
