@@ -5,8 +5,12 @@ import { count, duration, size } from "./history.js";
 
 const EACH_MS = 5000;
 const TIMEOUT_MS = 4000;
+const FEW = 5; // rows at first, so that the tiers stay in view
 
 const $ = (id) => document.getElementById(id);
+
+let shown = null;
+let isAll = false;
 
 async function look() {
   if (!document.hidden) {
@@ -21,9 +25,16 @@ async function look() {
 }
 
 function show(told) {
-  $("functions").hidden = !told.functions.length;
+  const all = told.functions;
+  const saved = duration(all.reduce((total, one) => total + one.saved_s, 0));
+  shown = told;
+  $("functions").hidden = !all.length;
+  $("functions-title").textContent =
+    `Cached functions have saved ${told.partial ? "at least " : ""}${saved}`;
   $("functions-partial").hidden = !told.partial;
-  $("function-rows").replaceChildren(...told.functions.map(row));
+  $("function-rows").replaceChildren(...(isAll ? all : all.slice(0, FEW)).map(row));
+  $("more-functions").hidden = isAll || all.length <= FEW;
+  $("more-functions").textContent = `Show all ${all.length}`;
 }
 
 function row(one) {
@@ -39,6 +50,11 @@ function row(one) {
     h("td", {}, duration(one.saved_s)),
   );
 }
+
+$("more-functions").addEventListener("click", () => {
+  isAll = true;
+  show(shown);
+});
 
 $("function-commands").append(command("Prune", "tiercluster functions --prune"));
 
