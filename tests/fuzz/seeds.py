@@ -26,6 +26,7 @@ from tiercluster.cluster.protocol.messages import (
     MapUpdate,
     MovePart,
     Prefix,
+    Reclaim,
     Refusal,
     Replicate,
     Reply,
@@ -125,6 +126,7 @@ def requests() -> list[list[bytes]]:
         (Kind.MOVE_PART, MovePart(_PART, 0, 3, 1, True, 2, 1.5), b"abc"),
         (Kind.MOVE_PART, MovePart(_PART, 0, 3, 0), b""),
         (Kind.FIND_PARTS, FindParts((_PART,), 2, (1,)), b""),
+        (Kind.RECLAIM, Reclaim(0), b""),
         (Kind.SYNC, Sync(), b""),
     ):
         made.append(Request(kind, 1, 2, 3, client, False, fields, body))

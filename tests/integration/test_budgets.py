@@ -250,6 +250,7 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.SUBSCRIBE: lambda: plain(wire.Subscribe(1, True)),
     Kind.HELLO: lambda: plain(wire.Hello()),
     Kind.STATUS: lambda: plain(wire.StatusQuery()),
+    Kind.RECLAIM: lambda: plain(wire.Reclaim(0)),
     Kind.SYNC: lambda: plain(wire.Sync()),
     Kind.USAGE: lambda: plain(wire.UsageQuery(True)),
     Kind.TOP_KEYS: lambda: plain(wire.TopKeysQuery(True)),

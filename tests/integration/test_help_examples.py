@@ -149,6 +149,10 @@ N1 = "start --id n1 --listen 10.0.0.1:7701 --credentials"
 ON_N9 = ("ip", "netns", "exec", "n9")
 CREDENTIALS = "export TIERCLUSTER_CREDENTIALS=credentials"
 FOR_NAGIOS = "mkdir -p /etc/nagios; cp -rT credentials/clients/nagios /etc/nagios/tiercluster"
+LOCAL_REPORT = """export XDG_CACHE_HOME=$PWD/cache
+python -c 'import tiercluster
+def report(): pass
+tiercluster.local(linger=0).cached(report)()'"""
 # By the first words of an example; the longest that fit count.
 CASES = {
     "": Case(),
@@ -160,6 +164,7 @@ CASES = {
     "stop": Case(healthy, shows="[y/N]", keys="y\n"),
     "stop --yes": Case(healthy),
     "demo": Case(nothing),
+    "clear": Case(before=LOCAL_REPORT),
     "top": Case(shows="n3/cold", keys=CTRL_C),
     "top --interval": Case(),
     "tier drain": Case(before="tiercluster tier restore n2/cold --wait"),

@@ -8,10 +8,10 @@ from contextlib import suppress
 from copy import copy
 from itertools import compress, filterfalse
 
-from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
+from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE, Count, Kind, Reclaim
 from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router, slot_of, slots_with
 from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, NodeOp, PeekOp, ScanOp
-from tiercluster.cluster.session.steps import Procedure, with_deadline
+from tiercluster.cluster.session.steps import Pause, Procedure, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, InvalidKey, TierclusterError, Unavailable
 from tiercluster.values.keys import Key, decode_text, encode_key
@@ -20,6 +20,8 @@ from tiercluster.values.numbers import integer
 from .api import Api
 from .cluster import fetch_map
 from .unconfirmed import Sweep
+
+POLL_S = 0.02
 
 _NOBODY = "no member is serving in the latest map"
 _END = SLOTS << POSITION_BITS
@@ -249,6 +251,30 @@ def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
         sweep = Sweep(lambda key: key.startswith(start), delete)
         api.unconfirmed.add_pending_group(error, start, sweep)
         raise
+
+
+def free_space(until: float) -> Procedure[list[str]]:
+    """Have all members give the disk space of deleted entries back, and wait for that. Returns
+    those that have not finished by ``until``."""
+    router = yield from fetch_map()
+    cursors = {member.id: 0 for member in router.tier_map.up}
+    while True:
+        for node, cursor in cursors.items():
+            yield (operation := NodeOp(Kind.RECLAIM, node, Reclaim(cursor)))
+            assert isinstance(operation.result, Count)
+            cursors[node] = operation.result.cursor
+        cursors = {node: cursor for node, cursor in cursors.items() if cursor}
+        if not cursors or monotonic() >= until:
+            return list(cursors)
+        yield Pause(POLL_S)
+
+
+def free_local_space(api: Api) -> Procedure[None]:
+    """`free_space` within one timeout, if the node is a local one. That may stop as soon as the
+    program ends, and would leave the files there until its next start."""
+    if api.access.local is not None:
+        with suppress(TierclusterError):  # the entries are deleted all the same
+            yield from free_space(api.end_of_call())
 
 
 class Pattern:

@@ -57,6 +57,7 @@ def load(lazy: LazyCommand) -> click.Command:
 SECTIONS = {
     "Everyday Commands (on a laptop, add --local)": (
         ("functions", "admin.functions:functions", "List cached functions and the time they save."),
+        ("clear", "admin.clear:clear", "Delete a function's results, a namespace or everything."),
         ("export", "admin.archives:export", "Write results to one file."),
         ("import", "admin.archives:import_", "Add the results in such a file to the cache."),
         ("status", "admin.status:status", "Show the state of the cluster, its nodes and tiers."),
@@ -110,6 +111,9 @@ OTHER_NAMES = {
     "del": "delete",
     "rm": "delete",
     "unlink": "delete",
+    "flush": "clear",
+    "flushall": "clear",
+    "purge": "clear",
     "put": "set",
     "dump": "export",
     "backup": "export",

@@ -414,7 +414,9 @@ class CachedCalls:
         return Table(RESULT_HEADINGS, (yield from self._catalog.results(self._version())))
 
     def prune(self) -> Procedure[int]:
-        return self._catalog.prune([self._version()])
+        count = yield from self._catalog.prune([self._version()])
+        yield from scans.free_local_space(self._api)
+        return count
 
     def _version(self) -> str:
         return "" if self._keys.default is None else self._keys.default.current()[1]
@@ -422,6 +424,7 @@ class CachedCalls:
     def clear(self) -> Procedure[None]:
         yield from self._clear_results()
         yield from self._catalog.clear()
+        yield from scans.free_local_space(self._api)
 
     def _clear_results(self) -> Procedure[int]:
         """Invalidate the results and claims for all arguments, and no other keys. They are found by

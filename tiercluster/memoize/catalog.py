@@ -54,6 +54,7 @@ from tiercluster.values.keys import (
     Space,
     decode_text,
     encode_key,
+    scope_of,
     scope_prefix,
 )
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_TTL_S
@@ -213,6 +214,17 @@ class Catalog:
             yield DeleteOp((_uncached_key(self.start),))
         yield from self._mark(found)
 
+    def clear_results(self) -> Procedure[int]:
+        """`clear`, and delete the results too, without knowing the function: those with custom keys
+        are found only by their records. Returns how many."""
+        custom = [one.key for one in (yield from self.records()) if not one.version]
+        count = yield from scans.delete_prefix(self._api, self._prefix + "{")
+        for start in range(0, len(custom), BATCH):
+            yield (delete := DeleteOp(self._api.space.encode_keys(custom[start : start + BATCH])))
+            count += sum(delete.found)
+        yield from self.clear()
+        return count
+
     def prune(self, current: Collection[str]) -> Procedure[int]:
         """Delete the results of the versions `earlier_than` these, with their entries here. Returns
         how many."""
@@ -336,7 +348,19 @@ def results_of(records: Sequence[Record], current: Collection[str]) -> list[Cach
     ]
 
 
+def namespaces(api: Api) -> Procedure[set[bytes]]:
+    """Those that have any entry here."""
+    keys = yield from scans.all_keys(api_for(api, CATALOG), "")
+    return {name for key in keys if (name := scope_of(key)) is not None}
+
+
 def clear_namespace(api: Api) -> Procedure[int]:
+    count = yield from delete_namespace(api)
+    yield from scans.free_local_space(api)
+    return count
+
+
+def delete_namespace(api: Api) -> Procedure[int]:
     """Delete all keys of a namespace, then its entries here in the time that is left."""
     until = api.end_of_call()
     count = yield from scans.delete_prefix(api, "")

@@ -82,6 +82,7 @@ KINDS = {
     "DropValues": Kind.DROP_VALUES,
     "Fault": Kind.FAULT,
     "Sync": Kind.SYNC,
+    "Reclaim": Kind.RECLAIM,
     "ReplicaGet": Kind.REPLICA_GET,
     "ReplicaKeys": Kind.REPLICA_KEYS,
     "UsageQuery": Kind.USAGE,

@@ -24,6 +24,7 @@ EVERYBODY = {
     Kind.EVENTS,
     Kind.USAGE,
     Kind.SYNC,
+    Kind.RECLAIM,
     Kind.NEAR_LEASE,
 }
 ADMINS = {Kind.PROPOSE, Kind.PROBE, Kind.FAULT, Kind.TOP_KEYS}

@@ -7,6 +7,7 @@ from dataclasses import asdict
 import click
 
 from tiercluster import Client
+from tiercluster.calls import scans
 from tiercluster.cli.connections import not_found, open_client
 from tiercluster.cli.exit_codes import print_note
 from tiercluster.cli.invocation import invocation_of
@@ -58,13 +59,14 @@ def functions(
         assert isinstance(client, Client)
         run = runner_of(client)
         found, _ = run(catalog.functions(api_of(client), everywhere=namespace is None))
-        found = found if name is None else _named(name, found)
+        found = found if name is None else named(name, found)
         if prune:
             count = sum(
                 run(one.catalog.prune(one.current))
                 for one in found
                 if one.stored or not one.stats.uncached
             )
+            run(scans.free_local_space(api_of(client)))
             if as_json:
                 print_json({"deleted": count})
             print_note(f"results of earlier code deleted: {count}")
@@ -74,7 +76,7 @@ def functions(
             _print_results(found, as_json)
 
 
-def _named(name: str, listed: list[catalog.Listed]) -> list[catalog.Listed]:
+def named(name: str, listed: list[catalog.Listed]) -> list[catalog.Listed]:
     if found := [one for one in listed if catalog.is_named(one.stats.name, name)]:
         return found
     raise not_found("function", name, (visible(one.stats.name) for one in listed))

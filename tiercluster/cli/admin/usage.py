@@ -73,7 +73,7 @@ def namespaces(ctx: click.Context, limit: int, timeout: float, as_json: bool) ->
       tiercluster namespaces
       tiercluster namespaces --json | jq -r '.namespaces[0].namespace'
     """
-    summary = _summary(ctx, UsageQuery(recount=True), limit, timeout)
+    summary = summary_of(ctx, UsageQuery(recount=True), limit, timeout)
     if as_json:
         print_json(namespaces_document(summary))
     else:
@@ -132,7 +132,7 @@ def keys(
         raise click.UsageError(
             "pass either --hot or --big; to list all keys, use `tiercluster scan`"
         )
-    summary = _summary(ctx, TopKeysQuery(recount=big), limit, timeout)
+    summary = summary_of(ctx, TopKeysQuery(recount=big), limit, timeout)
     found = [(namespace_of(k), k[1 + k[0] :], n) for k, n in (summary.hot if hot else summary.big)]
     if as_json:
         figure = "reads_per_s" if hot else "bytes"
@@ -147,7 +147,7 @@ def keys(
     print_table((heading, "namespace", "key"), rows)
 
 
-def _summary(ctx: click.Context, query: Query, limit: int, timeout_s: float) -> Summary:
+def summary_of(ctx: click.Context, query: Query, limit: int, timeout_s: float) -> Summary:
     """Ask all nodes, and say on stderr what their figures lack."""
     until = monotonic() + timeout_s
     with open_admin(invocation_of(ctx)) as admin:

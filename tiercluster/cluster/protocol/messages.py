@@ -705,6 +705,14 @@ class Sync(Fields):
 
 
 @message
+class Reclaim(Fields):
+    """Free the disk space of what was deleted before the request with cursor 0. Repeat it with the
+    cursor of its answer, until that is 0."""
+
+    cursor: Unsigned
+
+
+@message
 class Scan(Fields):
     """A page of the keys with this encoded prefix, which begins with a namespace. ``cursor`` is the
     same on all nodes: ``slot << 24 | hash``. ``to_delete``: also list keys that were evicted here,
@@ -1110,6 +1118,7 @@ class Kind(IntEnum):
     MOVE_PART = 14, MovePart, PartMoved, Role.CLIENT, Route.ENGINE
     SYNC = 15, Sync, Ack, Role.CLIENT, Route.ENGINE
     RETIRE = 16, Retire, Flags, Role.NODE, Route.WRITE
+    RECLAIM = 17, Reclaim, Count, Role.CLIENT, Route.ENGINE
     HELLO = 20, Hello, Welcome, Role.CLIENT, Route.REPORTS
     SUBSCRIBE = 21, Subscribe, MapUpdate, Role.CLIENT, Route.SUBSCRIBERS
     MAP_PUSH = 22, None, MapUpdate

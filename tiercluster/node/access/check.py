@@ -84,6 +84,7 @@ NEEDS: dict[Kind, Callable[[Any], Need]] = {
             Kind.EVENTS,
             Kind.USAGE,
             Kind.SYNC,
+            Kind.RECLAIM,
             Kind.NEAR_LEASE,
         ),
         lambda _: (Right.NONE, ()),

@@ -462,6 +462,9 @@ class LedgerFile:
             self._limit_log(log_bytes)
             committed = self._tables.commit(commit)
             self._shrink(min(SHRINK_BYTES, commit.max_bytes // SHRINK_SHARE), log_bytes)
+            if commit.shrinks:  # `_shrink` has left only a part of one step
+                self._writing.executescript("PRAGMA incremental_vacuum")
+                self._writing.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
         self.last_commit = commit.number
         if self._inodes_now() != self._inodes:
             os.stat(os.path.join(self._directory, NAME))  # else the whole disk is away

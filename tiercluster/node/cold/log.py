@@ -16,6 +16,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from operator import attrgetter
 
 import xxhash
@@ -173,6 +174,7 @@ class BlockLog:
         self._serial = segments[-1].serial + 1 if segments else 1
         self._open: dict[int, int] = {}  # descriptors by serial, oldest first
         self._flusher = flusher or Flusher()
+        self._ended = 0  # files with lower serials take no more blocks
         self._unsynced = 0  # bytes at the end of the newest segment
 
     @property
@@ -234,6 +236,13 @@ class BlockLog:
             raise Damaged(f"block {number} already exists with different content")
         return location is not None
 
+    def drop_before(self, number: int) -> None:
+        """Delete the oldest files as far as they hold only lower numbers. The next block begins a
+        new file, so that a later call can delete all that are here now."""
+        dropped = takewhile(lambda one: one and one.last < number, self.segments)
+        self._evict(self._size - sum(one.end for one in dropped))
+        self._ended = self._serial
+
     def _evict(self, room_bytes: int) -> None:
         while self._size > room_bytes:
             oldest = self.segments[0]
@@ -255,7 +264,7 @@ class BlockLog:
         if self.segments:
             newest = self.segments[-1]
             has_room = newest.end + size <= full and newest.fits(last, size)
-            if not newest or (has_room and newest.last < first):
+            if not newest or (has_room and newest.last < first and newest.serial >= self._ended):
                 return newest
             self._sync(newest, is_last=True)
         segment = Segment(self._serial)

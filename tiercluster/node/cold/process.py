@@ -179,8 +179,8 @@ class ColdWorker:
         match command:
             case ColdWrite():
                 self._write(command, started)
-            case ColdTrim(token, capacity_bytes):
-                self._write(ColdWrite(token, (), capacity_bytes), started)
+            case ColdTrim(token, capacity_bytes, before):
+                self._write(ColdWrite(token, (), capacity_bytes), started, before)
             case ColdRead():
                 self._read(command, started)
             case ColdProbe(token, is_routine=True):
@@ -247,8 +247,10 @@ class ColdWorker:
             self._parts.faults.follow(self._faults)
         return self._parts
 
-    def _write(self, command: ColdWrite, started: float) -> None:
+    def _write(self, command: ColdWrite, started: float, before: int = 0) -> None:
         failure = self._gone or self._store.write(command.blocks, command.capacity_bytes)
+        if before and failure is None:
+            failure = self._store.drop_before(before)
         took_s = monotonic() - started
         if failure is not None:
             self._send(ColdFailed(command.token, failure, took_s))

@@ -211,6 +211,9 @@ class ColdStore:
             return Failure(FailureKind.TOO_LARGE, text)
         return self._io(lambda: self._opened()[1].append(blocks, capacity_bytes), writes=True)
 
+    def drop_before(self, number: int) -> Failure | None:
+        return self._io(lambda: self._opened()[1].drop_before(number), writes=True)
+
     def read(
         self, numbers: Sequence[int], heads: bool = False
     ) -> tuple[tuple[Buffer | None, ...], Failure | None] | Failure:

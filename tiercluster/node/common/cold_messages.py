@@ -38,10 +38,12 @@ class ColdWrite:
 
 @dataclass(frozen=True, slots=True)
 class ColdTrim:
-    """Evict the oldest blocks down to ``capacity_bytes``; answered by ColdWritten."""
+    """Evict the oldest blocks down to ``capacity_bytes``; answered by ColdWritten. With ``before``,
+    see `BlockLog.drop_before`."""
 
     token: int
     capacity_bytes: int
+    before: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from tiercluster.cluster.protocol.messages import (
     MovePart,
     NoteReads,
     OfferRows,
+    Reclaim,
     Refusal,
     ReplicaGet,
     ReplicaKeys,
@@ -81,6 +82,7 @@ from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
 from tiercluster.node.store.probes import Probes, ReadOnlyProber, RoutineProbes
+from tiercluster.node.store.reclaim import Reclaimer
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tiers.cold import WholeDisk
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
@@ -217,6 +219,7 @@ class ShardEngine:
             self._second_copies,
         )
         self._orphans = Orphans(settings.id, token, store, self._reads, parts.collector, peers)
+        self._reclaimer = Reclaimer(store, parts, writer, self._second_chance, self.ledger)
         self.quotas = Quotas(view, store, walk, parts)
         self.probes = Probes(
             store,
@@ -344,6 +347,8 @@ class ShardEngine:
                 return self.parts.handle(args, request.body, request.sender, origin, now)
             case Sync():
                 return self.ledger.sync(origin, now)
+            case Reclaim():
+                return Status.OK, self._reclaimer.poll(args.cursor, now), b""
             case LocksQuery():
                 return Status.OK, self.locks.table.report(now, args.slot), b""
             case Locks():
@@ -409,6 +414,7 @@ class ShardEngine:
             and (self._drains.is_idle and self._routine.is_idle and self.parts.is_idle)
             and (not self.store.ledger.is_used or self.ledger.is_idle)
             and not (self.store.accounts and self.quotas.is_working)
+            and self._reclaimer.is_idle
         )
         return not is_idle or self.shutdown.is_begun or self._census.is_hurried
 
@@ -451,6 +457,7 @@ class ShardEngine:
             self.quotas.tick(now)
         self.parts.tick(now)
         self._orphans.tick(now)
+        self._reclaimer.tick(now)
         self._drains.tick(now)
         self._second_chance.tick(now)
         self.tiering.tick(now)

@@ -35,6 +35,7 @@ REQUESTS: dict[str, dict[wire.Fields, Right]] = {
     "DELETE_PREFIX": {wire.DeletePrefix(KEY, 0): WRITE, wire.DeletePrefix(KEY, 1): WRITE},
     "FIND_PARTS": {wire.FindParts((OWN_PART, PART)): READ, wire.FindParts((PART,), 0, (9,)): WRITE},
     "MOVE_PART": {wire.MovePart(PART, 0, 1, 0): READ, wire.MovePart(PART, 0, 1, 0, True): WRITE},
+    "RECLAIM": {wire.Reclaim(0): NONE},
     "SYNC": {wire.Sync(): NONE},
     "HELLO": {wire.Hello(): NONE},
     "SUBSCRIBE": {wire.Subscribe(0): NONE},

@@ -5,6 +5,7 @@ A block stays readable in memory until it is on disk, and remains there if the w
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from functools import partial
 from itertools import chain
@@ -86,6 +87,14 @@ class BlockWriter:
         if is_due and not self._is_trimming and now >= self._pause_until:
             self._trim(max(disk.target_bytes, disk.size_bytes - disk.excess_bytes), now)
 
+    def drop_dead_files(self, done: Finish, now: float) -> bool:
+        """Have the oldest files of the log deleted, up to the first live entry."""
+        disk = self._packed.disk
+        written = range(disk.oldest, disk.end - self.blocks_under_way)
+        before = next((one for one in written if disk.live[one - disk.first]), written.stop)
+        trim(self._store, self._queue, sys.maxsize, now, done, before)
+        return True
+
     def _trim(self, max_bytes: int, now: float) -> None:
         def finish(answer: ColdResult, now: float) -> None:
             self._is_trimming = False
@@ -144,9 +153,15 @@ class BlockWriter:
 
 
 def trim(
-    store: EntryStore, queue: ColdQueue, max_bytes: int, now: float, then: Finish | None = None
+    store: EntryStore,
+    queue: ColdQueue,
+    max_bytes: int,
+    now: float,
+    then: Finish | None = None,
+    before: int = 0,
 ) -> None:
-    """Have the cold store evict down to this size without a write, in service or not."""
+    """Have the cold store evict down to this size without a write, in service or not.
+    ``before``: see `ColdTrim`."""
     disk, end = store.packed.disk, store.packed.disk.end
 
     def finish(answer: ColdResult, now: float) -> None:
@@ -158,4 +173,4 @@ def trim(
         if then is not None:
             then(answer, now)
 
-    queue.submit(lambda token: ColdTrim(token, max_bytes), finish, now)
+    queue.submit(lambda token: ColdTrim(token, max_bytes, before), finish, now)

@@ -59,6 +59,7 @@ STEP_ENTRIES, STEP_BLOCKS = 256, 4096  # one step ends at either, or at BATCH_BY
 # The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
 # whose entries were all read would be rewritten completely to make room for one more.
 MAX_KEPT_SHARE = 0.8
+COMPACTED_BYTES = 64 * 2**20  # that the hand may pass in one step of a compaction
 MAX_CREDIT = 100_000  # entries
 
 _Wanted = list[tuple[int, int]]  # serial and ordinal
@@ -430,11 +431,28 @@ class SecondChance:
         self._writer = writer
         self._is_reading = self.is_stopped = False
         self._credit, self._credited = 0.0, 0
+        self._compacts_until = 0
         self.kept = self.compacted = 0
 
     @property
     def is_needed(self) -> bool:
         return self._disk.waits_for_hand and COLD in self._store.tier_health.writable
+
+    def compact(self, until: int) -> None:
+        """Repack the live entries before this serial although their room is not needed; 0: stop."""
+        self._compacts_until = until
+        if until and not self._is_reading:
+            self._disk.rewind()
+
+    @property
+    def is_compacting(self) -> bool:
+        return self._disk.hand < self._compacts_until and not self._disk.is_crowded
+
+    @property
+    def _due_bytes(self) -> int:
+        """A compaction goes on only when its last step is on the disk, so it needs no memory."""
+        is_ready = self.is_compacting and self._writer.is_idle
+        return max(self._disk.due_bytes, COMPACTED_BYTES if is_ready else 0)
 
     def tick(self, now: float) -> None:
         disk = self._disk
@@ -444,7 +462,7 @@ class SecondChance:
             self._writer.give_way(now)
         if is_calm and disk.is_shared and not self._store.is_sealed:
             self._writer.make_way_for_files(now)
-        if disk.due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
+        if self._due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
             return
         written, self._credited = self._writer.written - self._credited, self._writer.written
         self._credit = min(self._credit + MAX_KEPT_SHARE * written, MAX_CREDIT)
@@ -463,7 +481,7 @@ class SecondChance:
     def _due(self) -> tuple[_Wanted, int, int]:
         """The entries to keep in the next blocks, the serial after these, and their size."""
         disk, wanted, size_bytes = self._disk, _Wanted(), 0
-        serial, left, is_crowded = disk.hand, disk.due_bytes, disk.is_crowded
+        serial, left, is_crowded = disk.hand, self._due_bytes, disk.is_crowded
         end = min(disk.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)
         while serial < end and left > 0 and len(wanted) < STEP_ENTRIES and size_bytes < BATCH_BYTES:
             row = serial - disk.first

@@ -59,6 +59,7 @@ class Commit(NamedTuple):
         kept_tokens: See `ranking.kept_tokens`.
         max_rows: The most rows to change in each way in one transaction, beyond those added.
         is_retry: The last commit was not answered, so the result must name its removals, too.
+        shrinks: Afterwards, give all free pages and the write-ahead log back to the file system.
     """
 
     number: int
@@ -79,6 +80,7 @@ class Commit(NamedTuple):
     kept_tokens: int
     max_rows: int
     is_retry: bool = False
+    shrinks: bool = False
 
 
 class Committed(NamedTuple):

@@ -155,6 +155,7 @@ class LedgerWriter:
         # A new ledger numbers its commits unlike any other, so that the number identifies it.
         self._table.commit = xxh32_intdigest(token.encode()) << 30 | 1
         self._durable = 0  # the number of the last commit that is known to be
+        self._shrinks_in = 0  # the commit from which on one has to shrink the files
         self._found_commits = 0, 0
         self._lifetime = -1  # of the table, when the disk last took a commit
         self._claim: TierMap | None = None  # of the newest header that the disk may have
@@ -320,6 +321,14 @@ class LedgerWriter:
         self._syncs.append((origin, 0, now))
         return None
 
+    def shrink(self) -> None:
+        """Have the next commit give the room of all deleted rows back to the file system."""
+        self._shrinks_in = self._table.commit
+
+    @property
+    def is_shrinking(self) -> bool:
+        return self._exists and self._shrinks_in > self._durable
+
     def _release(self, now: float) -> None:
         rules = self._rules
         waiting, self._held = self._held, []
@@ -411,6 +420,8 @@ class LedgerWriter:
         is_new_map = self._map_version != self._view.version and self._holds_slots
         if is_awaited or is_behind or is_new_map or self._failures or self._is_too_large(now):
             return True
+        if self.is_shrinking:
+            return True
         if now < self._sent_at + BATCH_S and not self._store.is_sealed:
             return False
         if table.read and self._store.is_sealed:  # a process that only reads has no other commit
@@ -486,6 +497,7 @@ class LedgerWriter:
             kept_tokens=kept_tokens(self._disk.limit),
             max_rows=table.max_rows,
             is_retry=table.commit > self._durable + 1,
+            shrinks=self.is_shrinking,
         )
         table.commit += 1
         table.read = dict(islice(table.read.items(), len(commit.read), None))

@@ -88,6 +88,13 @@ class Collector:
 
     # --- rounds -----------------------------------------------------------------------------------
 
+    def check_all(self) -> Steps[None]:
+        """End every value that nobody can read any more."""
+        table = self._table
+        values = [one for one in table.values.values() if one not in table.ended]
+        for at in range(0, len(values), ROUND_VALUES):
+            yield from self._check(values[at : at + ROUND_VALUES])
+
     def _hurried_round(self, began: float) -> Steps[None]:
         before = self._table.counts["large_values_collected"]
         yield from self._check(self._next_values())

@@ -75,6 +75,7 @@ class PartFiles:
         self._placement: Placement | None = None
         self._list_at, self._is_syncing = 0.0, False
         self.moving: dict[int, Moving] = {}
+        self.unlinking = 0  # orders that are under way
 
     # --- what this node can do now ----------------------------------------------------------------
 
@@ -212,10 +213,12 @@ class PartFiles:
         table = self._table
 
         def finish(outcome: ColdResult, now: float) -> None:
+            self.unlinking -= 1
             table.needs_listing |= isinstance(outcome, Failure)
 
         if names := " ".join(table.unlinked):
             table.unlinked = []
+            self.unlinking += 1
             self._queue.submit(lambda token: ColdRemoveParts(token, names), finish, now, TRANSFER_S)
 
     def is_behind(self, now: float) -> bool:

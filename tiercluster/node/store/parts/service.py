@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hmac
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -168,6 +168,14 @@ class PartService:
     def trim(self, account: Account, now: float) -> float:
         """See `Room.trim`."""
         return self._room.trim(account, now)
+
+    def remove_ended(self, values: Iterable[LargeValue]) -> bool:
+        """Whether the files of these ended values are gone. Those of a local node need not wait for
+        their last readers, which have opened or mapped them."""
+        left = [value for value in values if value in self._table.ended]
+        for value in left if self._store.shares_files else ():
+            self._table.remove_value(value)
+        return not (left or self._table.unlinked or self._files.unlinking)
 
     def _are_moving(self) -> bool:
         return self.replicator.missing > 0 or not self._files.takes_parts

@@ -45,6 +45,9 @@ class Task:
         self._steps, self._results = steps, None
         self._go_on(now)
 
+    def cancel(self) -> None:
+        self._steps = None
+
     def _go_on(self, now: float) -> None:
         self.now = now
         while self._steps is not None:

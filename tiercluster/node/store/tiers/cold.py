@@ -206,6 +206,11 @@ class ColdTier:
             self.ahead_bytes -= sum(self.stored[self.hand - self.first : serial - self.first])
             self.hand = serial
 
+    def rewind(self) -> None:
+        """Put the hand back to the oldest block."""
+        self.ahead_bytes += sum(self.stored[self.oldest - self.first : self.hand - self.first])
+        self.hand = self.oldest
+
     def evict(self, oldest: int) -> int:
         """The store has evicted the blocks before this serial; return their live entries."""
         self.pass_to(oldest)

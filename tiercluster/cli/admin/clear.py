@@ -1,0 +1,138 @@
+"""`tiercluster clear`: deletes a function's results, a namespace or all, and frees the space."""
+
+from __future__ import annotations
+
+import sys
+
+import click
+from click.core import ParameterSource
+
+from tiercluster import Client
+from tiercluster.calls import scans
+from tiercluster.cli.connections import open_client
+from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cli.invocation import invocation_of
+from tiercluster.cli.options import Seconds, json_flag, reach_cluster
+from tiercluster.cli.rendering import print_json
+from tiercluster.client.setup import api_of, runner_of
+from tiercluster.cluster.protocol.messages import UsageQuery
+from tiercluster.common.clock import monotonic
+from tiercluster.memoize import catalog
+from tiercluster.memoize.reports import visible
+from tiercluster.values.labels import DEFAULT
+
+from .functions import named
+from .usage import summary_of
+
+CALL_S = 10.0
+MAX_NAMESPACES = 1000  # in one listing
+
+
+@click.command()
+@click.argument("name", required=False)
+@click.option(
+    "--namespace",
+    envvar="TIERCLUSTER_NAMESPACE",
+    metavar="NAME",
+    help="Clear this namespace, or only look there for the function. [env: TIERCLUSTER_NAMESPACE]",
+)
+@click.option("--all", "everything", is_flag=True, help="Clear every namespace.")
+@click.option(
+    "--yes", is_flag=True, help="Skip the confirmation prompt, which appears only on a terminal."
+)
+@click.option(
+    "--timeout",
+    type=Seconds(min=0),
+    default=300.0,
+    show_default=True,
+    metavar="S",
+    help="Seconds to wait for the disk space before exiting with 5.",
+)
+@reach_cluster
+@json_flag
+@click.pass_context
+def clear(
+    ctx: click.Context,
+    name: str | None,
+    namespace: str | None,
+    everything: bool,
+    yes: bool,
+    timeout: float,
+    as_json: bool,
+) -> None:
+    """Delete the results of the function NAME, a namespace, or everything, and wait until the
+    disk space is free.
+
+    NAME is as for `tiercluster functions`. Of a function with a custom key, only the results that
+    are listed there are found. On a cluster, the command asks before it clears a namespace or
+    everything.
+
+    \b
+    Example:
+      tiercluster clear report --local
+      tiercluster clear --namespace experiments --yes
+      tiercluster clear --all --local
+    """
+    is_typed = ctx.get_parameter_source("namespace") is ParameterSource.COMMANDLINE
+    if everything and (name is not None or namespace is not None):
+        raise click.UsageError(
+            "--all cannot be combined with a NAME, --namespace or TIERCLUSTER_NAMESPACE"
+        )
+    if name is None and not (everything or is_typed):
+        raise click.UsageError("say what to clear: a function's NAME, --namespace NAME, or --all")
+    invocation = invocation_of(ctx)
+    with open_client(invocation, namespace or "", CALL_S) as client:
+        assert isinstance(client, Client)
+        if name is None and not (yes or invocation.local) and sys.stdin.isatty():
+            what = "all namespaces" if everything else f"the namespace {namespace!r}"
+            click.confirm(f"Clear {what} at {invocation.cluster}?", abort=True, err=True)
+        if name is not None:
+            count = _clear_function(client, name, everywhere=namespace is None)
+        elif everything:
+            count = _clear_all(ctx, client, timeout)
+        else:
+            count = runner_of(client)(catalog.delete_namespace(api_of(client)))
+        if as_json:
+            print_json({"deleted": count})
+        print_note(f"entries deleted: {count:,}")
+        _free_space(client, timeout)
+
+
+def _clear_function(client: Client, name: str, *, everywhere: bool) -> int:
+    run = runner_of(client)
+    found = named(name, run(catalog.functions(api_of(client), everywhere=everywhere))[0])
+    if len(found) > 1:
+        choices = ", ".join(
+            f"{visible(one.stats.name)} in {visible(one.stats.namespace) or DEFAULT}"
+            for one in found
+        )
+        raise Stop(Code.USAGE, f"{name} may mean {choices}: give the full name or --namespace")
+    count: int = run(found[0].catalog.clear_results())
+    return count
+
+
+def _clear_all(ctx: click.Context, client: Client, timeout_s: float) -> int:
+    """Nodes name only their largest namespaces, so others may appear once those are gone."""
+    run, api = runner_of(client), api_of(client)
+    cleared, count = set[bytes](), 0
+    while True:
+        summary = summary_of(ctx, UsageQuery(recount=True), MAX_NAMESPACES, timeout_s)
+        usages = summary.usages
+        names = {one.namespace for one in usages if one.entries and one.namespace is not None}
+        if not cleared:  # a namespace may have records of functions, but no results any more
+            names |= run(catalog.namespaces(api))
+        if not (names := {one for one in names - cleared if not one.startswith(b"\0")}):
+            return count
+        count += sum(run(catalog.delete_namespace(catalog.api_for(api, one))) for one in names)
+        cleared |= names
+        if usages[-1].entries:  # a large value counts until its files are gone
+            _free_space(client, timeout_s)
+
+
+def _free_space(client: Client, timeout_s: float) -> None:
+    if busy := runner_of(client)(scans.free_space(monotonic() + timeout_s)):
+        raise Stop(
+            Code.TIMED_OUT,
+            f"the entries are deleted, but {', '.join(busy)} has not freed their space yet; it "
+            "will when it needs the room. `tiercluster status` shows whether its disk works",
+        )

@@ -1,0 +1,117 @@
+"""Gives the disk space of deleted entries back to the file system now, and tells when it is done.
+
+Unasked, a node does that slowly, or only when it needs the room. One *round* does all of it:
+
+    prefix deletes are purged --> dead large values are unlinked --> the log is compacted
+                                                                 --> the ledger shrinks
+
+A client polls until a round that began after its first request has ended. All clients share the
+rounds, and a round is given up once nobody asks: it may be waiting for a disk that is out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from tiercluster.cluster.protocol.messages import Count
+
+from .entries.block_writer import BlockWriter
+from .entries.store import EntryStore
+from .entries.tiering import SecondChance
+from .ledger.writer import LedgerWriter
+from .parts.service import PartService
+from .parts.tasks import Done, Steps, Task
+from .tiers.entry import COLD
+
+ABANDONED_S = 10.0  # without a request
+DEAD_SHARE = 4  # the log is rewritten only if at least 1 / DEAD_SHARE of it is dead
+
+
+class Reclaimer:
+    """Runs the rounds of one shard."""
+
+    def __init__(
+        self,
+        store: EntryStore,
+        parts: PartService,
+        writer: BlockWriter,
+        hand: SecondChance,
+        ledger: LedgerWriter,
+    ) -> None:
+        self._store = store
+        self._parts = parts
+        self._writer = writer
+        self._hand = hand
+        self._ledger = ledger
+        self._task = Task()
+        self._resume: Done | None = None
+        self._wanted = self._begun = self._ended = 0  # the numbers of rounds
+        self._asked_at = -inf
+
+    @property
+    def is_idle(self) -> bool:
+        return self._task.is_idle and self._wanted <= self._begun
+
+    def poll(self, cursor: int, now: float) -> Count:
+        """Answer a `Reclaim`. Its cursor is the number of the round that it waits for."""
+        number = cursor if 0 < cursor <= self._begun else self._begun + 1
+        self._asked_at = now
+        if number <= self._ended:
+            return Count(0, 0)
+        if self._task.is_idle or number > self._begun:
+            self._wanted = self._begun + 1
+        return Count(0, number)
+
+    def tick(self, now: float) -> None:
+        if self.is_idle:
+            return
+        if now > self._asked_at + ABANDONED_S or self._store.is_sealed:
+            self._give_up()
+        elif self._task.is_idle:
+            self._begun += 1
+            self._task.start(self._round(self._begun), now)
+        elif resume := self._resume:
+            self._resume = None
+            resume(None, now)
+
+    def _give_up(self) -> None:
+        self._task.cancel()
+        self._task = Task()  # answers to the old one may still come
+        self._resume = None
+        self._wanted = 0
+        self._hand.compact(0)
+
+    def _round(self, number: int) -> Steps[None]:
+        store = self._store
+        marks = set(store.clears)
+        yield from self._until(lambda: not store.is_loading and marks.isdisjoint(store.clears))
+        yield from self._parts.collector.check_all()
+        ended = set(store.parts.ended)
+        yield from self._until(lambda: self._parts.remove_ended(ended))
+        yield from self._until(lambda: not store.packed.unreleased)
+        yield from self._compact_log()
+        self._ledger.shrink()
+        yield from self._until(lambda: not self._ledger.is_shrinking)
+        self._ended = number
+
+    def _compact_log(self) -> Steps[None]:
+        disk = self._store.packed.disk
+        if DEAD_SHARE * (disk.size_bytes - disk.live_bytes) <= disk.size_bytes:
+            return
+        yield from self._drop_dead_files()  # so the entries that are moved begin a new file
+        self._hand.compact(disk.end)
+        yield from self._until(lambda: not self._hand.is_compacting)
+        yield from self._drop_dead_files()
+
+    def _drop_dead_files(self) -> Steps[None]:
+        yield from self._until(lambda: COLD in self._store.tier_health.writable)
+        yield [self._writer.drop_dead_files]
+
+    def _until(self, is_done: Callable[[], bool]) -> Steps[None]:
+        while not is_done():
+            yield [self._at_next_tick]
+
+    def _at_next_tick(self, done: Done, now: float) -> bool:
+        self._resume = done
+        return True
