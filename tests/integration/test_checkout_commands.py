@@ -76,7 +76,7 @@ def test_a_scenario_writes_its_figures(checkout: Checkout, block: str) -> None:
 def test_the_network_faults_make_a_table(checkout: Checkout, block: str) -> None:
     if reason := sandbox.missing():
         pytest.skip(reason)
-    assert "| partition fence | 1 |" in checkout.sh(block, tests="partition_fence")
+    assert "| partition one pair | 1 |" in checkout.sh(block, tests="partition_one_pair")
 
 
 def test_the_fuzzers_run(checkout: Checkout, block: str) -> None:

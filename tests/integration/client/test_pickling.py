@@ -61,6 +61,7 @@ def test_the_names_in_pickles_and_in_keys_of_cached_functions_stay() -> None:
     assert set(re.findall(r"ctiercluster\.(\S+)\n(\S+)", pickled)) == {
         ("memoize.cached_calls", "Caching"),
         ("memoize.cached_calls", "Freshness"),
+        ("memoize.projects", "Home"),
         ("client.client", "Client"),
         ("client.functions", "CachedFunction"),
         ("client.setup", "_Module"),

@@ -40,6 +40,8 @@ WALL_CLOCK = {
     "contrib/limits.py",
     "contrib/cashews.py",
     "contrib/fsspec.py",
+    "client/archives/container.py",
+    "client/archives/exports.py",
     "client/local/node.py",
     "common/file_stamps.py",
     "memoize/catalog.py",
