@@ -8,11 +8,12 @@ from typing import Any
 from unittest.mock import patch
 
 from tiercluster.calls import files
-from tiercluster.large import disk_cache, parts, upload
+from tiercluster.large import disk_cache, download, parts, transfer, upload
 from tiercluster.node.store.parts import service
 from tiercluster.values import serialization
 
 PART_PIECES = 4
+RELAYED_PIECES = 2
 
 
 @contextmanager
@@ -23,6 +24,7 @@ def small_parts(piece_bytes: int, *more: tuple[Any, str, Any]) -> Iterator[None]
     changes = [
         (parts, "PIECE_BYTES", piece_bytes),
         *((module, "PART_PIECES", PART_PIECES) for module in (parts, upload, disk_cache, service)),
+        *((module, "RELAYED_PIECES", RELAYED_PIECES) for module in (transfer, download, service)),
         (disk_cache, "MAX_STEP_PIECES", 2 * PART_PIECES),
         *((module, "MAX_VALUE_BYTES", 8 * piece_bytes) for module in (serialization, files)),
         *more,

@@ -40,8 +40,9 @@ def test_a_member_that_wants_keys_is_not_taken_for_one_that_is_down(with_keys: s
     """An operator who reads only "no member reachable" would restart healthy nodes."""
     text = what_get_raises(with_keys, timeout=10)
     assert text == (
-        f"no member reachable at {with_keys}: it responds, but requires credentials, and this "
-        "client was given none (see `tiercluster keygen --client NAME --line`)"
+        f"the node at {with_keys} responds, but requires credentials, and this client was given "
+        "none (see `tiercluster keygen --client NAME --line`). If that is a tunnel, nothing may be "
+        "listening at its far end"
     )
 
 
@@ -59,7 +60,7 @@ def test_a_member_without_keys_is_not_taken_for_one_that_is_down(
         make_keys(tmp_path, name)
     with (
         Client(single.address, credentials=tmp_path) as client,
-        pytest.raises(errors.Unavailable, match="it responds, but rejects these credentials"),
+        pytest.raises(errors.Unavailable, match="responds, but rejects these credentials"),
     ):
         client.get("k")
 

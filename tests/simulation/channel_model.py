@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any, TypeVar, cast
 
-from tiercluster.large.channels import MAX_OPENING_S, Channel, NotOpened
+from tiercluster.large.channels import Channel, NotOpened, Patience
 from tiercluster.large.tickets import MAGIC, ChannelTicket
 from tiercluster.large.transfer import Job
 
@@ -71,7 +71,7 @@ class End:
 
 
 def connect(
-    network: Network, host: Host, address: str, ticket: ChannelTicket, idle_s: float
+    network: Network, host: Host, address: str, ticket: ChannelTicket, patience: Patience
 ) -> Thread[End]:
     """The caller's end of an open channel, or `NotOpened`."""
     server: Any = network.servers[address]
@@ -84,7 +84,7 @@ def connect(
         server.shard.channel_arrived(ticket.number, theirs)
     try:
         ours.send(ticket.secret)
-        yield from ours.receive(min(idle_s, MAX_OPENING_S))
+        yield from ours.receive(patience.opening_s)
     except OSError as error:
         ours.close()
         raise NotOpened(str(error)) from error
@@ -115,7 +115,7 @@ class _ClientChannel:
         into[:], self.received = self.received[: len(into)], self.received[len(into) :]
         self.moved_bytes += len(into)
 
-    def expect(self) -> None:
+    def await_stored(self) -> None:
         self.receive(found := memoryview(bytearray(len(MAGIC))))
         assert found == MAGIC
 
@@ -123,14 +123,14 @@ class _ClientChannel:
 def run_job(network: Network, client: Host, job: Job) -> Thread[None]:
     """As `Job.run`."""
     try:
-        end = yield from connect(network, client, job.address, job.ticket, job.idle_s)
+        end = yield from connect(network, client, job.address, job.ticket, job.patience)
     except NotOpened as error:
         job.error = error
         return
     channel = _ClientChannel(end)
     try:
         while _blocks(job, channel):
-            channel.received += yield from end.receive(job.idle_s)
+            channel.received += yield from end.receive(job.patience.idle_s + job.patience.slack_s)
     except OSError as error:
         job.error = error.with_traceback(None)
     job.moved_bytes = channel.moved_bytes

@@ -11,7 +11,7 @@ import zmq
 
 from .network import Connection, Host, Network
 
-CLIENT_TIMEOUT_S = 0.3  # HEARTBEAT_TIMEOUT_MS of cluster/net/link.py
+CLIENT_TIMEOUT_S = 0.3  # SILENT_S of cluster/net/pulse.py
 _AGAIN = zmq.Again()  # one for all: making it takes long
 _SNDMORE, _STATE, _POLLIN = int(zmq.SNDMORE), int(zmq.EVENTS), int(zmq.POLLIN)  # enums are slow
 _EVENTS = {

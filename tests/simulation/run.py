@@ -49,7 +49,7 @@ from .users import REDIS_COMMANDS
 from .world import World
 
 Kind = Callable[[Plan], Plan]
-PUSHES = ("MAP_PUSH", "INVALIDATE")  # nodes send them, and are never asked
+PUSHES = ("MAP_PUSH", "INVALIDATE", "RECEIVING")  # nodes send them, and are never asked
 
 
 def _rough(plan: Plan) -> Plan:

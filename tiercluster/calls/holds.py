@@ -164,7 +164,7 @@ class Hold:
             with suppress(TierclusterError):
                 yield from renew([self], monotonic() + QUICK_RELEASE_S)
 
-    def _request_lock(self, mode: Mode, ttl: float) -> Procedure[int]:
+    def _request_lock(self, mode: Mode, ttl: float, is_punctual: bool = False) -> Procedure[int]:
         """Send one request to take (ADD) or extend (CAS) the lock. Returns the new fence, or 0.
 
         A request that was not answered may still be applied. This records until when, so that
@@ -173,6 +173,7 @@ class Hold:
         asked = LockOp(
             mode, [self.encoded_key], [CLAIM.pack(self._holder_id, fence, False)], [ttl], fence
         )
+        asked.is_punctual = is_punctual
         # An extension that shortens the lock may be applied without our knowledge.
         self._fence_and_end = fence, min(self.ends, began + ttl)
         self.safe_until = min(self.safe_until, self.ends)
@@ -278,7 +279,8 @@ class RollingHold(Hold):
         concurrent release is repeated until then, so it also covers this request."""
         if self.is_wanted and self.is_lost:
             self.has_lapsed = True
-            if (yield from with_deadline(until, self._request_lock(Mode.ADD, self._ttl))):
+            request = self._request_lock(Mode.ADD, self._ttl, is_punctual=True)
+            if (yield from with_deadline(until, request)):
                 self.is_lost = False
 
     def _renewed_end(self, until: float) -> float:
@@ -295,7 +297,7 @@ def renew(holds: Sequence[Hold], until: float) -> Procedure[list[int]]:
     now = monotonic()
     claims, ttls = zip(*(hold.prepare_renewal(now, until) for hold in holds), strict=True)
     asked = LockOp(Mode.REPLACE, [hold.encoded_key for hold in holds], claims, ttls)
-    asked.until = until
+    asked.until, asked.is_punctual = until, any(ttls)  # each hold has recorded that deadline
     try:
         yield asked
     finally:  # the other owners' answers count even if one is dead

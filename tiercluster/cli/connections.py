@@ -36,7 +36,7 @@ def open_admin(invocation: Invocation) -> AbstractContextManager[AdminLike]:
 @contextmanager
 def _admin(invocation: Invocation) -> Iterator[AdminLike]:
     try:
-        admin = Admin(invocation.addresses, timeout=CALL_S, credentials=invocation.credentials)
+        admin = Admin(invocation.addresses, CALL_S, invocation.credentials, invocation.proxy)
     except ValueError as error:  # unreadable keys
         raise Stop(Code.USAGE, str(error)) from error
     try:
@@ -57,7 +57,9 @@ def open_client(
 @contextmanager
 def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterator[ClientLike]:
     connect = (
-        partial(Client, invocation.addresses, credentials=invocation.credentials)
+        partial(
+            Client, invocation.addresses, credentials=invocation.credentials, proxy=invocation.proxy
+        )
         if invocation.local is None
         else partial(local, invocation.local, on_error="raise")
     )

@@ -56,7 +56,7 @@ command. For `--local`, see [Running without a cluster](local.md#use-the-command
 
 | Command | Purpose |
 | --- | --- |"""
-_CONNECTION = ("cluster", "credentials", "local")
+_CONNECTION = ("cluster", "credentials", "proxy", "local")
 _EXAMPLE = re.compile(r"^Examples?:\n", re.MULTILINE)
 _CODE = re.compile(
     r"""`[^`]*`                  # marked already

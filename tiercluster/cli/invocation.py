@@ -29,6 +29,7 @@ DEFAULT_CLUSTER = f"127.0.0.1:{DEFAULT_PORT}"
 # Set by the flags.
 CLUSTER_META, LOCAL_META = "tiercluster.cluster", "tiercluster.local"
 CREDENTIALS_META = "tiercluster.credentials"
+PROXY_META = "tiercluster.proxy"
 
 
 class AdminLike(Protocol):
@@ -137,6 +138,7 @@ class Invocation:
     make_admin: AdminMaker | None = None
     make_client: ClientMaker | None = None
     local: Path | None = None
+    proxy: str | None = None
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -154,6 +156,8 @@ def invocation_of(ctx: click.Context, *, creates: bool = False) -> Invocation:
     """The invocation of the root command, with this command's flags applied. ``creates``: --local
     makes a cache if there is none."""
     invocation = ctx.find_object(Invocation) or Invocation()
+    if PROXY_META in ctx.meta and LOCAL_META not in ctx.meta and invocation.local is None:
+        invocation = replace(invocation, proxy=ctx.meta[PROXY_META])
     if LOCAL_META in ctx.meta:
         if CLUSTER_META in ctx.meta or CREDENTIALS_META in ctx.meta:
             raise click.UsageError(
@@ -162,7 +166,7 @@ def invocation_of(ctx: click.Context, *, creates: bool = False) -> Invocation:
         join_local = import_module("tiercluster.cli.connections").join_local  # not for --help
         directory, address, keys = ctx.with_resource(join_local(ctx.meta.pop(LOCAL_META), creates))
         ctx.meta[CLUSTER_META], ctx.meta[CREDENTIALS_META] = address, keys
-        ctx.obj = invocation = replace(invocation, local=directory)
+        ctx.obj = invocation = replace(invocation, local=directory, proxy=None)
     return invocation.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(CREDENTIALS_META))
 
 

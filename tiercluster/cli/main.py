@@ -30,9 +30,9 @@ from .exit_codes import (
     one_line,
     print_note,
 )
-from .invocation import CREDENTIALS_META, Invocation
+from .invocation import CREDENTIALS_META, PROXY_META, Invocation
 from .local_flag import with_local_last
-from .options import credentials_flag, members
+from .options import credentials_flag, members, proxy_flag
 from .suggestions import correction
 
 
@@ -266,6 +266,7 @@ def _discard_unwritten_output() -> None:
     help="Addresses of one or more members. [env: TIERCLUSTER_CLUSTER; default: 127.0.0.1:7701]",
 )
 @credentials_flag
+@proxy_flag
 @click.pass_context
 def cli(ctx: click.Context, cluster: str | None) -> None:
     """Inspect and manage a cache for large Python results, on this machine or on a cluster.
@@ -285,6 +286,8 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
     _resume_collections()
     if ctx.invoked_subcommand != "start":  # which does so once it has its handler
         accept_reloads()
+    if proxy := os.environ.get("TIERCLUSTER_PROXY"):
+        ctx.meta.setdefault(PROXY_META, proxy)
     given = ctx.obj if isinstance(ctx.obj, Invocation) else Invocation()
     credentials = ctx.meta.pop(CREDENTIALS_META, None) or credentials_in(os.environ)
     ctx.obj = given.at(cluster, Path(os.path.expanduser(credentials)) if credentials else None)

@@ -12,11 +12,11 @@ import click
 
 from tiercluster.common.units import exact_size, parse_seconds, parse_size
 
-from .invocation import CLUSTER_META, CREDENTIALS_META, LOCAL_META, split_list
+from .invocation import CLUSTER_META, CREDENTIALS_META, LOCAL_META, PROXY_META, split_list
 
 MAX_NAME_BYTES = 64  # the same limit as for node ids
 DEFAULT_WAIT_S = 60.0
-META = {"cluster": CLUSTER_META, "credentials": CREDENTIALS_META}
+META = {"cluster": CLUSTER_META, "credentials": CREDENTIALS_META, "proxy": PROXY_META}
 _NO_DIRECTORY = "\0"  # no command line can hold this
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -144,9 +144,18 @@ credentials_flag = click.option(
 )
 
 
+proxy_flag = click.option(
+    "--proxy",
+    metavar="URL",
+    expose_value=False,
+    callback=_keep,
+    help="Connect through this proxy, as in socks5://localhost:1080. [env: TIERCLUSTER_PROXY]",
+)
+
+
 def reach_cluster(function: F) -> F:
-    """Add --cluster and --credentials, also accepted before the command's name, and --local, which
-    stands for both; see `invocation_of` and `local_flag`."""
+    """Add --cluster, --credentials and --proxy, also accepted before the command's name, and
+    --local, which stands for all; see `invocation_of` and `local_flag`."""
     function = click.option(
         "--local",
         is_flag=False,
@@ -156,7 +165,7 @@ def reach_cluster(function: F) -> F:
         callback=_keep_local,
         help="Use the cache of tiercluster.local(), or of local(DIR), instead of a cluster.",
     )(function)
-    function = credentials_flag(function)
+    function = credentials_flag(proxy_flag(function))
     return click.option(
         "--cluster",
         type=members,

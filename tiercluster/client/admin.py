@@ -9,7 +9,7 @@ from typing import Any
 
 from tiercluster.calls.cluster import fetch_events, report_of
 from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
-from tiercluster.cluster.options import check_timeout, parse_nodes
+from tiercluster.cluster.options import check_timeout, seeds_of
 from tiercluster.cluster.protocol.last_copies import refuse_loss
 from tiercluster.cluster.protocol.messages import (
     Decided,
@@ -54,6 +54,7 @@ class Admin:
         nodes: Addresses of one or more nodes, as for `Client`.
         timeout: Seconds allowed for one call.
         credentials: As for `Client`. Calls that change the cluster require the operator's.
+        proxy: A SOCKS5 proxy, as for `Client`.
     """
 
     _kept: tuple[float, TierMap] = (-math.inf, TierMap())  # the last map fetched, and when
@@ -63,13 +64,14 @@ class Admin:
         nodes: str | Iterable[str],
         timeout: float = 2.0,
         credentials: str | os.PathLike[str] | CurveKeys | None = None,
+        proxy: str | None = None,
     ) -> None:
         if isinstance(credentials, CurveKeys):
             curve: CurveKeys | None = credentials
         else:
             curve = load_client_keys(credentials) if credentials else None
         self._timeout = check_timeout(timeout)
-        self._pool = Pool(parse_nodes(nodes), curve)
+        self._pool = Pool(seeds_of(nodes, proxy), curve)
 
     def close(self) -> None:
         """Close all connections."""
@@ -113,11 +115,9 @@ class Admin:
         asked = Propose(encode_command(command))
         if isinstance(command, RecoverVoters):  # no other member can do it
             return _decided(self._request(command.node, Kind.PROPOSE, asked))
-        until = monotonic() + self._timeout
         tier_map, first = self._fetch_map()
-        checked_at = monotonic()
         refuse_loss(command, tier_map, self.status_of)
-        until += monotonic() - checked_at
+        until = monotonic() + self._timeout
         others = [m.id for m in tier_map.members if m.state is NodeState.UP and m.id != first]
         error: Unavailable | None = None
         # The last member is asked again: the map that removes it may arrive before its answer.

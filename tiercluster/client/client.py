@@ -64,8 +64,9 @@ class Client(Handle[Pool]):
         default_ttl: Time to live for writes that specify none, in seconds or as a timedelta. None
             never expires.
         serializer: ``"cbor"``, ``"json"``, ``"pickle"``, ``"bytes"``, or a custom `Serializer`.
-        timeout: Seconds that one call may wait for the cluster, including all retries. For a value
-            above 8 MiB, the seconds allowed without progress. Serialization does not count.
+        timeout: Seconds that one call may wait for the cluster without progress, including all
+            retries. Bytes that are under way are progress, and a far cluster gets about six round
+            trips more. Serialization does not count.
         on_error: What to do when the cluster fails. With ``"compute"``, cached functions and
             `get_or_set` run without the cache, and all other calls raise the error. With
             ``"raise"``, all calls raise, after waiting out their ``timeout`` for nodes to return.
@@ -87,6 +88,8 @@ class Client(Handle[Pool]):
             else in the line of ``credentials``. With it, cached functions store as signed pickles
             the results that ``"cbor"`` cannot. Whoever has it can run code in their callers. Of a
             list, the first signs and all are accepted.
+        proxy: A SOCKS5 proxy, as ``"socks5://host:port"``, that carries all connections and
+            resolves all names. ``ssh -D`` is one.
 
     Raises:
         ValueError: An argument has an invalid value.

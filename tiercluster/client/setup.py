@@ -28,6 +28,7 @@ from tiercluster.cluster.options import (
     disk_cache_options,
     make_options,
 )
+from tiercluster.cluster.session.members import proxy_of
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.credentials import credentials_in, hmac_key_in, is_line
 from tiercluster.large.transfer import Access
@@ -74,6 +75,7 @@ class Handle(StandsFor, Generic[C]):
         persist: bool | None = None,
         credentials: str | os.PathLike[str] | None = None,
         hmac_key: HmacKey | None = None,
+        proxy: str | None = None,
     ) -> None:
         on_disk = disk_cache_options(disk_cache, disk_cache_size)
         options = make_options(
@@ -86,6 +88,7 @@ class Handle(StandsFor, Generic[C]):
             near_cache,
             on_disk,
             persist,
+            proxy,
         )
         given = "" if credentials is None else os.fsdecode(credentials)
         secret = secret_of(hmac_key, os.environ, hmac_key_in(given))
@@ -137,7 +140,7 @@ class Handle(StandsFor, Generic[C]):
         return options
 
     def _access_to_parts(self, options: Options) -> Access:
-        return Access(options.timeout)
+        return Access(options.timeout, is_proxied=bool(proxy_of(options.seeds)))
 
     def _reviver(self, options: Options) -> Callable[[float], Procedure[None]] | None:
         return None
@@ -177,6 +180,8 @@ class Handle(StandsFor, Generic[C]):
             "persist": options.persist,
             "credentials": keys and _credentials_for_copy(keys),
         }
+        if proxy := proxy_of(options.seeds):
+            arguments |= {"nodes": tuple(options.seeds), "proxy": f"socks5://{proxy}"}
         if on_disk := options.disk_cache:
             arguments |= {"disk_cache": on_disk.given, "disk_cache_size": on_disk.size_bytes}
         return _unpickled, (type(self), arguments)
@@ -201,8 +206,8 @@ class Handle(StandsFor, Generic[C]):
         ``TIERCLUSTER_CLUSTER`` sets ``nodes``. ``TIERCLUSTER_NAMESPACE``,
         ``TIERCLUSTER_DEFAULT_TTL``, ``TIERCLUSTER_SERIALIZER``, ``TIERCLUSTER_TIMEOUT``,
         ``TIERCLUSTER_ON_ERROR``, ``TIERCLUSTER_NEAR_CACHE``, ``TIERCLUSTER_DISK_CACHE``,
-        ``TIERCLUSTER_DISK_CACHE_SIZE``, ``TIERCLUSTER_PERSIST`` and ``TIERCLUSTER_CREDENTIALS`` set
-        the arguments of the same names. All are optional.
+        ``TIERCLUSTER_DISK_CACHE_SIZE``, ``TIERCLUSTER_PERSIST``, ``TIERCLUSTER_CREDENTIALS`` and
+        ``TIERCLUSTER_PROXY`` set the arguments of the same names. All are optional.
 
         Args:
             **defaults: Arguments of `Client`, for those that no variable sets.

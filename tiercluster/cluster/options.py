@@ -11,7 +11,7 @@ from typing import Any
 from urllib.parse import parse_qsl, unquote
 
 from tiercluster.cluster.near_cache.copies import MAX_ENTRIES
-from tiercluster.cluster.session.members import ChangingSeeds
+from tiercluster.cluster.session.members import ChangingSeeds, ProxiedSeeds
 from tiercluster.common.addresses import join, split
 from tiercluster.common.credentials import credentials_in
 from tiercluster.common.units import size_argument
@@ -26,8 +26,11 @@ DEFAULT_DISK_CACHE_SIZE = "16GiB"
 MAX_SEEDS = 64
 MAX_TIMEOUT_S = 3600.0
 SCHEME = "tier"
+PROXY_SCHEMES = "socks5", "socks5h"  # the same here: names are always resolved by the proxy
+DEFAULT_PROXY_PORT = 1080
 _ENVIRONMENT = {
     "TIERCLUSTER_CLUSTER": "nodes",
+    "TIERCLUSTER_PROXY": "proxy",
     "TIERCLUSTER_NAMESPACE": "namespace",
     "TIERCLUSTER_DEFAULT_TTL": "default_ttl",
     "TIERCLUSTER_SERIALIZER": "serializer",
@@ -94,12 +97,13 @@ def make_options(
     near_cache: int,
     disk_cache: DiskCacheOptions | None = None,
     persist: bool | None = None,
+    proxy: str | None = None,
 ) -> Options:
     """Check the arguments; ValueError or TypeError says which one is wrong, and why."""
     if on_error not in list(OnError):
         raise ValueError(f"on_error must be 'compute', 'raise' or 'miss', not {on_error!r}")
     return Options(
-        seeds=nodes if isinstance(nodes, ChangingSeeds) else parse_nodes(nodes),
+        seeds=nodes if isinstance(nodes, ChangingSeeds) else seeds_of(nodes, proxy),
         namespace=encode_namespace(namespace),
         default_ttl=seconds(default_ttl),
         values=serializer if isinstance(serializer, ValueCodec) else ValueCodec(serializer),
@@ -136,6 +140,26 @@ def check_timeout(timeout: float) -> float:
     return float(timeout)
 
 
+def seeds_of(nodes: str | Iterable[str], proxy: str | None) -> Iterable[str]:
+    """Check the arguments ``nodes`` and ``proxy``; ValueError says which one is wrong."""
+    addresses = parse_nodes(nodes)
+    return addresses if proxy in (None, "") else ProxiedSeeds(addresses, parse_proxy(proxy))
+
+
+def parse_proxy(url: object) -> str:
+    """The address in ``socks5://HOST:PORT``. The error does not quote a URL, which may contain a
+    password."""
+    scheme, _, address = url.partition("://") if isinstance(url, str) else ("", "", "")
+    if scheme not in PROXY_SCHEMES:
+        raise ValueError(
+            "proxy must be a SOCKS5 proxy such as `ssh -D`: expected socks5://HOST:PORT"
+        )
+    try:
+        return join(*split(address.removesuffix("/"), DEFAULT_PROXY_PORT))
+    except ValueError as error:
+        raise ValueError(f"proxy: {error}") from None
+
+
 def parse_nodes(nodes: str | Iterable[str]) -> tuple[str, ...]:
     """Parse ``h:p,h:p`` or an iterable of ``h:p`` into addresses; the port is optional."""
     texts = nodes.split(",") if isinstance(nodes, str) else list(nodes)
@@ -162,6 +186,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "disk_cache_size": str,
     "persist": lambda text: _PERSIST[text.lower()],
     "credentials": str,
+    "proxy": str,
 }
 
 

@@ -4,7 +4,8 @@
     caller --MAGIC, number--> direct port     the shard passes the socket to its cold process
     caller <--TLS, if the node has keys-->    the caller checks the certificate's fingerprint
     caller --secret-->  <--MAGIC--            the channel is open
-    the bytes, in either direction; after a write <--MAGIC--, once all are in the file
+    the bytes, in either direction; during a write <--NOTICE-- now and then, as they arrive,
+                                    and after it <--MAGIC--, once all are in the file
 
 A ticket opens one channel, within a few seconds. Only its number travels in the clear. The disk
 process reports a failure by hanging up. Channels block, and raise OSError.
@@ -13,13 +14,16 @@ process reports a failure by hanging up. Channels block, and raise OSError.
 from __future__ import annotations
 
 import hmac
+import math
 import socket
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.common.addresses import split
+from tiercluster.common.clock import monotonic
 
 from .tickets import MAGIC, ChannelTicket
 
@@ -27,12 +31,28 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
 MAX_OPENING_S = 1.0  # for each step; a firewall that drops packets costs this long
-SEND_BYTES = 2**18  # within one timeout
+SEND_BYTES = 2**18  # in one call
+NOTICE = b"\0"  # the writer cannot see its progress for itself: buffers may hold megabytes
+MAX_NOTICES = 4096  # that are read at once
 _NO_LINGER = struct.pack("ii", 1, 0)
 
 
 class NotOpened(OSError):
     """The direct port cannot be reached, or whatever listens there has not accepted the ticket."""
+
+
+class Patience(NamedTuple):
+    """How long the other side may be silent: ``idle_s``, or as long as the channel has been moving
+    bytes, up to ``longest_s``. A link that is so slow also stalls now and then. ``slack_s`` is
+    added to all; see `RoundTrip`."""
+
+    idle_s: float
+    longest_s: float = 0.0
+    slack_s: float = 0.0
+
+    @property
+    def opening_s(self) -> float:
+        return min(self.idle_s, MAX_OPENING_S) + self.slack_s
 
 
 class Channel:
@@ -41,25 +61,73 @@ class Channel:
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self.moved_bytes = 0
+        self._patience = Patience(0.0)
+        self._opened_at = self._moved_at = monotonic()
+        self._notice_at = math.inf
 
     def send(self, data: bytes | memoryview) -> None:
-        for at in range(0, len(data), SEND_BYTES):
-            self._socket.sendall(some := data[at : at + SEND_BYTES])
-            self.moved_bytes += len(some)
+        rest = memoryview(data)
+        while rest:
+            try:
+                count = self._socket.send(rest[:SEND_BYTES])
+            except TimeoutError:
+                if not (self._has_notices() or self._is_patient()):
+                    raise
+            else:
+                rest = rest[count:]
+                self.moved_bytes += count
+                self._moved_at = monotonic()
 
     def receive(self, into: memoryview) -> None:
         """Fill the buffer."""
-        at, size_bytes, receive = 0, len(into), self._socket.recv_into
+        at, size_bytes = 0, len(into)
         while at < size_bytes:
-            if not (count := receive(into[at:], size_bytes - at)):
-                raise ConnectionResetError("the other side has hung up")
-            at += count
+            at += self._receive_some(into[at:])
+            if self._moved_at >= self._notice_at and at < size_bytes:
+                self._notice_at = self._moved_at + RECEIVING_S
+                self._socket.send(NOTICE)
         self.moved_bytes += size_bytes
+
+    def _receive_some(self, into: memoryview) -> int:
+        while True:
+            try:
+                count = self._socket.recv_into(into, len(into))
+            except TimeoutError:
+                if not self._is_patient():
+                    raise
+            else:
+                if not count:
+                    raise ConnectionResetError("the other side has hung up")
+                self._moved_at = monotonic()
+                return count
+
+    def _is_patient(self) -> bool:
+        moved_s = min(self._moved_at - self._opened_at, self._patience.longest_s)
+        return monotonic() < self._moved_at + moved_s + self._patience.slack_s
+
+    def _has_notices(self) -> bool:
+        """Read those that have come. Nothing else can come while bytes are still to be sent."""
+        timeout_s = self._socket.gettimeout()
+        self._socket.settimeout(0.0)
+        try:
+            return bool(self._socket.recv(MAX_NOTICES))
+        except OSError:  # none have come; TLS has an error of its own for that
+            return False
+        finally:
+            self._socket.settimeout(timeout_s)
 
     def expect(self, expected: bytes = MAGIC) -> None:
         """Receive exactly these bytes."""
         self.receive(found := memoryview(bytearray(len(expected))))
         if not hmac.compare_digest(found, expected):
+            raise ConnectionAbortedError("the other side has sent something unexpected")
+
+    def await_stored(self) -> None:
+        """Wait until the other side has written all that was sent."""
+        found, buffer = b"", memoryview(bytearray(MAX_NOTICES))
+        while len(found) < len(MAGIC):
+            found = (found + buffer[: self._receive_some(buffer)]).lstrip(NOTICE)
+        if found != MAGIC:
             raise ConnectionAbortedError("the other side has sent something unexpected")
 
     def accept(self, tls: SSLContext | None, secret: bytes, idle_s: float) -> None:
@@ -70,8 +138,9 @@ class Channel:
             secure.do_handshake()
         self.expect(secret)
         self.send(MAGIC)
+        self._notice_at = monotonic() + RECEIVING_S
 
-    def present(self, ticket: ChannelTicket, idle_s: float) -> None:
+    def present(self, ticket: ChannelTicket, patience: Patience) -> None:
         """Open the caller's end."""
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.send(MAGIC + ticket.number)
@@ -83,7 +152,8 @@ class Channel:
             check_pinned(secure, ticket.fingerprint)
         self.send(ticket.secret)
         self.expect()
-        self._socket.settimeout(idle_s)
+        self._socket.settimeout(patience.idle_s + patience.slack_s)
+        self._patience, self._opened_at = patience, monotonic()
         self.moved_bytes = 0
 
     def interrupt(self) -> None:
@@ -103,14 +173,14 @@ class Channel:
 
 
 @contextmanager
-def connect(address: str, ticket: ChannelTicket, idle_s: float) -> Iterator[Channel]:
+def connect(address: str, ticket: ChannelTicket, patience: Patience) -> Iterator[Channel]:
     """A channel to the member with this client address, or `NotOpened`."""
     channel = None
     try:
         try:
             where = split(address)[0], ticket.port
-            channel = Channel(socket.create_connection(where, min(idle_s, MAX_OPENING_S)))
-            channel.present(ticket, idle_s)
+            channel = Channel(socket.create_connection(where, patience.opening_s))
+            channel.present(ticket, patience)
         except (OSError, UnicodeError) as error:  # the latter for a host name that cannot exist
             raise NotOpened(str(error)) from error
         yield channel

@@ -25,7 +25,7 @@ from tiercluster.values.sections import Buffer
 
 from .channels import Channel
 from .part_files import PartFile
-from .parts import Manifest, Part, bytes_of
+from .parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from .transfer import MAX_CHANNELS, Access, Job, Transfer, try_file
 
 KEEP_S = 1.0  # between two reminders to keep the parts of a value that is being read
@@ -53,8 +53,7 @@ class _Range:
         """Where the next piece goes."""
         return self.into[: bytes_of(1)]
 
-    def advance(self) -> None:
-        size_bytes = len(self.piece)
+    def advance(self, size_bytes: int) -> None:
         self.start += size_bytes
         # Even an empty view of the buffer would make `BytesIO.getvalue` copy it.
         self.into = self.into[size_bytes:] or memoryview(b"")
@@ -62,12 +61,12 @@ class _Range:
     def receive(self, channel: Channel) -> None:
         while self.into:
             channel.receive(self.piece)
-            self.advance()
+            self.advance(len(self.piece))
 
     def read(self, file: PartFile) -> None:
         while self.into:
             file.read(self.start, self.piece)
-            self.advance()
+            self.advance(len(self.piece))
 
 
 class Download:
@@ -139,7 +138,7 @@ class Download:
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
         """Fill the buffer with whole pieces of the value, from this position on."""
-        transfer, ranges = self._transfer, list[_Range]()
+        transfer, ranges, end = self._transfer, list[_Range](), offset + len(into)
         transfer.note_progress()
         while (ranges := [one for one in ranges if one.into]) or into:
             while into and len(ranges) < MAX_CHANNELS:
@@ -149,15 +148,17 @@ class Download:
                 offset, into = offset + len(some), into[len(some) :]
             yield from transfer.next_round()
             yield from transfer.update_map()
-            yield from self._round(ranges)
+            yield from self._round(ranges, is_last=not into and end == self.manifest.size_bytes)
 
-    def _round(self, ranges: list[_Range]) -> Procedure[None]:
+    def _round(self, ranges: list[_Range], *, is_last: bool) -> Procedure[None]:
+        """``is_last``: no more of the value is read after these ranges."""
         transfer, jobs, seen = self._transfer, list[Job](), [one.start for one in ranges]
 
         def keep_if_moving() -> Procedure[None]:
             if seen != (starts := [one.start for one in ranges]):
                 seen[:] = starts
-                yield from self.keep()
+                if any(one.into for one in ranges) or not is_last:
+                    yield from self.keep()
                 transfer.note_progress()
 
         for wanted in ranges:
@@ -176,18 +177,22 @@ class Download:
         yield from keep_if_moving()
 
     def _ask(self, node: str, wanted: _Range, jobs: list[Job]) -> Procedure[int]:
-        """Add the job that fetches the range from this member, or else fetch its next piece.
+        """Add the job that fetches the range from this member, or else fetch its next pieces.
         Returns the member's `PartState`."""
-        via = self._transfer.via(node)
-        end = wanted.start + len(wanted.piece if via is Via.RELAY else wanted.into)
-        fields = MovePart(wanted.part.pack(), wanted.start, end, via)
+        is_far, via = self._transfer.is_far(node), self._transfer.via(node)
+        if is_far and len(self.manifest.numbers) == 1:
+            via = Via.RELAY  # a new channel would take a dozen round trips to get up to speed
+        size_bytes = len(wanted.into)
+        if via is Via.RELAY:
+            size_bytes = min(size_bytes, bytes_of(RELAYED_PIECES if is_far else 1))
+        fields = MovePart(wanted.part.pack(), wanted.start, wanted.start + size_bytes, via)
         answer, body = yield from self._transfer.move(node, fields)
         if answer.state == PartState.READY and via is Via.CHANNEL:
             jobs += filter(None, [self._transfer.job(node, answer.ticket, wanted.receive)])
         elif answer.state == PartState.READY:
-            check(len(body) == len(wanted.piece), "size of a piece")
-            wanted.piece[:] = body
-            wanted.advance()
+            check(len(body) == size_bytes, "size of a piece")
+            wanted.into[:size_bytes] = body
+            wanted.advance(size_bytes)
             self._transfer.note_progress()
         elif answer.state not in (PartState.BUSY, PartState.FAILED):
             wanted.lacking.add(node)

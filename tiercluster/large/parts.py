@@ -29,6 +29,7 @@ from tiercluster.values.serialization import is_manifest, unseal
 
 PIECE_BYTES = 2**20  # the unit in which a part is checksummed, read and written
 PART_PIECES = 32  # the most in one part, except in a local cache
+RELAYED_PIECES = 8  # the most in one message
 MAX_BYTES, MAX_PARTS = 2**60, 2**32  # of a value; the limits of the formats
 ID_BYTES = 16
 PREFIX = namespaced_key(UPLOADS, b"")

@@ -4,7 +4,7 @@ The bytes of a part take the first of these ways that works (`Via`):
 
     FILE      the client of a local node writes, reads or maps the node's file itself
     CHANNEL   a connection to the member's disk process (`channels.py`), in a thread
-    RELAY     one piece in each request or reply, through the member's shard
+    RELAY     a few pieces in each request or reply, through the member's shard
 
 A member that fails is tried last from then on. A transfer fails when it has made no progress for
 the client's timeout.
@@ -33,17 +33,18 @@ from tiercluster.cluster.protocol.messages import (
     Use,
     Via,
 )
+from tiercluster.cluster.protocol.round_trip import NEAR, Path
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check
+from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, Operation, check
 from tiercluster.cluster.session.steps import ChannelWork, FileWork, Just, Pause, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.tiermap import TierMap
 
-from .channels import Channel, NotOpened, connect
+from .channels import Channel, NotOpened, Patience, connect
 from .part_files import PartFile
-from .parts import Manifest, Part
+from .parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from .placement import Placement
 from .tickets import ChannelTicket, Detours, read_ticket
 
@@ -57,6 +58,8 @@ PLACE_PAUSE_S, MAX_PLACE_PAUSE_S = 0.002, 0.25  # of a waiting upload: for each 
 PATIENCE_SHARE, MAX_PATIENCE_S = 3, 2.0
 MIN_PAUSE_S, MAX_PAUSE_S = 0.001, 0.05  # after a round without progress
 MAX_QUEUED_S = 30.0  # without progress, while a member says that it is busy
+RELAY_S = 2.0  # for one message to a far member; after each the link idles for a round trip
+DETOUR_SLACKS = 10  # a detour around a far member's direct port lasts longer: each try costs more
 SLICE_S = 1.0  # the longest that a call waits for its channels without doing anything else
 
 _NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
@@ -112,10 +115,12 @@ class UploadQueue:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """How a client reaches parts. ``local``: the directory of its node, if that is a local one."""
+    """How a client reaches parts. ``local``: the directory of its node, if that is a local one.
+    ``is_proxied``: it opens no channels, because they would only share the proxy's connection."""
 
     timeout: float
     local: LocalDirectory | None = None
+    is_proxied: bool = False
     detours: Detours = field(default_factory=Detours)
     disk_sizes: DiskSizes = field(default_factory=DiskSizes)
     uploads: UploadQueue = field(default_factory=UploadQueue)
@@ -132,6 +137,9 @@ class PartOp(NodeOp):
         super().__init__(kind, node, fields)
         self.body, self.map_version = body, 0
 
+    def total_size(self) -> int:
+        return len(self.body)
+
     def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         return self.fields, self.body
 
@@ -147,14 +155,14 @@ class Job:
     node: str
     address: str
     ticket: ChannelTicket
-    idle_s: float
+    patience: Patience
     work: Callable[[Channel], None]
     error: BaseException | None = None
     moved_bytes: int = 0
 
     def run(self) -> None:
         try:
-            with connect(self.address, self.ticket, self.idle_s) as channel:
+            with connect(self.address, self.ticket, self.patience) as channel:
                 try:
                     self.work(channel)
                 finally:
@@ -173,6 +181,8 @@ class Transfer:
         self.placement = Placement(router.tier_map)
         self.local = access.local  # None once the use of a file has failed
         self._failures = Counter[str]()
+        self._paths: dict[str, Path] = {}
+        self._relayed_pieces = 1
         self._newest_version = 0  # of the maps under which members have answered
         self._error: TierclusterError = Unavailable(
             "a large value has made no progress: its nodes are busy, or are starting"
@@ -227,7 +237,7 @@ class Transfer:
         until = monotonic() + self._patience_s(ask.node)
         ask.until = until = min(until, self._until) if self.has_failed(ask.node) else until
         try:
-            yield ask
+            yield from self._waiving(ask)
         except (DeadlineExceeded, Unavailable) as error:
             if ask.until < until and monotonic() >= ask.until:  # the deadline of the whole call
                 raise
@@ -235,9 +245,17 @@ class Transfer:
                 raise _as_stalled(error) from None
             self.note_failure(ask.node, error)
             return False
+        self._paths[ask.node] = ask.path
         self._newest_version = max(self._newest_version, ask.map_version)
         self.use_router(ask.router)
         return True
+
+    def _waiving(self, operation: Operation) -> Procedure[None]:
+        """The time that a slow link takes does not count against the timeout."""
+        try:
+            yield operation
+        finally:
+            self._until += operation.waived_s
 
     def use_router(self, router: Router | None) -> None:
         """Take the map of an operation that was answered, if it is newer."""
@@ -256,11 +274,11 @@ class Transfer:
         is_stuck = self._pause_s > MIN_PAUSE_S and bool(self._failures)
         if is_stuck or not self.knows_all_members:
             newest = MapOp()
-            newest.until = self._until
+            newest.until = until = self._until
             try:
-                yield newest
+                yield from self._waiving(newest)
             except DeadlineExceeded as error:
-                if newest.until < self._until:  # the deadline of the whole call
+                if newest.until < until:  # the deadline of the whole call
                     raise
                 raise _as_stalled(error) from None
             self.use_router(newest.router)
@@ -270,17 +288,34 @@ class Transfer:
     def via(self, node: str) -> Via:
         if self.local is not None:
             return Via.FILE
-        return Via.RELAY if self._access.detours.is_needed(node, monotonic()) else Via.CHANNEL
+        is_relayed = self._access.is_proxied or self._access.detours.is_needed(node, monotonic())
+        return Via.RELAY if is_relayed else Via.CHANNEL
+
+    def is_far(self, node: str) -> bool:
+        """As far as its answers have shown."""
+        return self._paths.get(node, NEAR).slack_s > 0
+
+    @property
+    def relayed_bytes(self) -> int:
+        """How many bytes of a part to write in one message."""
+        return bytes_of(self._relayed_pieces)
+
+    def _note_relayed(self, path: Path, size_bytes: int, seconds: float) -> None:
+        """Near members get single pieces, which keep the turns of their shards short."""
+        fitting = int(size_bytes * RELAY_S / max(seconds, MIN_PAUSE_S)) // bytes_of(1)
+        self._relayed_pieces = min(max(fitting, 1), RELAYED_PIECES) if path.slack_s else 1
 
     def move(
         self, node: str, fields: MovePart, body: bytes = b""
     ) -> Procedure[tuple[PartMoved, bytes]]:
         """The member's answer and its body. Silence counts as FAILED."""
-        ask = PartOp(node, fields, body)
+        ask, began = PartOp(node, fields, body), monotonic()
         if not (yield from self._ask(ask)):
             return PartMoved(PartState.FAILED), b""
         answer = ask.result
         assert isinstance(answer, PartMoved)
+        if body:
+            self._note_relayed(ask.path, len(body), monotonic() - began)
         if answer.state == PartState.BUSY:
             self._note_queued()
         elif answer.state == PartState.FAILED:
@@ -293,7 +328,9 @@ class Transfer:
         """None if the member offers no channel; the next round then takes the detour."""
         member = self.placement.map.member(node)
         if ticket and member is not None:
-            return Job(node, member.address, read_ticket(ticket), self._patience_s(node), work)
+            path = self._paths[node]
+            patience = Patience(self._patience_s(node), self._access.timeout, path.slack_s)
+            return Job(node, path.endpoint or member.address, read_ticket(ticket), patience, work)
         self._access.detours.note(node, monotonic(), was_opened=False)
         return None
 
@@ -306,7 +343,8 @@ class Transfer:
             running = yield ChannelWork(partial(_wait_for, running))
         for job in jobs:
             was_opened = not isinstance(job.error, NotOpened)
-            self._access.detours.note(job.node, monotonic(), was_opened=was_opened)
+            later_s = DETOUR_SLACKS * job.patience.slack_s
+            self._access.detours.note(job.node, monotonic() + later_s, was_opened=was_opened)
             if not isinstance(job.error, OSError | None):
                 raise job.error
             if not was_opened:  # the detour needs time of its own
@@ -367,7 +405,7 @@ class Transfer:
                 asked[order.pop(0)].append(part)
             for node, its in asked.items():
                 its_use = min(use, Use.KEEP) if node in hits else use
-                states = None if node in silent else (yield from self._states(node, its, its_use))
+                states = None if node in silent else (yield from self.states(node, its, its_use))
                 (silent if states is None else hits).add(node)
                 for part, state in zip(its, states or [PartState.BUSY] * len(its), strict=True):
                     if state == PartState.STORED:
@@ -383,7 +421,8 @@ class Transfer:
         order = self.placement.search_order(part)
         return self.best_first(self.placement.members(part)) + order if self._failures else order
 
-    def _states(self, node: str, parts: list[Part], use: Use) -> Procedure[bytes | None]:
+    def states(self, node: str, parts: list[Part], use: Use) -> Procedure[bytes | None]:
+        """The `PartState` of each of up to MAX_FOUND_PARTS; None if the member is silent."""
         ask = PartOp(node, FindParts(tuple(map(Part.pack, parts)), use))
         if not (yield from self._ask(ask)):
             return None

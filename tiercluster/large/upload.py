@@ -3,6 +3,9 @@
     take a lease --> for each part and holder: reserve room, send --> are they all still there?
                  --> the manifest --> give the lease up
 
+Over a slow link each part is first sent only once. Its holder copies it to the others, as it would
+after a failure, and the writer sends only those copies that are still missing then.
+
 The manifest is an ordinary entry, so whatever holds for a key holds for the whole value. No client
 ever deletes a part: nodes remove those that have neither a lease nor a manifest.
 """
@@ -11,15 +14,16 @@ from __future__ import annotations
 
 import os
 from bisect import bisect_right
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, chain, islice
 from math import inf
 
 from tiercluster.cluster.protocol.messages import (
+    MAX_FOUND_PARTS,
     Evicts,
     Kind,
     Mode,
@@ -38,7 +42,7 @@ from tiercluster.cluster.session.operations import (
     TouchOp,
     check,
 )
-from tiercluster.cluster.session.steps import Procedure, with_deadline
+from tiercluster.cluster.session.steps import Pause, Procedure, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable, ValueTooLarge
 from tiercluster.tiermap import NodeState
@@ -59,6 +63,8 @@ from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, Transfer
 
 LEASE_S = 30.0  # after which the parts of a writer that has crashed are removed
 RENEW_S = 10.0
+MAX_UNCOPIED_S = 2.0  # that a far writer waits while the holders copy none of its parts
+COPIED_POLL_S = 0.1
 DISK_SHARE = 0.8  # of the disks, the most that one value may take
 MIN_DISK_PIECES = 16  # a smaller disk does not count
 MIN_DISK_PARTS = 8  # parts are smaller if a disk would hold fewer, so that they can fill it
@@ -139,7 +145,7 @@ class _Outgoing:
     def send(self, channel: Channel) -> None:
         for view in self.views(0, self.part.size_bytes):
             channel.send(view)
-        channel.expect()
+        channel.await_stored()
 
     def write(self, start: int, end: int, file: PartFile) -> None:
         file.write(start, self.views(start, end))
@@ -164,6 +170,7 @@ class Upload:
         self._renewed_at = -inf
         self._disks: _Disks | None = None  # from the first message on
         self.size_bytes = self._part_bytes = 0
+        self._is_far = False
 
     def expect(self, size_bytes: int) -> Procedure[None]:
         """Take the lease, and check that the cluster's disks could hold this many bytes."""
@@ -215,6 +222,7 @@ class Upload:
                 raise NotKept(NO_DISK)
             self._disks = _Disks(take, self._access.disk_sizes)
             self._transfer = Transfer(self._access, take.router)
+            self._is_far = take.path.slack_s > 0
         yield from self._disks.require(size_bytes)
 
     def _confirm(self, manifest: Manifest) -> Procedure[None]:
@@ -240,16 +248,48 @@ class Upload:
         self._part_bytes = self._part_bytes or self._choose_part_bytes(content.end, is_all)
         manifest = Manifest(0, content.end, self._part_bytes, self._id)
         numbers = manifest.numbers[self.size_bytes // self._part_bytes :]
-        self.size_bytes, going = content.end, list[_Outgoing]()
+        parts = [_Outgoing(manifest.part(self._key, number), content) for number in numbers]
+        self.size_bytes, began = content.end, monotonic()
+        if self._is_far:
+            yield from self._spread(parts, 1)
+            yield from self._await_copies(parts, monotonic() - began)
+        yield from self._spread(parts, MAX_CHANNELS)
+
+    def _spread(self, parts: list[_Outgoing], max_copies: int) -> Procedure[None]:
+        """Send each part to the members that lack it, or with ``max_copies`` 1 to one of them."""
+
+        def is_due(one: _Outgoing) -> bool:
+            is_enough = max_copies == 1 and bool(one.copies)
+            return not is_enough and bool(self._lacking(one) or not one.copies)
+
+        waiting, going = filter(is_due, parts), list[_Outgoing]()
         self._transfer.note_progress()
-        while (going := [one for one in going if self._lacking(one) or not one.copies]) or numbers:
-            fresh = numbers[: MAX_CHANNELS - len(going)]
-            going += [_Outgoing(manifest.part(self._key, number), content) for number in fresh]
-            numbers = numbers[len(fresh) :]
+        while going := list(islice(chain(filter(is_due, going), waiting), MAX_CHANNELS)):
             yield from self._transfer.next_round()
             yield from self._transfer.update_map()
             yield from self.renew_if_due()
-            yield from self._round(going)
+            yield from self._round(going, max_copies)
+
+    def _await_copies(self, parts: list[_Outgoing], sent_s: float) -> Procedure[None]:
+        """Note the copies that the members make, for as long as they are making any. ``sent_s``:
+        the time that sending them would take, and so the most that is worth waiting."""
+        began = copied_at = monotonic()
+        while parts := [one for one in parts if self._lacking(one)]:
+            by_node = defaultdict[str, list[_Outgoing]](list)
+            for outgoing in parts[-MAX_FOUND_PARTS:]:
+                for node in self._lacking(outgoing):
+                    by_node[node].append(outgoing)
+            yield Pause(COPIED_POLL_S)
+            for node, its in by_node.items():
+                states = yield from self._transfer.states(node, [o.part for o in its], Use.NONE)
+                for outgoing, state in zip(its, states or b"", strict=False):
+                    if state in (PartState.ARRIVING, PartState.STORED):
+                        copied_at = monotonic()
+                    if state == PartState.STORED:
+                        outgoing.written[node] = outgoing.part.size_bytes
+            if monotonic() >= min(began + sent_s, copied_at + MAX_UNCOPIED_S):
+                return
+            yield from self.renew_if_due()
 
     def _choose_part_bytes(self, size_bytes: int, is_all: bool) -> int:
         """A local value is one part, so that it can be mapped. Others have parts of equal size."""
@@ -275,12 +315,15 @@ class Upload:
         chosen = self._transfer.best_first(takers)[: max(count, 0)]
         return chosen[:needed] + [n for n in chosen[needed:] if not self._transfer.has_failed(n)]
 
-    def _round(self, going: list[_Outgoing]) -> Procedure[None]:
+    def _round(self, going: list[_Outgoing], max_copies: int) -> Procedure[None]:
         jobs: list[tuple[Job, _Outgoing]] = []
         for outgoing in going:
-            for node in self._lacking(outgoing)[: MAX_CHANNELS - len(jobs)]:
+            nodes = self._lacking(outgoing)[: min(MAX_CHANNELS - len(jobs), max_copies)]
+            for node in nodes:
                 if job := (yield from self._step(node, outgoing)):
                     jobs.append((job, outgoing))
+            if any(self._transfer.via(node) is Via.RELAY for node in nodes):
+                break  # relayed by turns, each part would idle until its reservation had ended
         yield from self._transfer.run([job for job, _ in jobs], self._while_sending)
         for job, outgoing in jobs:
             self._note_moved(job.node, outgoing, job.moved_bytes)
@@ -299,7 +342,7 @@ class Upload:
         if via is Via.CHANNEL:
             start, end = 0, part.size_bytes
         elif node in outgoing.written and via is Via.RELAY:
-            end = min(start + bytes_of(1), part.size_bytes)
+            end = min(start + self._transfer.relayed_bytes, part.size_bytes)
             body = b"".join(outgoing.views(start, end))
         elif node in outgoing.written:
             end = min(start + bytes_of(PART_PIECES), part.size_bytes)

@@ -7,18 +7,22 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 REORDER_BY_S = 0.01
+QUEUE_S = 0.2  # as in a home router
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
     """One direction. Shares are 0 to 1, times seconds. A packet that is reordered comes
-    REORDER_BY_S later than the ones around it; a duplicate has a delay of its own."""
+    REORDER_BY_S later than the ones around it; a duplicate has a delay of its own. With
+    ``bytes_per_s``, packets wait their turn for up to QUEUE_S, and further ones are lost. All pairs
+    that were `set` together share that rate."""
 
     loss: float = 0.0
     delay_s: float = 0.0
     jitter_s: float = 0.0
     reorder: float = 0.0
     duplicate: float = 0.0
+    bytes_per_s: float = 0.0
 
     def __post_init__(self) -> None:
         shares = (self.loss, self.reorder, self.duplicate)
@@ -34,6 +38,7 @@ class Emulator:
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(seed)
         self._links: dict[tuple[int, int], Link] = {}
+        self._free_at: dict[int, float] = {}  # by the id of a link
 
     def set(self, link: Link, pairs: Iterable[tuple[int, int]]) -> None:
         self._links.update(dict.fromkeys(pairs, link))
@@ -41,13 +46,18 @@ class Emulator:
     def clear(self) -> None:
         self._links.clear()
 
-    def arrivals(self, source: int, target: int, now: float) -> list[float]:
+    def arrivals(self, source: int, target: int, now: float, size_bytes: int = 0) -> list[float]:
         """When each copy of a packet sent now arrives; empty if it is lost."""
         link = self._links.get((source, target))
         if link is None:
             return [now]
         if self._happens(link.loss):
             return []
+        if link.bytes_per_s:
+            begins = max(self._free_at.get(id(link), now), now)
+            if begins > now + QUEUE_S:
+                return []
+            now = self._free_at[id(link)] = begins + size_bytes / link.bytes_per_s
         copies = 2 if self._happens(link.duplicate) else 1
         return [now + self._delay(link) for _ in range(copies)]
 

@@ -124,6 +124,12 @@ class BadLinks(Network):
         numbers = [(number_of(source), number_of(target)) for source, target in pairs]
         self._tell({"link": asdict(link), "pairs": numbers})
 
+    def move_away(self, host: str, link: Link) -> None:
+        """Put a host behind one such link, in each direction, to all the others."""
+        others = [one for one in (*self.hosts, OPERATOR) if one != host]
+        self.link(link, one_way([host], others))
+        self.link(link, one_way(others, [host]))
+
     def cut(self, pairs: Pairs) -> None:
         self.link(Link(loss=1.0), pairs)
 

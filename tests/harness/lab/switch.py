@@ -97,7 +97,7 @@ class Switch:
 
     def _forward(self, source: int, target: int, packet: bytes) -> None:
         now = time.monotonic()
-        for when in self._emulator.arrivals(source, target, now):
+        for when in self._emulator.arrivals(source, target, now, len(packet)):
             if when <= now:
                 self._hand_over(target, packet)
             elif len(self._waiting) < MAX_WAITING:

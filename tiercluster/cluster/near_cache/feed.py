@@ -310,7 +310,7 @@ class NearFeed:
             self._handle_audit(reply.rid, fields, now)
         elif isinstance(fields, Refusal) and reply.kind is not Kind.PEEK:
             self._handle_refusal(node, subscription, reply, now)
-        elif members.pop_own(reply.rid) or reply.kind is Kind.MAP_PUSH:
+        elif members.pop_own(reply.rid, now) or reply.kind is Kind.MAP_PUSH:
             members.apply_map(link, reply)
         if reply.map_version > members.feed.version:
             members.ask_for_map(link)

@@ -19,7 +19,14 @@ from typing import NamedTuple
 
 from tiercluster.cluster.protocol.codec import decode_reply, encode_request
 from tiercluster.cluster.protocol.framing import LARGE_BYTES, FrameReader, Ticket, joined, pieces
-from tiercluster.cluster.protocol.messages import Hello, Kind, Request, Welcome, WireError
+from tiercluster.cluster.protocol.messages import (
+    Hello,
+    Kind,
+    Request,
+    Welcome,
+    WireError,
+)
+from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.common.clock import monotonic
 from tiercluster.tiermap import process_of
 
@@ -64,6 +71,8 @@ class Direct:
     __slots__ = (
         "__weakref__",
         "_arrived",
+        "_begun_at",
+        "_begun_bytes",
         "_greeting",
         "_hello",
         "_is_expecting",
@@ -95,6 +104,7 @@ class Direct:
         self._is_expecting = False  # a request was sent, and nothing has arrived since
         self._is_in_doubt = False
         self._silent_since = 0.0
+        self._begun_at, self._begun_bytes = 0.0, 0  # of an incomplete reply, at the last look
         self._stepped_at = now  # when the greeting last made progress
         hello = joined(encode_request(Request(Kind.HELLO, 0, 0, 0, client, False, Hello())))
         self._hello = hello
@@ -107,7 +117,7 @@ class Direct:
 
     # --- the greeting -----------------------------------------------------------------------------
 
-    def greet(self, now: float) -> None:
+    def greet(self, now: float, slack_s: float = 0.0) -> None:
         """Advance the handshake. Its time counts from the last step, as a client takes steps only
         while it makes calls."""
         before = self._greeting, self.is_writing
@@ -117,7 +127,7 @@ class Direct:
             self._break()
         if before != (self._greeting, self.is_writing):
             self._stepped_at = now
-        elif not self.is_ready and now > self._stepped_at + GREETING_S:
+        elif not self.is_ready and now > self._stepped_at + GREETING_S + slack_s:
             self._break()
 
     def _step(self) -> None:
@@ -170,13 +180,17 @@ class Direct:
         if not self._silent_since and (self._is_expecting or self._unsent):
             self._silent_since = now
 
-    def proceed(self, now: float) -> None:
-        """Send more of what waits, and notice a silence."""
+    def proceed(self, now: float, slack_s: float = 0.0) -> None:
+        """Send more of what waits, and notice a silence. ``slack_s``: see `RoundTrip`."""
         if self._unsent and self._flush():
             self._is_expecting, self._is_in_doubt, self._silent_since = True, False, now
-        elif self._silent_since and now >= self._silent_since + SILENT_S:
+        elif self._silent_since and now >= self._silent_since + SILENT_S + slack_s:
             self._break()
-        elif self._silent_since and now >= self._silent_since + DOUBT_S and not self._is_in_doubt:
+        elif (
+            self._silent_since
+            and now >= self._silent_since + DOUBT_S + slack_s
+            and not self._is_in_doubt
+        ):
             self._is_in_doubt = True
             self._enqueue(self._hello)
 
@@ -201,6 +215,13 @@ class Direct:
         return self._unsent_bytes < before
 
     # --- replies ----------------------------------------------------------------------------------
+
+    def has_progressed(self, now: float) -> bool:
+        """Whether more of a long reply has arrived since the last call."""
+        before, self._begun_bytes = self._begun_bytes, self._reader.begun_bytes
+        if not before:
+            self._begun_at = now
+        return self._begun_bytes not in (0, before) and now >= self._begun_at + RECEIVING_S
 
     def frames(self, waits: bool = True) -> list[bytes] | None:
         """The next message; None if there is none, or none is complete after about QUICK_WAIT_MS.

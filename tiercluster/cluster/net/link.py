@@ -5,7 +5,7 @@ connection (`direct`) if the member offers one.
       ^------------------+-------lost-------------------+
 
 ZeroMQ queues what it cannot send and delivers it late. So nothing is sent unless connected
-(IMMEDIATE), the send queue is short, and a silent peer counts as lost after HEARTBEAT_TIMEOUT_MS.
+(IMMEDIATE), the send queue is short, and a silent peer counts as lost (`pulse`).
 """
 
 from __future__ import annotations
@@ -16,19 +16,25 @@ import math
 import os
 import select
 import time
+import weakref
 from collections.abc import Iterable, Iterator
+from itertools import count
 from types import BuiltinFunctionType
+from typing import TYPE_CHECKING
 
 import zmq
 
 from tiercluster.cluster.protocol.codec import decode_reply
-from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, Reply
+from tiercluster.cluster.protocol.framing import LARGE_BYTES
+from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, Kind, Reply
+from tiercluster.cluster.protocol.round_trip import NEAR, Path, RoundTrip
 from tiercluster.common.credentials import HOW_TO_GET
 from tiercluster.common.names import NAMES
-from tiercluster.errors import TierclusterError, Unauthorized
+from tiercluster.errors import TierclusterError, Unauthorized, Unavailable
 
 from .curve_keys import CurveKeys
 from .direct import QUICK_WAIT_MS, ConnectDirect, Direct, Offer
+from .pulse import Phase, Pulse
 from .sockets import (
     CONNECT_TIMEOUT_MS,
     NOBLOCK,
@@ -41,18 +47,23 @@ from .sockets import (
     try_send,
 )
 
+if TYPE_CHECKING:
+    from .socks import Forwarder
+
 SWITCH_S = 0.5  # how long one IP address of a host name is tried, if it does not answer
 RETRY_S = 1.0
 DIRECT_AGAIN_S = 10.0  # between two attempts to open a direct connection
 EVENTS_LOST_S = 0.5  # the longest wait for links, whatever their session says
+QUICK_S = 0.25  # a write that arrives within this time needs no special care
 _DAY_S = 86_400.0
+_EPOCHS = count(1)  # of all links: a member may be reached by one, and then by another
 
 # The ZeroMQ socket.
 SEND_QUEUE = 100  # messages
 HEARTBEAT_MS = 100
-HEARTBEAT_TIMEOUT_MS = 300
-SILENT_MS = 5000  # a node may close the connection after this much silence from us
-HANDSHAKE_MS = 300
+LONGEST_MESSAGE_MS = 300_000  # either side hangs up if no whole message has come for so long
+HANDSHAKE_MS = 10_000
+FRAME_BYTES = 48  # on the wire around a frame, with encryption, at most
 RECONNECT_MS = 20
 MAX_RECONNECT_MS = 600_000  # if nobody reads the monitor; otherwise we retry every RETRY_S
 
@@ -62,7 +73,9 @@ OTHER_KEY = {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_HANDSHAKE_FAILED_PR
 DOUBTFUL = {zmq.EVENT_HANDSHAKE_FAILED_AUTH, *OTHER_KEY}
 SLOW = 0  # a handshake that took longer than HANDSHAKE_MS; not an event of ZeroMQ
 WATCHED = (
-    zmq.EVENT_HANDSHAKE_SUCCEEDED
+    zmq.EVENT_CONNECT_DELAYED
+    | zmq.EVENT_CONNECTED
+    | zmq.EVENT_HANDSHAKE_SUCCEEDED
     | zmq.EVENT_DISCONNECTED
     | zmq.EVENT_CLOSED
     | zmq.EVENT_CONNECT_RETRIED
@@ -74,11 +87,18 @@ _CLOSED = {errno.EPIPE, errno.ECONNRESET}  # by the other side
 
 
 class Link:
-    """The connection to one member. ``epoch`` counts the connections; ``failed_at``: when the last
-    attempt to connect failed, 0 after a success; ``refusal``: why the member cannot be used,
-    judging by its answers."""
+    """The connection to one member.
+
+    Attributes:
+        forwarder: Carries it through the SOCKS5 proxy at ``proxy``, if one is given.
+        epoch: Changes with each new connection; 0 before the first.
+        failed_at: When the last attempt to connect failed, 0 after a success.
+        refusal: Why the member cannot be used, judging by its answers.
+        quick_bytes: A smaller write is expected to arrive within QUICK_S.
+    """
 
     __slots__ = (
+        "__weakref__",
         "_direct_at",
         "_has_reason",
         "_keys",
@@ -94,6 +114,7 @@ class Link:
         "endpoint",
         "epoch",
         "failed_at",
+        "forwarder",
         "greeted_at",
         "has_sent",
         "is_closed",
@@ -103,18 +124,29 @@ class Link:
         "node",
         "offer",
         "offset_ms",
+        "path",
+        "pulse",
+        "quick_bytes",
         "refusal",
+        "round_trip",
         "silent_since",
         "socket",
     )
 
-    def __init__(self, context: Context, address: str, keys: CurveKeys | None) -> None:
+    def __init__(
+        self, context: Context, address: str, keys: CurveKeys | None, proxy: str = ""
+    ) -> None:
         self.address = address
+        self.forwarder = _forwarder(self, proxy) if proxy else None
+        self.round_trip = RoundTrip()
+        self.pulse = Pulse(self.round_trip)
+        self.path = NEAR
+        self.quick_bytes: float = LARGE_BYTES
         self._keys = keys
         self._server_key = 0  # index of the server key that we expect
         self._keys_in_doubt = False
         self._wrong_keys = 0  # wrong server keys since the last success
-        self.endpoint = ""  # the IP address and port in use; empty while unresolved
+        self.endpoint = ""  # the IP address and port that is dialled; empty while unresolved
         self._switch_at = 0.0  # when another IP address may be tried
         self._has_reason = False  # the monitor gave a reason for the last failure
         self._monitor_read_at = math.inf  # when the monitor was read last
@@ -146,13 +178,21 @@ class Link:
 
     def _connect(self) -> None:
         """Connect, to the previous endpoint if the name still resolves to it."""
-        known = NAMES.endpoints(self.address)
+        known = self._endpoints()
         if known and self.endpoint not in known:
             self.endpoint = known[0]
-        if self.endpoint:
-            self._set_keys()
-            self.socket.setsockopt(zmq.IPV6, self.endpoint.startswith("["))
-            self.socket.connect(f"tcp://{self.endpoint}")
+        if not self.endpoint:
+            return
+        self._set_keys()
+        self.socket.setsockopt(zmq.IPV6, self.endpoint.startswith("["))
+        self.socket.setsockopt(
+            zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS + int(1000 * self.path.slack_s)
+        )
+        self.socket.connect(f"tcp://{self.endpoint}")
+
+    def _endpoints(self) -> tuple[str, ...]:
+        """A proxy resolves the name itself."""
+        return (self.forwarder.endpoint,) if self.forwarder else NAMES.endpoints(self.address)
 
     def _disconnect(self) -> None:
         self._lost()
@@ -171,7 +211,7 @@ class Link:
     @property
     def objection(self) -> str:
         """Why a reachable peer rejects us; empty if no peer is known to be listening."""
-        if self.is_up or not self._keys_in_doubt:
+        if self.is_up or not self._keys_in_doubt or (self.forwarder and self.forwarder.error):
             return ""
         if self._keys is None:
             return f"requires credentials, and this client was given none (see {HOW_TO_GET})"
@@ -198,7 +238,7 @@ class Link:
     def _try_other_address(self, now: float) -> bool:
         """Switch to another IP address, if the name has several, or has moved. False if that was
         tried less than SWITCH_S ago."""
-        known = NAMES.endpoints(self.address)
+        known = self._endpoints()
         if self.endpoint in known:
             if len(known) < 2 or now < self._switch_at:
                 return False
@@ -236,9 +276,15 @@ class Link:
 
     def read_monitor(self, now: float) -> bool:
         """Process the events of the connection; True if there were any."""
-        seen = list(_events(self.monitor)) if is_readable(self.monitor) else []
-        for event in seen:
-            self._note(event, now)
+        events = list(_events(self.monitor)) if is_readable(self.monitor) else []
+        for event, value in events:
+            if event == zmq.EVENT_CONNECT_DELAYED:
+                self.pulse.dialled(now)
+            elif event == zmq.EVENT_CONNECTED:
+                self.pulse.connected(value, now)
+            else:
+                self._note(event, now)
+        seen = [event for event, _ in events]
         keys_in_doubt = not self.is_up and not DOUBTFUL.isdisjoint(seen)
         self.is_key_refused = keys_in_doubt and self._keys is not None
         # Once for all these events: the older failures belong to the same key.
@@ -249,12 +295,39 @@ class Link:
         elif self.failed_at == now and self.refusal is None and self._try_other_address(now):
             self.failed_at = 0.0
         self._retry(now)
-        return bool(seen)
+        return self._feel_pulse(now) or bool(seen)
+
+    def _feel_pulse(self, now: float) -> bool:
+        """Connect anew if the connection is dead; True if so."""
+        pulse = self.pulse
+        is_due = pulse.phase is not Phase.IDLE and pulse.is_look_due(now)
+        is_dead = is_due and pulse.look(now, has_message=is_readable(self.socket))
+        self._update_path()
+        if is_dead:
+            self._reconnect()
+        return is_dead
+
+    def _update_path(self) -> None:
+        endpoint = "" if self.forwarder else self.endpoint
+        if self.path != (endpoint, self.round_trip.slack_s):
+            self.path = Path(endpoint, self.round_trip.slack_s)
+
+    def measure(self, seconds: float) -> None:
+        """A small request has taken so long."""
+        self.round_trip.measure(seconds)
+        self._update_path()
+
+    def note_write(self, size_bytes: int, seconds: float) -> None:
+        """A large write has been answered after so long."""
+        if seconds < QUICK_S:
+            self.quick_bytes = max(self.quick_bytes, size_bytes * QUICK_S / max(seconds, 0.001))
+        else:
+            self.quick_bytes = LARGE_BYTES
 
     def _connect_if_resolved(self, now: float) -> None:
         """Connect once the name resolves; record a failure if it does not."""
         self._connect()
-        if not self.endpoint and not NAMES.is_resolving(self.address):
+        if not self.endpoint and not self.is_searching:
             self.failed_at = now
 
     def _retry(self, now: float) -> None:
@@ -266,17 +339,22 @@ class Link:
             return
         if is_old:
             self.failed_at = 0.0
+        if self.pulse.phase is Phase.SHAKING:
+            return
+        pause_s = RETRY_S + self.round_trip.smoothed_s
         if is_old or 0 < self._retry_at <= now:
             self._reconnect()
-            self._retry_at = now + RETRY_S
-        self._retry_at = self._retry_at or now + RETRY_S
+            self._retry_at = now + pause_s
+        self._retry_at = self._retry_at or now + pause_s
 
     def _note(self, event: int, now: float) -> None:
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self.is_up, self.failed_at, self.greeted_at = True, 0.0, 0.0
             self.refusal, self._wrong_keys, self._retry_at, self._direct_at = None, 0, 0.0, 0.0
-            self.epoch += 1
+            self.epoch = next(_EPOCHS)
+            self.pulse.opened(now)
         elif event == zmq.EVENT_CONNECT_RETRIED:
+            self.pulse.closed()
             # Follows every failure. If no reason preceded it, nothing is listening there.
             if not self._has_reason:
                 self.failed_at, self._keys_in_doubt = now, False
@@ -287,7 +365,7 @@ class Link:
             return
         elif event == zmq.EVENT_DISCONNECTED:
             self._lost()
-            NAMES.endpoints(self.address)  # refresh the name now, in case the member has moved
+            self._endpoints()  # refresh the name now, in case the member has moved
         elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             self.refusal = Unauthorized(f"{self.address} does not accept this client's credentials")
             self.failed_at = now
@@ -302,12 +380,14 @@ class Link:
         self.is_up, self.offset_ms, self.greeted_at = False, None, 0.0
         self.cluster, self.offer = None, None
         self.silent_since = 0.0
+        self.pulse.closed()
 
     # --- the direct connection --------------------------------------------------------------------
 
     def open_direct(self, connect: ConnectDirect, client: bytes, now: float) -> bool:
-        """Begin to open one, if the member offers it and it is time to try; True if so."""
-        if self.offer is None or now < self._direct_at:
+        """Begin to open one, if the member offers it and it is time to try; True if so. Behind a
+        proxy there is none: the time that it would save is nothing beside the proxy's own."""
+        if self.offer is None or self.forwarder or now < self._direct_at:
             return False
         self._direct_at = now + DIRECT_AGAIN_S
         try:
@@ -320,7 +400,7 @@ class Link:
         """If it was in use, pending requests are resent, as after any lost connection."""
         direct, self.direct = self.direct, None
         if direct is not None:
-            self.epoch += direct.is_used
+            self.epoch = next(_EPOCHS) if direct.is_used else self.epoch
             direct.socket.close()
 
     # --- messages ---------------------------------------------------------------------------------
@@ -344,9 +424,11 @@ class Link:
         if not waits and not is_readable(self.socket):
             return None
         try:
-            return receive_frames(self.socket, 0 if waits else NOBLOCK)
+            frames = receive_frames(self.socket, 0 if waits else NOBLOCK)
         except zmq.Again:
             return None
+        self.pulse.read_bytes += sum(map(len, frames)) + FRAME_BYTES * len(frames)
+        return frames
 
     def receive(self, now: float, *, only_directly: bool = False) -> Reply | None:
         """The next reply, or None; WireError if it is invalid."""
@@ -356,7 +438,17 @@ class Link:
         frames = direct.frames(waits=False) if direct is not None and direct.is_ready else None
         if frames is None and not only_directly:
             frames = self.frames(waits=False)
-        return None if frames is None else self.decode(frames, now)
+        if frames is None:
+            return None
+        before_ms = self.offset_ms
+        reply = self.decode(frames, now)
+        if reply.kind is Kind.RECEIVING:
+            self.pulse.progressed(now)
+            self.quick_bytes = LARGE_BYTES
+        elif before_ms is not None and now < self.pulse.progress_at + QUICK_S:
+            # It was long under way, or behind one that was, so the member's clock has moved on.
+            self.offset_ms = max(before_ms, self.offset_ms or before_ms)
+        return reply
 
     def decode(self, frames: list[bytes], now: float) -> Reply:
         """Decode a message that has arrived; WireError if it is invalid. Updates the clock offset:
@@ -398,12 +490,25 @@ class Link:
 
     def close(self) -> None:
         self.is_closed = True
+        if self.forwarder is not None:
+            self.forwarder.stop_soon()
         if self.direct is not None:
             self.direct.socket.close()
         self._lost()
         self.socket.disable_monitor()
         self.monitor.close(0)
         self.socket.close(0)
+
+
+def _forwarder(link: Link, proxy: str) -> Forwarder:
+    from .socks import Forwarder  # noqa: PLC0415 - few clients need it
+
+    try:
+        forwarder = Forwarder(proxy, link.address)
+    except (OSError, RuntimeError) as error:
+        raise Unavailable(f"cannot open a connection: {error}") from error
+    weakref.finalize(link, forwarder.stop_soon).atexit = False
+    return forwarder
 
 
 def _tune(dealer: Socket) -> None:
@@ -417,10 +522,9 @@ def _tune(dealer: Socket) -> None:
         (zmq.MAXMSGSIZE, MAX_BODY_BYTES),
         (zmq.RCVTIMEO, QUICK_WAIT_MS),
         (zmq.HEARTBEAT_IVL, HEARTBEAT_MS),
-        (zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS),
-        (zmq.HEARTBEAT_TTL, SILENT_MS),
+        (zmq.HEARTBEAT_TIMEOUT, LONGEST_MESSAGE_MS),
+        (zmq.HEARTBEAT_TTL, LONGEST_MESSAGE_MS),
         (zmq.HANDSHAKE_IVL, HANDSHAKE_MS),
-        (zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS),
         (zmq.RECONNECT_IVL, RECONNECT_MS),
         (zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_MS),
         (zmq.TCP_KEEPALIVE, 1),
@@ -428,12 +532,12 @@ def _tune(dealer: Socket) -> None:
         dealer.setsockopt(option, value)
 
 
-def _events(monitor: Socket) -> Iterator[int]:
-    """The pending events. A handshake that takes too long is SLOW, not a rejected key: the host may
-    be busy."""
+def _events(monitor: Socket) -> Iterator[tuple[int, int]]:
+    """The pending events with their values. A handshake that takes too long is SLOW, not a rejected
+    key: the host may be busy."""
     for event, value in monitor_events(monitor):
         is_slow = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value not in _CLOSED
-        yield SLOW if is_slow else event
+        yield SLOW if is_slow else event, value
 
 
 # --- waiting for links ----------------------------------------------------------------------------

@@ -4,7 +4,9 @@ A message is ``[header, body]``, or ``[header]`` if the body is empty. The heade
 array. The body is all values of the message back to back, so that a hundred values cost one frame.
 A request's header is
 
-    [version, kind, rid, map_version, deadline_ms, client, retry or [prior, began_ms], fields]
+    [version, kind, rid, map_version, deadline_ms, client, retry, fields]
+
+in which ``retry`` may also be [prior, began_ms], or [retry, prior, began_ms, *Slow],
 
 and a reply's (kind + REPLY)
 
@@ -42,6 +44,7 @@ from .messages import (
     Refusal,
     Reply,
     Request,
+    Slow,
     Status,
     WireError,
 )
@@ -65,7 +68,9 @@ _STATUSES = {
 
 def encode_request(r: Request) -> list[bytes]:
     fields = _PACK[type(r.fields)](r.fields)
-    retry = (r.prior, r.began_ms) if r.prior else r.retry
+    retry: Any = (r.prior, r.began_ms) if r.prior else r.retry
+    if r.slow:
+        retry = (int(r.retry), r.prior, r.began_ms, *r.slow)
     head = (PROTOCOL, int(r.kind), r.rid, r.map_version, r.deadline_ms, r.client, retry, fields)
     return [cbor2.dumps(head), r.body] if r.body else [cbor2.dumps(head)]
 
@@ -80,13 +85,26 @@ def decode_request(frames: Sequence[bytes]) -> Request:
     except ValueError as error:
         raise WireError(str(error)) from None
     body = frames[1] if len(frames) == 2 else b""
-    fields.check(len(body))
     if type(retry) is bool:
+        fields.check(len(body))
         return Request(kind, rid, version, deadline, client, retry, fields, body)
-    is_pair = type(retry) is tuple and len(retry) == 2 and retry[0]
-    if not is_pair or any(type(one) is not int or one >> 63 for one in retry):
-        raise WireError("invalid retry field")
-    return Request(kind, rid, version, deadline, client, True, fields, body, *retry)
+    is_retry, prior, began_ms, slow = _history(retry)
+    if slow and slow.body_of and (body or kind is not Kind.STORE):
+        raise WireError("only a store without a body can take that of another")
+    fields.check(slow.body_bytes if slow and slow.body_of else len(body))
+    head = kind, rid, version, deadline, client, is_retry
+    return Request(*head, fields, body, prior, began_ms, slow)
+
+
+def _history(retry: Any) -> tuple[bool, int, int, Slow | None]:
+    """The fields of a `Request` from ``retry`` on, in one of their longer forms."""
+    if type(retry) is tuple and all(type(one) is int and not one >> 63 for one in retry):
+        match retry:
+            case prior, began_ms if prior:
+                return True, prior, began_ms, None
+            case is_retry, prior, began_ms, kept_ms, body_of, body_bytes:
+                return bool(is_retry or prior), prior, began_ms, Slow(kept_ms, body_of, body_bytes)
+    raise WireError("invalid retry field")
 
 
 def encode_reply(r: Reply) -> list[bytes]:

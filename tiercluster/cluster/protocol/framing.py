@@ -99,6 +99,11 @@ class FrameReader:
         body = self.body
         return len(self._kept) if body is None else len(body.header) + body.size
 
+    @property
+    def begun_bytes(self) -> int:
+        """How much of the incomplete message has arrived."""
+        return self.held_bytes - (self.body.missing if self.body else 0)
+
     def feed(self, data: bytes) -> list[list[bytes]]:
         """The messages that are complete now, as frames. WireError if a size is above its limit:
         the connection is then unusable."""

@@ -45,6 +45,7 @@ CLIENT_ID_BYTES = 8
 TRUSTED = 0  # in place of an application: a node, the operator, or anybody without credentials
 PRIOR_S = 8.0  # a call that began longer ago names no `prior` request
 IDEMPOTENCY_KEY_BYTES = 20  # in a Replicate: client, request id, ms for which the answer is kept
+NO_BODY = "the value of the refused request is no longer kept"  # see `Slow`
 MISS = -1  # in place of a value's size
 LEFT_OUT = -2
 UNSTORED = -1  # in place of the version of a conditional write
@@ -671,7 +672,7 @@ class FindParts(Fields):
 @message
 class MovePart(Fields):
     """Read or write the pieces between ``start`` and ``end`` in a part. The first write reserves
-    the room for the whole part. By RELAY one piece is in the body. By FILE the client has written
+    the room for the whole part. By RELAY the pieces are in the body. By FILE the client has written
     the pieces already. ``cost``: the seconds that each byte of the value took to compute.
     ``value_bytes``: the size of the value, as far as its writer knows it. ``hits``, from a holder:
     how often the value was read."""
@@ -1129,6 +1130,7 @@ class Kind(IntEnum):
     PROBE = 27, Probe, Report, Role.ADMIN, Route.CONTROL
     NEAR_LEASE = 29, NearLease, NearGrant, Role.CLIENT, Route.NEAR_CACHE
     INVALIDATE = 30, None, Invalidated
+    RECEIVING = 31, None, Ack
     USAGE = 37, UsageQuery, Report, Role.CLIENT, Route.ENGINE
     TOP_KEYS = 38, TopKeysQuery, Report, Role.ADMIN, Route.ENGINE
     PEER_PING = 40, Ping, Pong, Role.NODE, Route.HEARTBEATS
@@ -1192,6 +1194,20 @@ class Sender:
 UNBOUND = Sender()
 
 
+class Slow(NamedTuple):
+    """What a write over a slow link needs, because its call may outlast the request's deadline.
+
+    Attributes:
+        kept_ms: For how long after that deadline the write is to be remembered for its retries.
+        body_of: The id of a refused STORE, whose body stands for this one's; 0: none.
+        body_bytes: The size of that body.
+    """
+
+    kept_ms: int = 0
+    body_of: int = 0
+    body_bytes: int = 0
+
+
 @message
 class Request:
     """Times here and in a Reply are on the answering node's monotonic clock; deadline 0: none.
@@ -1215,6 +1231,7 @@ class Request:
     body: bytes = b""
     prior: int = 0
     began_ms: int = 0
+    slow: Slow | None = None
     words: Sequence[bytes] | None = None
     sender: Sender = UNBOUND
 

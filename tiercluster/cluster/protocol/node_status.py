@@ -76,6 +76,7 @@ class NodeStatus:
     serving: bool = False
     serving_reason: str = ""
     is_in_minority: bool = False  # it has no lease, because too few grantors answer
+    too_far: Mapping[str, int] = field(default_factory=dict)  # for its lease; round trips in ms
     tiers: tuple[Annotated[TierReport, by_name(TierReport)], ...] = ()
     counters: Mapping[str, int] = field(default_factory=dict)
     # Its settings.

@@ -15,6 +15,10 @@ Each subset of the operation's keys (one owner's) is a `Subcall`, and goes throu
 Retries have a budget (`RetryBudget`). Once it is spent, a call that needs a retry fails at once,
 and a call whose answer may still come waits for it.
 
+The timeout bounds the time without progress. So the deadline moves on while a long message or a
+handshake is under way, and by the round trips of a far member (`allow`). Each request carries the
+deadline as it is then. A write is not retried after its *horizon*, when the nodes forget it.
+
 The shell calls `step` whenever something may have changed, and sends what it returns. It
 reports back through `note_sent` and `note_reply`. Nothing here touches a socket or a clock; times
 are monotonic seconds.
@@ -22,12 +26,13 @@ are monotonic seconds.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import count
 from typing import NamedTuple, assert_never
 
-from tiercluster.cluster.protocol.messages import PRIOR_S, Refusal, Reply, Status
+from tiercluster.cluster.protocol.messages import NO_BODY, PRIOR_S, Refusal, Reply, Status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.errors import (
     AccessDenied,
@@ -47,6 +52,7 @@ from .operations import KeyIndices, MapOp, Operation
 MAX_SHED = 3  # SHED answers to one subcall, after which the call fails
 MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one subcall of a SET, after which it fails
 MAX_ASKED = 64  # subcalls of a call that one node has not answered; the others wait
+MAX_RESTARTS = 3  # of a subcall's long messages; after that their progress counts no more
 BACKOFF_S = 0.004
 MAX_BACKOFF_S = 0.06
 SILENCE_S = 0.15  # the shortest wait before a request is repeated; doubles each time
@@ -76,7 +82,11 @@ class Attempt:
         "_budget",
         "_calls",
         "_jitter",
+        "_progress_at",
+        "_quiet_at",
         "_silence",
+        "_slack_s",
+        "_timeout_s",
         "_unplanned",
         "began",
         "deadline",
@@ -106,6 +116,10 @@ class Attempt:
         self.operation = operation
         self.began = began
         self.deadline = deadline
+        self._progress_at = began
+        self._timeout_s = deadline - began
+        self._slack_s = 0.0
+        self._quiet_at = 0.0  # until then an answer may be behind a long message
         self.rids: list[int] = []  # of all requests sent
         if subsets is None:
             subsets = [tuple(range(len(operation.keys)))] if operation.keys else []
@@ -124,6 +138,10 @@ class Attempt:
     def is_done(self) -> bool:
         return not self.subcalls or self.error is not None
 
+    @property
+    def has_progressed(self) -> bool:
+        return self._progress_at > self.began
+
     def fail(self, error: TierclusterError) -> None:
         if self.error is None:
             self.error = error
@@ -132,11 +150,22 @@ class Attempt:
         """The shell has completed the operation by other means."""
         self.subcalls.clear()
 
+    def allow(self, pace: Pace, now: float) -> None:
+        """Postpone the deadline, and the repetition of requests, for a slow link."""
+        self._slack_s, self._quiet_at = pace.slack_s, pace.quiet_at
+        if self.operation.is_punctual:
+            return
+        self._progress_at = max(self._progress_at, pace.progress_at)
+        due = self._progress_at + self._timeout_s + pace.slack_s
+        self.deadline = self.operation.until = max(self.deadline, due)
+        self.operation.waived_s = min(self.deadline - self._timeout_s, now) - self.began
+
     # --- what was sent before the attempt began ---------------------------------------------------
 
     def resume(self, subset: KeyIndices, member: Member | None, sent: Sent, now: float) -> Subcall:
         """Add a subcall that is waiting for its reply. ``member``: its node's record in the map."""
         subcall = Subcall(subset)
+        subcall.set_horizon(self.deadline)
         self.subcalls.append(subcall)
         subcall.note_incarnation(member)
         subcall.note_sent(sent, self.began, now + self._silence)
@@ -149,6 +178,7 @@ class Attempt:
         record in the map."""
         if len(self.operation.keys) == 1 or self.operation.is_set:
             self.subcalls[0].follow_up(node, member, rid, sent_at)
+            self.subcalls[0].set_horizon(self.deadline)
 
     # --- what to send -----------------------------------------------------------------------------
 
@@ -173,6 +203,13 @@ class Attempt:
         allowed = self.subcalls if len(self.subcalls) <= MAX_ASKED else self._within_window(router)
         return [subcall for subcall in allowed if self._is_due(subcall, now, router, reach)]
 
+    def deadline_for(self, subcall: Subcall, kept_s: float) -> float:
+        """The deadline of the subcall's next new request. ``kept_s``: how much longer the nodes are
+        to remember it, if it is the first that may be applied."""
+        if not subcall.prior:
+            subcall.set_horizon(self.deadline + kept_s)
+        return min(self.deadline, subcall.horizon)
+
     def note_sent(self, subcall: Subcall, sent: Sent, now: float) -> None:
         """The shell has sent this subcall."""
         subcall.note_sent(sent, now, now + self._silence * 2 ** min(subcall.tries, 5))
@@ -188,8 +225,11 @@ class Attempt:
 
     def wake_at(self) -> float:
         """When to step again if nothing happens."""
-        times = [s.repeat_at if s.node is not None else s.not_before for s in self.subcalls]
+        times = [self._repeat_at(s) if s.node is not None else s.not_before for s in self.subcalls]
         return min([self.deadline, *[t for t in times if t > 0]])
+
+    def _repeat_at(self, subcall: Subcall) -> float:
+        return max(subcall.repeat_at + self._slack_s, self._quiet_at)
 
     def _is_lost(self, subcall: Subcall, router: Router) -> bool:
         """True if the map says that the node asked will not answer."""
@@ -268,7 +308,9 @@ class Attempt:
         """The first retry on a new connection is free, because the original request was lost."""
         if link_epoch != subcall.link_epoch and not subcall.repeats:
             return True
-        if now < (subcall.repeat_at if link_epoch == subcall.link_epoch else subcall.not_before):
+        if now < (
+            self._repeat_at(subcall) if link_epoch == subcall.link_epoch else subcall.not_before
+        ):
             return False
         if self._budget.spend(self._calls, now):
             return True
@@ -278,17 +320,19 @@ class Attempt:
     def _may_send_anew(
         self, subcall: Subcall, node: str, member: Member | None, now: float
     ) -> bool:
-        if not self.operation.is_repeatable:
-            if subcall.prior and now - self.began > PRIOR_S:
-                self._fail_as_unknown("its node went down too long ago to check with a replica")
-                return False
-            # A restart forgets the ids of requests, but not their effects:
-            # 1. The node applies our INCR, and its reply is lost.
-            # 2. It stops cleanly, with the counter on its disk, and joins again.
-            # 3. It owns the key again, and would count a new request a second time.
-            if subcall.is_in_doubt(node, member):
-                self._fail_as_unknown(f"{node} restarted with its data")
-                return False
+        is_forgotten = now >= subcall.horizon or (
+            not self.operation.is_repeatable and now - self.began > PRIOR_S
+        )
+        if subcall.prior and is_forgotten:
+            self._fail_as_unknown("its node went down too long ago to check with a replica")
+            return False
+        # A restart forgets the ids of requests, but not their effects:
+        # 1. The node applies our INCR, and its reply is lost.
+        # 2. It stops cleanly, with the counter on its disk, and joins again.
+        # 3. It owns the key again, and would count a new request a second time.
+        if not self.operation.is_repeatable and subcall.is_in_doubt(node, member):
+            self._fail_as_unknown(f"{node} restarted with its data")
+            return False
         subcall.note_incarnation(member)
         return True
 
@@ -300,7 +344,12 @@ class Attempt:
             return
         status, node = reply.status, subcall.node
         text = reply.fields.text if isinstance(reply.fields, Refusal) else ""
-        subcall.note_status(status)
+        # The node forgets a write at its horizon: the first of several may have been in time.
+        is_remembered = reply.clock_ms <= subcall.stamp + subcall.kept_ms
+        is_refused = status in _NOT_APPLIED or (
+            status is Status.DEADLINE and is_remembered and bool(subcall.kept_ms)
+        )
+        subcall.note_status(status, text)
         if subcall.repeats and status is not Status.OK:
             # The refusal of a repeated request does not prove that it was never applied:
             # 1. The owner applies our INCR, replicates it, and dies before it replies.
@@ -310,7 +359,7 @@ class Attempt:
             # It would count again, unless the new request names the first as its prior.
             subcall.doubt_node()
             is_copied = subcall.may_be_copied(self.operation, self.operation.router)
-            if subcall.hopped and status in _NOT_APPLIED and is_copied:
+            if subcall.hopped and is_refused and is_copied:
                 self._name_prior(subcall)
         match status:
             case Status.OK:
@@ -323,7 +372,7 @@ class Attempt:
             case Status.SHED:
                 self._shed(subcall, now, text)
             case Status.DEADLINE:
-                self._late(subcall, now)
+                self._late(subcall, now, is_refused)
             case Status.UNKNOWN_OUTCOME:
                 self._unknown(subcall, now, text, subcall.unknown_at.count(node) >= MAX_UNKNOWN)
             case Status.MOVED:  # before the key's new owner had confirmed this write
@@ -364,14 +413,15 @@ class Attempt:
             self.fail(Overloaded(why))
         self._retry(subcall, now, why, self._backoff(subcall))
 
-    def _late(self, subcall: Subcall, now: float) -> None:
+    def _late(self, subcall: Subcall, now: float, is_refused: bool) -> None:
         why = f"{subcall.node} got the request after its deadline (overloaded node or slow network)"
-        if subcall.reason and self.deadline - now < (self.deadline - self.began) / 4:
+        if subcall.reason and self.deadline - now < self._timeout_s / 4:
             why = subcall.reason  # the last of many retries is often late, which explains nothing
-        if subcall.repeats and self.operation.is_write:
-            # The node forgets a write at its deadline: the first request may have been in time.
+        if subcall.repeats and self.operation.is_write and not is_refused:
             self._unknown(subcall, now, "the retry reached the node after its deadline", True)
-        elif subcall.tries < 2:  # its clock is known now
+        elif (
+            subcall.tries < 2 or now < self._quiet_at
+        ):  # its clock is known now, or the link is full
             self._replan(subcall, why, now + BACKOFF_S)
         else:
             self._retry(subcall, now, why, BACKOFF_S)
@@ -401,7 +451,7 @@ class Attempt:
         self.fail(DeadlineExceeded(f"it is not known whether this was applied: {why}"))
 
     def _timeout_error(self, router: Router | None) -> TierclusterError:
-        allowed_s = max(self.deadline - self.began, 0)
+        allowed_s = max(self._timeout_s + self._slack_s, 0)
         waited = f"waited {allowed_s:.3g} s" if allowed_s else "earlier steps used up the timeout"
         if router is None:
             return DeadlineExceeded(f"no member responded in time ({waited})")
@@ -431,14 +481,31 @@ def lost_quorum_error(node: str, tier_map: TierMap) -> NoQuorum:
     )
 
 
+class Pace(NamedTuple):
+    """What the links that a call needs have shown.
+
+    Attributes:
+        progress_at: When a long message or a slow handshake last went on.
+        quiet_at: Until when an answer may be behind a long message.
+        slack_s: See `RoundTrip`.
+    """
+
+    progress_at: float = -math.inf
+    quiet_at: float = -math.inf
+    slack_s: float = 0.0
+
+
 class Sent(NamedTuple):
     """A request as it was sent. ``link_epoch``: that of the connection; ``stamp``: its deadline, in
-    ms on the node's clock."""
+    ms on the node's clock; ``kept_ms``: see `Slow`; ``large_bytes``: the size of its body if that
+    is large, also if the node had it already."""
 
     node: str
     rid: int
     link_epoch: int
     stamp: int
+    kept_ms: int = 0
+    large_bytes: int = 0
 
 
 class Subcall:
@@ -450,8 +517,12 @@ class Subcall:
         "_incarnation",
         "_was_up",
         "began",
+        "body_at",
         "fenced_by",
         "hopped",
+        "horizon",
+        "kept_ms",
+        "large_bytes",
         "link_epoch",
         "node",
         "not_before",
@@ -461,7 +532,9 @@ class Subcall:
         "reason",
         "repeat_at",
         "repeats",
+        "restarts",
         "rid",
+        "sent_at",
         "shed",
         "stamp",
         "tries",
@@ -472,7 +545,8 @@ class Subcall:
         self.subset = subset
         # The request under way: see `Sent`.
         self.node: str | None = None  # None: there is none, the subcall is waiting
-        self.rid = self.link_epoch = self.stamp = 0
+        self.rid = self.link_epoch = self.stamp = self.kept_ms = self.large_bytes = 0
+        self.sent_at = 0.0
         self.repeats = 0  # how often it was sent again
         self.hopped = False  # it was sent on more than one connection
         self.repeat_at = 0.0
@@ -484,7 +558,10 @@ class Subcall:
         self._doubt: tuple[str, str, int] | None = None  # by this node, incarnation and cold tier
         self.prior = 0  # the id of one, for the next owner to look up
         self.began = 0.0  # when the first of them was sent
+        self.horizon = math.inf  # until when the nodes remember them
         # All requests so far.
+        self.body_at: tuple[str | None, int] = None, 0  # node and id of a refused one, if large
+        self.restarts = 0  # how often one was repeated, or its large body sent again
         self.tries = 0
         self.shed = 0
         self.unknown_at: tuple[str | None, ...] = ()  # the node of each UNKNOWN_OUTCOME
@@ -499,6 +576,10 @@ class Subcall:
         other._doubt = self._doubt
         other.prior = self.prior
         other.began = self.began
+        other.horizon = self.horizon
+        other.restarts = self.restarts
+        if subset == self.subset:
+            other.body_at, other.large_bytes = self.body_at, self.large_bytes
         other.tries = self.tries
         other.shed = self.shed
         other.unknown_at = self.unknown_at
@@ -521,11 +602,20 @@ class Subcall:
             self.began = at
         self.repeats = self.repeats + 1 if is_repeated else 0
         self.hopped = is_repeated and (self.hopped or sent.link_epoch != self.link_epoch)
-        self.node, self.rid, self.link_epoch, self.stamp = sent
+        if is_repeated or (self.large_bytes and self.body_at[0] != sent.node):
+            self.restarts += 1
+        self.node, self.rid, self.link_epoch, self.stamp, self.kept_ms, self.large_bytes = sent
+        self.body_at = None, 0
+        self.sent_at = at
         self.tries += 1
         self.repeat_at = repeat_at
 
-    def note_status(self, status: Status) -> None:
+    def set_horizon(self, horizon: float) -> None:
+        self.horizon = horizon
+
+    def note_status(self, status: Status, text: str) -> None:
+        if self.large_bytes and text != NO_BODY:
+            self.body_at = self.node, self.rid
         if status is not Status.DEADLINE:  # the last of many retries is often late
             self.fenced_by = self.node if status is Status.FENCED else None
         if status is Status.SHED:

@@ -229,6 +229,8 @@ class LoopSession:
         """Retry unanswered reads individually, if time allows."""
         now = monotonic()
         for call, is_answered in zip(calls, operation.answered, strict=True):
+            call.operation.waived_s = operation.waived_s
+            call.operation.until += operation.waived_s
             if is_answered or now >= call.operation.until - MIN_S:
                 call.finish(None if is_answered else error or _TOO_LATE)
             elif not call.done.done():

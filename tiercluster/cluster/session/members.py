@@ -1,7 +1,9 @@
 """What a session knows of the members: its links to them, the newest tier map, and their outages.
 
 `Members` opens links, greets each member, and keeps a subscription to the map at one that answers.
-Times are monotonic seconds.
+A member that answers at a seed is reached there, whatever address the map has for it: the seed may
+be a tunnel, or a published port. Times are monotonic seconds, and the waits for an answer are those
+on a LAN (`RoundTrip`).
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import zmq
 from tiercluster.cluster.net.curve_keys import CurveKeys, renewed
 from tiercluster.cluster.net.direct import ConnectDirect, connect_direct, offer_in
 from tiercluster.cluster.net.link import Link
+from tiercluster.cluster.net.pulse import Phase
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import (
@@ -32,6 +35,7 @@ from tiercluster.cluster.protocol.messages import (
     Welcome,
 )
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.common.addresses import is_loopback
 from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
 from tiercluster.tiermap import (
     Member,
@@ -43,7 +47,7 @@ from tiercluster.tiermap import (
     process_of,
 )
 
-from .attempt import SILENCE_S, Attempt, lost_quorum_error
+from .attempt import MAX_RESTARTS, SILENCE_S, Attempt, Pace, lost_quorum_error
 from .operations import MapOp
 
 RENEW_S = 2.0  # between renewals of the subscription to map changes
@@ -64,11 +68,32 @@ PROBE_S = 0.6  # a little longer than the pause between two attempts to connect
 ANYBODY = ""  # instead of a node: the whole cluster
 NODE_TIMEOUT_S = 5.0  # for one node: the others may need this long to take over its keys
 
+REMEDIES = (
+    "list for each node an address that can be reached, such as a tunnel (`ssh -L`), or pass "
+    'proxy="socks5://HOST:PORT" (--proxy, TIERCLUSTER_PROXY; `ssh -D` is such a proxy)'
+)
+
 _decoded = lru_cache(1)(decode_map)  # every member's welcome brings the same map
 
 
 class ChangingSeeds(Iterable[str]):
     """Addresses that are asked for again whenever no member answers."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProxiedSeeds(Iterable[str]):
+    """Addresses that are reached through the SOCKS5 proxy at ``proxy``, like all other members."""
+
+    addresses: tuple[str, ...]
+    proxy: str
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.addresses)
+
+
+def proxy_of(seeds: Iterable[str]) -> str:
+    """The address of their proxy; empty for none."""
+    return seeds.proxy if isinstance(seeds, ProxiedSeeds) else ""
 
 
 class DifferentClusters(Unavailable):
@@ -107,6 +132,7 @@ class Members:
         self.routed: Router | None = None  # the one that by_node was made for
         self._dialled_in = 0  # the version of the last map that `route` has seen
         self._own: dict[int, Link] = {}  # our own pending requests: greetings, subscriptions
+        self._sent_at: dict[Link, tuple[int, float]] = {}  # the last of them, to be timed
         self._strangers: set[str] = set()  # addresses where another cluster answered last
         self._offers: dict[Link, TierMap] = {}  # the seeds' maps, until one of them is chosen
         self._choose_by = math.inf
@@ -127,6 +153,7 @@ class Members:
         last greeting: it may turn out to belong to another cluster."""
         if link.read_monitor(now):
             self.has_changed = True
+            self._reroute_if_alias(link)
             if link.is_key_refused:
                 self._reload_keys(now, KEYS_HURRIED_S)
                 self._greet_others(now)
@@ -135,7 +162,7 @@ class Members:
         is_known = link.offset_ms is not None and link.cluster != NO_CLUSTER
         if self._subscribed is None and not link.is_up and link.is_searching:
             self.renew_by(now + SEARCH_S)
-        if link.is_up and not is_known and now >= link.greeted_at + GREETING_S:
+        if link.is_up and not is_known and now >= link.greeted_at + GREETING_S + link.path.slack_s:
             self._greet(link, now)
 
     def maintain_direct(self, link: Link, now: float) -> None:
@@ -147,9 +174,11 @@ class Members:
                 self._opened(link)
             return
         if direct.is_ready:
-            direct.proceed(now)
+            direct.proceed(now, link.path.slack_s)
+            if direct.has_progressed(now):
+                link.pulse.progressed(now)
         elif not direct.is_broken:
-            direct.greet(now)
+            direct.greet(now, link.path.slack_s)
         if direct.is_broken or not link.is_up or direct.offer != link.offer:
             self._closing(link)
             link.close_direct()
@@ -192,9 +221,16 @@ class Members:
             if link.is_up and link not in self._own.values():
                 self._greet(link, now)
 
-    def pop_own(self, rid: int) -> bool:
-        """Whether this was a greeting or a subscription; it is no longer pending."""
-        return self._own.pop(rid, None) is not None
+    def pop_own(self, rid: int, now: float, waited_since: float = -math.inf) -> bool:
+        """Whether this was a greeting or a subscription; it is no longer pending. It measures the
+        round trip, unless it was sent before ``waited_since``, or with a long message under way."""
+        if (link := self._own.pop(rid, None)) is None:
+            return False
+        link.pulse.answered()
+        timed, sent_at = self._sent_at.get(link, (0, now))
+        if timed == rid and sent_at >= waited_since and link.pulse.progress_at < sent_at:
+            link.measure(now - sent_at)
+        return True
 
     def apply_map(self, link: Link, reply: Reply) -> None:
         """Apply the map of a reply, if it carries one; ProtocolError if the map cannot be read."""
@@ -219,6 +255,7 @@ class Members:
         tier_map = _read_map(welcome.map)
         link.node, link.cluster = welcome.node, tier_map.identity
         self.has_changed = True
+        self._reroute_if_alias(link)
         if self.feed.router is None:
             self._offer(link, tier_map)
             return
@@ -304,15 +341,21 @@ class Members:
         request = Request(kind, self.last_rid, self.feed.version, 0, self._client, False, fields)
         return request.rid if link.send(encode_request(request)) else 0
 
-    def _send_own(self, link: Link, kind: Kind, fields: Fields) -> bool:
-        """Send a request whose reply is for `apply_map`."""
+    def _send_own(self, link: Link, kind: Kind, fields: Fields) -> int:
+        """Like `send`, for a request whose reply is for `apply_map`."""
         if rid := self.send(link, kind, fields):
             self._own[rid] = link
-        return bool(rid)
+        return rid
 
     def _greet(self, link: Link, now: float) -> None:
-        if self._send_own(link, Kind.HELLO, Hello()):
+        if rid := self._send_own(link, Kind.HELLO, Hello()):
             link.greeted_at = now
+            self._time(link, rid, now)
+
+    def _time(self, link: Link, rid: int, now: float) -> None:
+        """One request is timed at once, so that a repetition does not replace it."""
+        if self._sent_at.get(link, (0, now))[0] not in self._own:
+            self._sent_at[link] = rid, now
 
     def ask_for_map(self, link: Link) -> None:
         """Ask this member for its newer map, unless a request of ours to it is pending. Before
@@ -356,7 +399,8 @@ class Members:
             self._subscribed = None
             self.renew_at = now + GREETING_S
             self.open_more()
-        elif self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version)):
+        elif rid := self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version)):
+            self._time(link, rid, now)
             link.silent_since = link.silent_since or now
             self._subscribed = link
             self.renew_at = now + (GREETING_S if is_awaited() else RENEW_S)
@@ -380,22 +424,45 @@ class Members:
         for member in self._up():
             if member.since_version > known and member.address in self.links:
                 self.links[member.address].redial()
-        addresses = {m.address for m in members}
-        if any(k.is_ready and k.address in addresses for k in self.links.values()):
-            for link in tuple(self.links.values()):
-                if link.address not in addresses:
-                    self._close(link)
-        self.by_node = {m.id: self.links[m.address] for m in members if m.address in self.links}
-        for node, link in self.by_node.items():
+        advertised = {m.id: self.links[m.address] for m in members if m.address in self.links}
+        for node, link in advertised.items():
             link.node = node
+        aliases = self._aliases({m.address for m in members})
+        # Whichever has answered first stays, so that no request is sent twice for a change.
+        kept = {
+            node: k for node, k in advertised.items() if k.is_ready and self.by_node.get(node) is k
+        }
+        self.by_node = advertised | {m.id: aliases[m.id] for m in members if m.id in aliases} | kept
+        used, seeds = set(self.by_node.values()), list(self._seeds)
+        if any(link.is_ready for link in used):
+            for link in self:
+                if link not in used and (link.is_ready or link.address not in seeds):
+                    self._close(link)
+
+    def _aliases(self, advertised: set[str]) -> dict[str, Link]:
+        """By member, the link to a seed at which it has answered, though the map has another
+        address. The one that is in use comes last, and so wins."""
+        links = [self.links.get(seed) for seed in self._seeds if seed not in advertised]
+        ours = [k for k in links if k is not None and k.is_ready and k.cluster == self.feed.cluster]
+        ours.sort(key=lambda link: self.by_node.get(link.node) is link)
+        return {link.node: link for link in ours}
+
+    def _reroute_if_alias(self, link: Link) -> None:
+        """Who answers at such an address is known only from the welcome on each connection."""
+        router = self.feed.router
+        member = router.tier_map.member(link.node) if router else None
+        if member is None or member.address != link.address:
+            self.routed = None
 
     # --- links ----------------------------------------------------------------------------------
 
     def _open(self, address: str) -> Link:
         try:
-            link = Link(self._context, address, self._keys)
+            link = Link(self._context, address, self._keys, proxy_of(self._seeds))
         except zmq.ZMQError as error:
             raise Unavailable(f"cannot connect to {address}: {error}") from None
+        if far := [other.round_trip.smoothed_s for other in self if other.path.slack_s]:
+            link.round_trip.guess(min(far))
         self.links[address] = link
         self._opened(link)
         return link
@@ -404,6 +471,7 @@ class Members:
         self._closing(link)
         link.close()
         self.links.pop(link.address, None)
+        self._sent_at.pop(link, None)
         self.by_node = {node: k for node, k in self.by_node.items() if k is not link}
         self._own = {rid: k for rid, k in self._own.items() if k is not link}
         if self._subscribed is link:
@@ -448,9 +516,44 @@ class Members:
         self.by_node[node] = link
         return link
 
+    def stop_forwarders(self) -> None:
+        """For an owner that closes the sockets through their context."""
+        for link in self:
+            if link.forwarder is not None:
+                link.forwarder.stop_soon()
+
     def close(self) -> None:
         for link in self:
             self._close(link)
+
+    # --- slow links -----------------------------------------------------------------------------
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether a link shows progress only to somebody who looks (`Pulse.look`)."""
+        return any(link.pulse.phase is not Phase.IDLE for link in self.links.values())
+
+    def is_any_slow(self, now: float) -> bool:
+        return any(link.path.slack_s or link.pulse.is_loaded(now) for link in self.links.values())
+
+    def pace(self, attempt: Attempt) -> Pace:
+        """What the links of a call have shown. One that waits for a connection may be served by any
+        handshake, because it is not known beforehand who answers at a seed."""
+        router, subcalls = self.feed.router, attempt.subcalls
+        if router is None or isinstance(attempt.operation, MapOp) or not subcalls:
+            needed: list[Link | None] = [None, *self]
+        else:
+            needed = list(self._needed(attempt).values())
+        ready = [link for link in needed if link is not None and link.is_ready]
+        awaited = [link for link in self if not link.is_ready] if len(ready) < len(needed) else []
+        times = [link.pulse.shaken_at for link in (*ready, *awaited)]
+        if all(subcall.restarts <= MAX_RESTARTS for subcall in subcalls):
+            times += [link.pulse.progress_at for link in ready]
+        return Pace(
+            max(times, default=-math.inf),
+            max([link.pulse.quiet_at for link in ready], default=-math.inf),
+            max([link.path.slack_s for link in (*ready, *awaited)], default=0.0),
+        )
 
     # --- members that a call cannot reach -------------------------------------------------------
 
@@ -463,7 +566,24 @@ class Members:
         is_unanswered = any(link is None or not link.is_ready for link in links) or any(
             subcall.node is not None and not subcall.polls for subcall in attempt.subcalls
         )
-        return _first_refusal(filter(None, links)) or (self._no_quorum() if is_unanswered else None)
+        error = _first_refusal(filter(None, links)) or (
+            self._no_quorum() if is_unanswered else None
+        )
+        if error is None and (remedies := self._remedies(links)):
+            nodes = ", ".join(link.node for link in links if link is not None and not link.is_up)
+            return DeadlineExceeded(f"could not connect in time to {nodes}{remedies}")
+        return error
+
+    def _remedies(self, links: Iterable[Link | None]) -> str:
+        """What to do about addresses from the map that have never been reached from here."""
+        seeds = list(self._seeds)
+        unreached = [k.address for k in links if k and not k.epoch and k.address not in seeds]
+        if not unreached or isinstance(self._seeds, ChangingSeeds):
+            return ""
+        where = ", ".join(unreached)
+        if proxy := proxy_of(self._seeds):
+            return f": the proxy at {proxy} has not reached {where}"
+        return f". If {where} cannot be reached from here, {REMEDIES}"
 
     def _no_quorum(self) -> TierclusterError | None:
         """The error for a member that does not answer, if a lost quorum keeps the others from
@@ -511,12 +631,29 @@ class Members:
         """The error of a call that does not wait for these members."""
         if absent != [ANYBODY]:
             text = f"no connection to {', '.join(absent)}, which the map says is up"
-            return self._no_quorum() or Unavailable(text)
+            remedies = self._remedies(map(self.by_node.get, absent))
+            return self._no_quorum() or Unavailable(text + remedies)
+        if objecting := next((link for link in self if link.objection), None):
+            text = f"the node at {objecting.address} responds, but {objecting.objection}"
+            if self._is_all_loopback():
+                text += ". If that is a tunnel, nothing may be listening at its far end"
+            return _first_refusal(self) or Unavailable(text)
         where = ", ".join(self.links)
-        why = next((f": it responds, but {link.objection}" for link in self if link.objection), "")
-        if not why and self._has_only_one_address():
-            why = " (list several addresses, in case one node is down)"
-        return _first_refusal(self) or Unavailable(f"no member reachable at {where}{why}")
+        return _first_refusal(self) or Unavailable(f"no member reachable at {where}{self._hint()}")
+
+    def _hint(self) -> str:
+        """What may help if no address answers."""
+        if proxy := proxy_of(self._seeds):
+            errors = (link.forwarder.error for link in self if link.forwarder)
+            return f" through the proxy at {proxy}: {max(errors, default='') or 'it hangs up'}"
+        hint = " (list several addresses, in case one node is down)"
+        hint = hint if self._has_only_one_address() else ""
+        if self.feed.router is None and not self._is_all_loopback():
+            hint += f". If the nodes are in another network, {REMEDIES}"
+        return hint
+
+    def _is_all_loopback(self) -> bool:
+        return all(is_loopback(address.rpartition(":")[0].strip("[]")) for address in self.links)
 
     def _has_only_one_address(self) -> bool:
         """Whether the user gave one address, and no map has named others."""
@@ -533,6 +670,7 @@ class Members:
         return DeadlineExceeded(
             f"no response in time from {', '.join(self.links)}: the node may be busy or "
             "unreachable, or this may be its Redis or HTTP port instead of its client port"
+            + ("" if self._is_all_loopback() else f". If it is in another network, {REMEDIES}")
         )
 
 
@@ -587,7 +725,9 @@ def _first_refusal(links: Iterable[Link]) -> TierclusterError | None:
 
 
 def _is_silent(link: Link, now: float) -> bool:
-    return bool(link.silent_since) and now - link.silent_since > SILENCE_S
+    if not link.silent_since or now - link.silent_since <= SILENCE_S + link.path.slack_s:
+        return False
+    return not link.pulse.is_loaded(now)
 
 
 def _has_failed(link: Link, since: float) -> bool:

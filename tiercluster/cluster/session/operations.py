@@ -41,6 +41,7 @@ from tiercluster.cluster.protocol.messages import (
     Watched,
     WatchGet,
 )
+from tiercluster.cluster.protocol.round_trip import NEAR, Path
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.errors import ProtocolError, SerializationError, TierclusterError
 from tiercluster.values.limits import MAX_VALUE_BYTES
@@ -61,7 +62,8 @@ class UnixTime(float):
 
 class Operation:
     """One call. ``node``: the member to ask, None: the owner of each key. ``until`` (monotonic
-    seconds): an upper bound on the deadline; once sent, the deadline itself. ``is_write``: may have
+    seconds): an upper bound on the deadline; once sent, the deadline itself, which a slow link
+    postpones (`Attempt.allow`). ``is_write``: may have
     been applied even if no answer came. ``is_repeatable``: applying it again has the same effect.
     Both follow from ``kind``, unless the class says otherwise. ``bad_request``: the error raised
     for a node's BAD_REQUEST."""
@@ -73,7 +75,10 @@ class Operation:
     node: str | None = None
     ring_version = float("inf")  # set if ``node`` is asked as an owner, in a map of this ring
     until = float("inf")
+    waived_s = 0.0  # of its duration, the part that a slow link took, and no timeout counts
+    is_punctual = False  # nothing postpones its deadline, because the caller relies on that
     keys: Sequence[bytes] = ()
+    path: Path = NEAR  # by which the last answer came
     answered_by: str = ""  # the node whose answer is being read
     router: Router | None = None  # in use when the last answer came
     calls: int = 1  # the number of user calls that it serves

@@ -17,7 +17,7 @@ import math
 import os
 import threading
 import weakref
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields
@@ -28,8 +28,10 @@ import zmq
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.net.direct import QUICK_WAIT_MS, ConnectDirect, Direct, connect_direct
 from tiercluster.cluster.net.link import EVENTS_LOST_S, Link, has_greenlets, wait_for
+from tiercluster.cluster.net.pulse import LOOK_S
 from tiercluster.cluster.net.sockets import Context, close_all, new_context, share
 from tiercluster.cluster.protocol.codec import encode_request
+from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     OK,
@@ -37,6 +39,7 @@ from tiercluster.cluster.protocol.messages import (
     Refusal,
     Reply,
     Request,
+    Slow,
     Status,
     WireError,
 )
@@ -63,6 +66,11 @@ IDLE_S = 5.0  # without a call: the thread of the shared session ends, and close
 LATE_S = 1.0  # after its deadline a caller stops waiting for that thread
 # Time to allow for each owner, so that the fast path can be left before the deadline.
 _MIN_TIME_S = 2 * QUICK_WAIT_MS / 1000
+# Of large writes that one member has not accepted yet. Other requests queue up behind these.
+WINDOW_BYTES = 16 * 2**20
+# The nodes remember a write over a slow link for longer than its deadline: for a failover, and for
+# as long as its body takes at this rate.
+KEPT_S, SLOWEST_BYTES_PER_S = 10.0, 64_000
 _ONE: KeyIndices = (0,)
 
 
@@ -175,6 +183,7 @@ class Pool:
         """Close a session whose state is unknown."""
         own = self._ours()
         session.is_closed = True
+        session.members.stop_forwarders()
         own.sockets.close(session.context)
         with fork_lock():
             self._retired = self._retired + session.counts
@@ -240,6 +249,7 @@ class Session:
         self._finished: list[Attempt] = []
         self._chores_at = 0.0
         self._step_at = 0.0
+        self._windows: Counter[str | None] | None = None  # bytes by node, during one step
 
     # --- blocking calls ---------------------------------------------------------------------------
 
@@ -323,6 +333,13 @@ class Session:
         self._leave_fast_path(attempt, router, waiting, detour, clock())
         return attempt
 
+    def _encode(
+        self, operation: Operation, subset: KeyIndices, rid: int, stamp: int
+    ) -> list[bytes]:
+        asked, body = operation.build_request(subset)
+        kind, version = operation.kind, self.feed.version
+        return encode_request(Request(kind, rid, version, stamp, self.client, False, asked, body))
+
     def _await_reply(
         self, request: _InFlight, operation: Operation, clock: Callable[[], float]
     ) -> _Detour | None:
@@ -372,28 +389,13 @@ class Session:
 
     # --- what both paths share --------------------------------------------------------------------
 
-    def _encode(
-        self,
-        operation: Operation,
-        subset: KeyIndices,
-        rid: int,
-        stamp: int,
-        is_retry: bool = False,
-        prior: int = 0,
-        began_ms: int = 0,
-    ) -> list[bytes]:
-        asked, body = operation.build_request(subset)
-        kind, version = operation.kind, self.feed.version
-        return encode_request(
-            Request(kind, rid, version, stamp, self.client, is_retry, asked, body, prior, began_ms)
-        )
-
     def _expect_reply(self, link: Link, attempt: Attempt, subcall: Subcall, now: float) -> None:
         link.silent_since = link.silent_since or now
         self._pending[subcall.rid] = (attempt, subcall)
 
     def _note_answer(self, link: Link, operation: Operation) -> None:
         operation.answered_by, operation.router = link.node, self.feed.router
+        operation.path = link.path
         if self._outages.current:
             self._outages.end(ANYBODY)
             self._outages.end(link.node)
@@ -528,7 +530,7 @@ class Session:
         elif reply.rid == 0:
             self._handle_push(link, reply)
             self.members.note_quorum(link, reply, now)
-        elif self.members.pop_own(reply.rid):
+        elif self.members.pop_own(reply.rid, now, self._waited_since(now)):
             self._apply_map(link, reply)
             self._complete_map_calls(link, reply.rid)
             self.members.note_quorum(link, reply, now)
@@ -538,6 +540,10 @@ class Session:
             self.members.ask_for_map(link)
         elif reply.map_version < self.feed.version:
             self.members.note_behind(link, now)
+
+    def _waited_since(self, now: float) -> float:
+        """Since when this session has been reading replies as soon as they came."""
+        return next((attempt.began for attempt in self._attempts.values()), now)
 
     def _handle_answer(
         self, link: Link, reply: Reply, attempt: Attempt, subcall: Subcall, now: float
@@ -549,9 +555,16 @@ class Session:
             link.offset_ms = reply.clock_ms - now * 1000
         elif reply.status in (Status.RETRY, Status.FENCED):
             self.members.ask_others_for_map(link, now)
+        if subcall.large_bytes:
+            self._note_large_write(link, subcall, now)
         self._note_answer(link, attempt.operation)
         attempt.note_reply(subcall, reply, now)
         self._fresh.append(attempt)
+
+    def _note_large_write(self, link: Link, subcall: Subcall, now: float) -> None:
+        if subcall.tries == 1:  # a later one may have had no body
+            link.note_write(subcall.large_bytes, now - subcall.sent_at)
+        self.members.has_changed = True  # there is room in the window
 
     def _handle_push(self, link: Link, reply: Reply) -> None:
         if isinstance(reply.fields, Refusal):
@@ -601,16 +614,22 @@ class Session:
         else:
             attempts = [a for a in self._fresh if id(a) in self._attempts]
         self._fresh.clear()
+        self._windows = None
+        is_slow = bool(attempts) and self.members.is_any_slow(now)
         for attempt in attempts:
+            if is_slow:
+                attempt.allow(self.members.pace(attempt), now)
             if not attempt.is_done:
                 self._step_one(attempt, now)
             if attempt.is_done and self.keeps_finished:
                 self._finished.append(attempt)
+        if attempts and self.members.is_watched:
+            self._step_at = min(self._step_at, now + LOOK_S)
         self._step_at = max(self._step_at, now + 0.0005)
 
     def _step_one(self, attempt: Attempt, now: float) -> None:
         is_patient = attempt.operation.is_patient
-        may_fail_fast = self._outages.current and not is_patient
+        may_fail_fast = self._outages.current and not (is_patient or attempt.has_progressed)
         if may_fail_fast and (error := self._outage_error(attempt, now)) is not None:
             _give_up(attempt, error)
             return
@@ -642,32 +661,55 @@ class Session:
         return self.members.unreachable_error(absent)
 
     def _send(self, attempt: Attempt, subcall: Subcall, now: float) -> bool:
-        router, members = self.feed.router, self.members
+        """False if the link has no room for it."""
+        router, members, operation = self.feed.router, self.members, attempt.operation
         assert router is not None
         node = attempt.target(subcall, router)
         assert node is not None
-        link, is_repeated, prior = members.by_node[node], subcall.rid != 0, subcall.prior
+        link, is_repeated = members.by_node[node], subcall.rid != 0
+        size_bytes = _large_bytes(operation, subcall.subset)
+        if size_bytes and not subcall.large_bytes and not self._enter_window(node, size_bytes):
+            return False
         if is_repeated:
-            # It keeps its first deadline, even if our estimate of the node's clock has changed:
-            # 1. We read a reply two seconds late, and take the node's clock to be that far behind.
-            # 2. We send an INCR, whose deadline is therefore two seconds early.
-            # 3. The node applies it, and forgets its id at that deadline. The reply is lost.
-            # 4. We repeat it. With the true deadline it would be in time, and be counted again.
-            rid, stamp = subcall.rid, subcall.stamp
+            sent = _repetition(attempt, subcall, link, size_bytes)
         else:
-            members.last_rid = rid = members.last_rid + 1
-            stamp = link.stamp(attempt.deadline)
-        is_retry, began_ms = is_repeated or bool(prior), link.stamp(subcall.began) if prior else 0
-        frames = self._encode(
-            attempt.operation, subcall.subset, rid, stamp, is_retry, prior, began_ms
-        )
+            members.last_rid += 1
+            sent = _new_request(attempt, subcall, link, members.last_rid, size_bytes)
+        frames = self._frames(operation, subcall, link, sent)
         if link.send_request(frames) is None:
             return False
-        attempt.note_sent(subcall, Sent(node, rid, link.epoch, stamp), now)
+        attempt.note_sent(subcall, sent, now)
         self._expect_reply(link, attempt, subcall, now)
+        if len(frames[-1]) >= link.quick_bytes:
+            link.pulse.loaded_at = now
         if is_repeated:
             members.renew_by(now + HURRIED_RENEW_S)
         return True
+
+    def _enter_window(self, node: str, size_bytes: int) -> bool:
+        """Whether another large write may begin. Those whose bodies wait at the node count, too:
+        their second headers must not be late behind further bodies."""
+        if self._windows is None:
+            self._windows = Counter()
+            for attempt in self._attempts.values():
+                for subcall in () if attempt.is_done else attempt.subcalls:
+                    self._windows[subcall.node or subcall.body_at[0]] += subcall.large_bytes
+        has_room = self._windows[node] < WINDOW_BYTES
+        self._windows[node] += size_bytes if has_room else 0
+        return has_room
+
+    def _frames(
+        self, operation: Operation, subcall: Subcall, link: Link, sent: Sent
+    ) -> list[bytes]:
+        asked, body = operation.build_request(subcall.subset)
+        slow = Slow(sent.kept_ms) if sent.kept_ms else None
+        kept_by, body_of = subcall.body_at
+        if kept_by == sent.node and not subcall.rid:
+            slow, body = Slow(sent.kept_ms, body_of, len(body)), b""
+        is_retry = bool(subcall.rid or subcall.prior)
+        began_ms = link.stamp(subcall.began) if subcall.prior else 0
+        head = operation.kind, sent.rid, self.feed.version, sent.stamp, self.client, is_retry
+        return encode_request(Request(*head, asked, body, subcall.prior, began_ms, slow))
 
     # --- the whole session ------------------------------------------------------------------------
 
@@ -690,6 +732,34 @@ class Session:
             self._finished.append(attempt)
 
 
+def _large_bytes(operation: Operation, subset: KeyIndices) -> int:
+    """The size of the values in a request, if they are large; else 0."""
+    if not operation.is_write or operation.total_size() < LARGE_BYTES:
+        return 0
+    size_bytes = sum(map(operation.size, subset))
+    return size_bytes if size_bytes >= LARGE_BYTES else 0
+
+
+def _new_request(attempt: Attempt, subcall: Subcall, link: Link, rid: int, size_bytes: int) -> Sent:
+    is_slow = attempt.operation.is_write and (link.path.slack_s or size_bytes >= link.quick_bytes)
+    kept_s = KEPT_S + size_bytes / SLOWEST_BYTES_PER_S if is_slow else 0.0
+    deadline = attempt.deadline_for(subcall, kept_s)
+    kept_ms = int((subcall.horizon - deadline) * 1000)
+    return Sent(link.node, rid, link.epoch, link.stamp(deadline), kept_ms, size_bytes)
+
+
+def _repetition(attempt: Attempt, subcall: Subcall, link: Link, size_bytes: int) -> Sent:
+    """The same request again. Its deadline moves only as far as the node remembers it."""
+    # That limit stays, even if our estimate of the node's clock has changed:
+    # 1. We read a reply two seconds late, and take the node's clock to be that far behind.
+    # 2. We send an INCR, whose deadline is therefore two seconds early.
+    # 3. The node applies it, and forgets its id at that deadline. The reply is lost.
+    # 4. We repeat it. With the true deadline it would be in time, and be counted again.
+    later_ms = min(max(link.stamp(attempt.deadline) - subcall.stamp, 0), subcall.kept_ms)
+    stamp, kept_ms = subcall.stamp + later_ms, subcall.kept_ms - later_ms
+    return Sent(link.node, subcall.rid, link.epoch, stamp, kept_ms, size_bytes)
+
+
 def _give_up(attempt: Attempt, error: TierclusterError) -> None:
     if attempt.operation.is_write and attempt.rids:
         kind = NoQuorum if isinstance(error, NoQuorum) else Unavailable
@@ -701,11 +771,13 @@ def _subsets_by_link(
     operation: Operation, router: Router, links: Mapping[str, Link]
 ) -> Sequence[tuple[Link, KeyIndices]]:
     """The subset of each owner with the connection to it. Empty if the fast path cannot be tried: a
-    connection is missing, or the keys do not fit in one message."""
-    keys = operation.keys
+    connection is missing or slow, or the keys do not fit in one message."""
+    keys, size_bytes = operation.keys, operation.total_size()
     if len(keys) == 1:
         link = links.get(operation.node or router.owner_of(keys[0]) or "")
         if link is None or link.offset_ms is None or type(operation) is MapOp:
+            return ()
+        if link.path.slack_s or size_bytes >= link.quick_bytes:
             return ()
         return ((link, _ONE),)
     if not keys or not operation.fits_one_message():
@@ -716,6 +788,8 @@ def _subsets_by_link(
     for owner, subset in subsets.items():
         link = links.get(owner or "")
         if link is None or link.offset_ms is None:
+            return ()
+        if link.path.slack_s or size_bytes >= link.quick_bytes:
             return ()
         linked.append((link, tuple(subset)))
     return linked
@@ -797,10 +871,11 @@ class SharedSession:
         call = SharedCall(operation, finish)
         try:
             self.submit(call, timeout)
-            if not done.acquire(timeout=max(operation.until - monotonic(), 0.0) + LATE_S):
-                raise DeadlineExceeded(
-                    "no response in time: the client's background thread did not run"
-                )
+            while not done.acquire(timeout=max(operation.until - monotonic(), 0.0) + LATE_S):
+                if monotonic() >= operation.until:  # else that thread has postponed it
+                    raise DeadlineExceeded(
+                        "no response in time: the client's background thread did not run"
+                    )
         except BaseException:
             self.withdraw(call)
             raise

@@ -69,8 +69,8 @@ def with_one_timeout(procedure: Procedure[T]) -> Procedure[T]:
 
 def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
     """Run a procedure with one deadline (monotonic seconds) for all its operations; None: that of
-    the first. The deadline is lifted once the transfer of a large value begins, which may go on for
-    as long as it makes progress."""
+    the first. A slow link postpones it. It is lifted once the transfer of a large value begins,
+    which may go on for as long as it makes progress."""
     try:
         step = next(procedure)
         while True:
@@ -93,7 +93,9 @@ def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
 
 
 def _shared(until: float | None, done: Step) -> float | None:
-    return done.until if until is None and isinstance(done, Operation) else until
+    if not isinstance(done, Operation):
+        return until
+    return done.until if until is None else until + done.waived_s
 
 
 def run(

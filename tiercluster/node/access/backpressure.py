@@ -366,7 +366,8 @@ class _Answers:
 
 class UnreadAnswers:
     """The answers that have not left the node yet. ``identities``: of the connections that have
-    sent requests, by descriptor. ``application_of`` takes such an identity.
+    sent requests, by descriptor. ``application_of`` takes such an identity. ``is_sending`` says
+    whether bytes are leaving by a descriptor: on a slow link, one answer may take minutes.
 
     ZeroMQ says when it is done with a buffer that it was lent. That receipt costs as much as a
     request, so only one answer in RECEIPT_BYTES gets one: when it has left, so have those before.
@@ -377,7 +378,9 @@ class UnreadAnswers:
         identities: dict[int, bytes],
         hang_up: HangUp,
         application_of: Callable[[bytes], int] = lambda _: TRUSTED,
+        is_sending: Callable[[int], bool] = lambda _: False,
     ) -> None:
+        self._is_sending = is_sending
         self._application_of = application_of
         self._held = Counter[int]()  # bytes, by application
         self._identities = identities
@@ -431,13 +434,14 @@ class UnreadAnswers:
                 del self._queues[identity]
             elif now > queue.progress_at + slow_s:
                 queue.progress_at = now
-                self._drop(identity, queue.size_bytes)
+                self._drop(identity, queue.size_bytes, spares_slow=slow_s == SLOW_S)
         self._held = +self._held  # without the zeros
 
-    def _drop(self, identity: bytes, held_bytes: int) -> None:
+    def _drop(self, identity: bytes, held_bytes: int, *, spares_slow: bool) -> None:
         for descriptor in [fd for fd, known in self._identities.items() if known == identity]:
-            del self._identities[descriptor]
-            self._hang_up(descriptor, "not_reading", held_bytes)
+            if not (spares_slow and self._is_sending(descriptor)):
+                del self._identities[descriptor]
+                self._hang_up(descriptor, "not_reading", held_bytes)
 
 
 @dataclass(slots=True)
@@ -473,31 +477,36 @@ class UnreadRequests:
         self._queues: dict[int, _Requests] = {}
         self._round: list[int] = []  # yet to be counted
         self._read = defaultdict[int, int](int)  # bytes since the last count
+        self._growing: list[int] = []  # those whose unread bytes grew at the last count
         self.dropped: set[bytes] = set()
 
     def read(self, descriptor: int, frames: list[bytes]) -> None:
         self._read[descriptor] += sum(map(len, frames)) + FRAME_BYTES * len(frames)
 
-    def recount(self, now: float) -> None:
-        """Count anew for the next few connections. After the last, apply the limit."""
+    def recount(self, now: float) -> list[bytes]:
+        """Count anew for the next few connections, and for those whose unread bytes were growing.
+        After the last, apply the limit. Returns the identities of those whose bytes have grown."""
         if not self._round:
             self._round = list(self._open)
             self._queues = {fd: self._queues.get(fd) or _Requests(now) for fd in self._round}
-        for _ in range(min(COUNTED_AT_ONCE, len(self._round))):
-            self._count(self._round.pop(), now)
-        if self._round:
-            return
-        queues = self._queues
-        if sum([one.size_bytes for one in queues.values()]) > MAX_UNREAD_REQUEST_BYTES:
+        queues, due = self._queues, self._round[-COUNTED_AT_ONCE:]
+        del self._round[-COUNTED_AT_ONCE:]
+        counted = queues.keys() & {*due, *self._growing[:COUNTED_AT_ONCE]}
+        self._growing = [fd for fd in counted if self._count(fd, now)]
+        unread_bytes = 0 if self._round else sum([one.size_bytes for one in queues.values()])
+        if unread_bytes > MAX_UNREAD_REQUEST_BYTES:
             self._drop(max(queues, key=lambda fd: queues[fd].size_bytes))
+        return [self._identities[fd] for fd in self._growing if fd in self._identities]
 
-    def _count(self, descriptor: int, now: float) -> None:
+    def _count(self, descriptor: int, now: float) -> bool:
+        """True if more has arrived than small requests and heartbeats explain, and is unread."""
         queue, received = self._queues[descriptor], self._received(descriptor)
         if received < queue.received:  # another connection has the descriptor now
             queue = self._queues[descriptor] = _Requests(now)
-        gone = self._read.pop(descriptor, 0) + int(HEARTBEAT_BYTES_PER_S * (now - queue.counted_at))
-        queue.size_bytes = max(0, queue.size_bytes + received - queue.received - gone)
+        fresh = received - queue.received - int(HEARTBEAT_BYTES_PER_S * (now - queue.counted_at))
+        queue.size_bytes = max(0, queue.size_bytes + fresh - self._read.pop(descriptor, 0))
         queue.received, queue.counted_at = received, now
+        return fresh > 0 and queue.size_bytes >= SMALL_BYTES
 
     def _drop(self, descriptor: int) -> None:
         queue = self._queues[descriptor]

@@ -218,7 +218,7 @@ def bind(sender: Credential, request: Request) -> Request:
         fields = replace(fields, replay=False)  # a replay is for members, and names namespaces
     r, client = request, _own_id(sender, request.client)  # `replace` takes five times as long
     head = r.kind, r.rid, r.map_version, r.deadline_ms, client, r.retry
-    return Request(*head, fields, r.body, r.prior, r.began_ms, r.words, sender.as_sender)
+    return Request(*head, fields, r.body, r.prior, r.began_ms, r.slow, r.words, sender.as_sender)
 
 
 def _own_id(sender: Credential, client: bytes) -> bytes:

@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING
 
 from tiercluster.common.files import sync_directory
 from tiercluster.errors import ProtocolError
-from tiercluster.large.channels import Channel, NotOpened, connect
+from tiercluster.large.channels import Channel, NotOpened, Patience, connect
 from tiercluster.large.part_files import DamagedFile, PartFile
-from tiercluster.large.parts import SUFFIX, bytes_of, pieces, read_part
+from tiercluster.large.parts import RELAYED_PIECES, SUFFIX, bytes_of, pieces, read_part
 from tiercluster.large.tickets import MAGIC, read_ticket
 from tiercluster.node.common.cold_messages import (
     MAX_TRANSFERS,
@@ -263,7 +263,7 @@ class _Transfer:
     def _open_channel(self, stack: ExitStack) -> None:
         order = self._order
         if order.to:
-            channel = connect(order.to, read_ticket(order.ticket), IDLE_S)
+            channel = connect(order.to, read_ticket(order.ticket), Patience(IDLE_S))
             self._channel = stack.enter_context(channel)
         elif self._channel is not None:
             tls = _server_context(order.identity) if order.identity else None
@@ -278,16 +278,18 @@ class _Transfer:
 
     def _move(self, file: PartFile) -> None:
         order, channel = self._order, self._channel
-        buffer = memoryview(order.data or bytearray(min(order.end - order.start, bytes_of(1))))
+        size_bytes = min(order.end - order.start, bytes_of(1 if channel else RELAYED_PIECES))
+        buffer = memoryview(order.data or bytearray(size_bytes))
         for start in pieces(order.start, order.end):
-            piece = buffer[: order.end - start]
+            at = 0 if channel else start - order.start
+            piece = buffer[at : at + min(order.end - start, bytes_of(1))]
             if channel and order.is_write:
                 channel.receive(piece)
             (self._write if order.is_write else self._read)(file, start, piece)
             if channel and not order.is_write:
                 channel.send(piece)
         if channel and order.to:
-            channel.expect()
+            channel.await_stored()
         self._answer(ColdPartDone(order.token, b"" if channel or order.is_write else bytes(buffer)))
         if channel and order.is_write:
             channel.send(MAGIC)

@@ -59,6 +59,7 @@ class Origin:
     done: Sequence[int] = ()
     is_in_doubt: bool = False  # an earlier owner may have applied it, and twice would do harm
     has_awaited_ledger: bool = False  # so later changes of its keys do not hold it up again
+    kept_until: float = 0.0  # of a write: until when it is remembered for its retries
     withheld: Result | None = None  # its result, if that could not wait for the ledger
 
 

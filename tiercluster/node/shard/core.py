@@ -365,7 +365,7 @@ class ShardCore:
 
     def _not_sent(self, effect: Effect, now: float) -> None:
         match effect:
-            case ToClient(_, reply) if reply.kind not in (Kind.MAP_PUSH, Kind.INVALIDATE):
+            case ToClient(_, reply) if reply.kind in KINDS:
                 self.reports.count("answers_dropped")
             case ToClient():
                 self.reports.count("pushes_dropped")
@@ -531,7 +531,8 @@ class ShardCore:
 
     def status(self, now: float) -> Result:
         """The answer to STATUS."""
-        return self.reports.report(self.engine.stats(now), self._serving_report(now), now)
+        stats, too_far = self.engine.stats(now), self._heartbeats.too_far()
+        return self.reports.report(stats, self._serving_report(now), too_far, now)
 
     def _awaited(self) -> str:
         """The reason for waiting, until this node is in the map and has the newest version."""

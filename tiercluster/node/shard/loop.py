@@ -23,6 +23,7 @@ from typing import Protocol
 
 from tiercluster.cluster.protocol.codec import decode_request
 from tiercluster.cluster.protocol.messages import (
+    Ack,
     Kind,
     Refusal,
     Reply,
@@ -172,6 +173,11 @@ class ShardLoop:
             self._step(refused, self._clock())
         else:
             self.request_received(identity, request, sender, has_room)
+
+    def frames_arriving(self, identity: bytes) -> None:
+        """Tell a client that more of a long request has arrived. It cannot see that for itself: a
+        tunnel may hold megabytes."""
+        self._step(Intercepted(identity, 0, Kind.RECEIVING, Status.OK, Ack()), self._clock())
 
     def request_received(
         self, identity: bytes, request: Request, sender: Credential = ANYBODY, has_room: bool = True

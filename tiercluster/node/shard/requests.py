@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     MAX_KEPT_ANSWER_BYTES,
+    NO_BODY,
     REPEATABLE_WRITES,
     WRITES,
     Get,
@@ -34,6 +35,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Result,
     Route,
+    Slow,
     Status,
     Stored,
     Transact,
@@ -62,6 +64,7 @@ from tiercluster.node.peers.membership.slots import SlotOwnership, SlotState
 
 from .engine import ShardEngine
 from .near_cache import NEAR_LEASE_S, watched
+from .refused_bodies import RefusedBodies
 from .retries import REPLICATED, Retries, SavedAnswer, answer_for_all, is_set, rest_of
 from .status import MAX_CALL_S, StatusReports
 
@@ -102,10 +105,12 @@ class Requests:
         self._replies = replies
         self._reports = reports
         self.retries = Retries(engine)
+        self._bodies = RefusedBodies()
         self._again: dict[tuple[bytes, int], Origin] = {}  # newest retry of each write that waits
 
     def expire(self, now: float) -> None:
         self.retries.expire(now)
+        self._bodies.expire(now)
         self._again = {
             idempotency_key: o
             for idempotency_key, o in self._again.items()
@@ -125,8 +130,19 @@ class Requests:
             else:  # not answered yet; the connection of the first attempt may be gone
                 self._again[request.client, request.rid] = origin
             return
-        deadline = origin.deadline or now + MAX_CALL_S
-        if is_write and request.retry and self.retries.may_have_forgotten(request, deadline):
+        if is_write:
+            origin.deadline = origin.kept_until = origin.deadline or now + MAX_CALL_S
+            if request.slow:
+                origin.kept_until += request.slow.kept_ms / 1000
+                if (whole := self._with_body(request, request.slow)) is None:
+                    self._turn_down(origin, request, Status.RETRY, NO_BODY, now)
+                    return
+                request = whole
+        if (
+            is_write
+            and request.retry
+            and self.retries.may_have_forgotten(request, origin.kept_until)
+        ):
             # This comes before the gate:
             # 1. An INCR is applied, its answer is lost, and its record is dropped for lack of room.
             # 2. Its retry arrives while the lease has lapsed, and the gate refuses it.
@@ -141,15 +157,20 @@ class Requests:
             self._turn_down(origin, request, admission.status, admission.text, now)
             return
         if not request.prior:
-            self._apply(origin, request, slots, deadline, now)
+            self._apply(origin, request, slots, now)
         elif is_set(request):
-            self._retry_set(origin, request, slots, deadline, now)
+            self._retry_set(origin, request, slots, now)
         else:
-            self._retry_other(origin, request, slots, deadline, now)
+            self._retry_other(origin, request, slots, now)
 
-    def _apply(
-        self, origin: Origin, request: Request, slots: Sequence[int], deadline: float, now: float
-    ) -> None:
+    def _with_body(self, request: Request, slow: Slow) -> Request | None:
+        """The request with the body that it names, if any. None if that is gone."""
+        if not slow.body_of:
+            return request
+        body = self._bodies.pop(request.client, slow.body_of)
+        return replace(request, body=body) if len(body) == slow.body_bytes else None
+
+    def _apply(self, origin: Origin, request: Request, slots: Sequence[int], now: float) -> None:
         if request.kind in WRITES:
             if self._sender.is_full(slots):
                 self._reports.count_refused(Status.SHED)
@@ -162,9 +183,14 @@ class Requests:
                 self._turn_down(origin, request, Status.RETRY, _OVER_QUOTA, now)
                 return
             self.retries.answers.begin(
-                request.client, request.rid, deadline, now, None, request.sender.application
+                request.client,
+                request.rid,
+                origin.kept_until,
+                now,
+                None,
+                request.sender.application,
             )
-            origin.deadline, origin.client = deadline, request.client
+            origin.client = request.client
         if type(request.fields) is Transact:
             answer = self._engine.transactions.handle(request, slots, origin, now)
         elif request.kind is not _GET and is_about_locks(request.fields):
@@ -175,7 +201,7 @@ class Requests:
             self._answer(origin, answer, now)
 
     def _retry_set(
-        self, origin: Origin, request: Request, slots: Sequence[int], deadline: float, now: float
+        self, origin: Origin, request: Request, slots: Sequence[int], now: float
     ) -> None:
         """Store the keys that the SET's earlier attempts have not."""
         done = self.retries.earlier_versions(request, slots, now)
@@ -184,24 +210,29 @@ class Requests:
             return
         origin.prior, origin.done = request.prior, done
         rest = rest_of(request, done)
-        self._apply(origin, rest, slots_of(keys_of(rest)), deadline, now)
+        self._apply(origin, rest, slots_of(keys_of(rest)), now)
 
     def _retry_other(
-        self, origin: Origin, request: Request, slots: Sequence[int], deadline: float, now: float
+        self, origin: Origin, request: Request, slots: Sequence[int], now: float
     ) -> None:
         """Handle any other write that an earlier owner may have applied."""
         earlier = self.retries.earlier_answer(request, slots, now)
         if earlier is None:
             origin.is_in_doubt = request.kind not in REPEATABLE_WRITES
-            self._apply(origin, request, slots, deadline, now)
+            self._apply(origin, request, slots, now)
         elif isinstance(earlier.fields, Refusal):
             self._turn_down(origin, request, earlier.status, earlier.fields.text, now)
         else:
             # Other replicas of the lost owner may lack the write until they confirm our resend.
             self.retries.answers.begin(
-                request.client, request.rid, deadline, now, None, request.sender.application
+                request.client,
+                request.rid,
+                origin.kept_until,
+                now,
+                None,
+                request.sender.application,
             )
-            origin.deadline, origin.client = deadline, request.client
+            origin.client = request.client
             self._answer(origin, (earlier.status, earlier.fields, earlier.body), now)
 
     def _say(self, origin: Origin, known: SavedAnswer, now: float) -> None:
@@ -216,12 +247,17 @@ class Requests:
         # 2. The refusal arrives. The client takes it that nothing was applied, and uses a new id.
         # 3. By now we serve. If we applied both the copy and the new request, it would count twice.
         if request.kind in WRITES:
-            deadline = origin.deadline or now + MAX_CALL_S
             is_known = status is not Status.UNKNOWN_OUTCOME
             answer = _REFUSED_BEFORE if is_known else SavedAnswer(status, Refusal(text), b"")
             self.retries.answers.begin(
-                request.client, request.rid, deadline, now, answer, request.sender.application
+                request.client,
+                request.rid,
+                origin.kept_until,
+                now,
+                answer,
+                request.sender.application,
             )
+            self._bodies.keep(request, now)
         self._replies.refuse(origin, status, text, now)
 
     # --- near cache -------------------------------------------------------------------------------
@@ -329,7 +365,7 @@ class Requests:
         """Remember the versions of a store that was applied but is not acknowledged. Its retry
         would otherwise store the values again, over later writes."""
         if origin.client and isinstance(fields, Stored):
-            rid, left_s = origin.prior or origin.rid, origin.deadline - now
+            rid, left_s = origin.prior or origin.rid, origin.kept_until - now
             stayed = [not self._has_moved(replace(origin, keys=(key,))) for key in origin.keys]
             stored = SetKeys(origin.client, rid, left_s, origin.keys, fields.versions)
             self.retries.set_moved(stored, stayed, now)

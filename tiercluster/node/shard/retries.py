@@ -140,9 +140,10 @@ def _compact(versions: Sequence[int]) -> Sequence[int]:
 
 
 class RequestDedup:
-    """Answers by (client, request id), kept until the request's deadline; after that the request
-    itself is refused. Past LIMIT or KEYS_LIMIT the oldest are forgotten, and a retry that may be
-    one of them is answered "unknown" (`may_have_forgotten`).
+    """Answers by (client, request id), kept until the request's deadline, after which the request
+    itself is refused, or for as much longer as it asks (`Slow`). Past LIMIT or KEYS_LIMIT the
+    oldest are forgotten, and a retry that may be one of them is answered "unknown"
+    (`may_have_forgotten`).
 
     Writes with a distant deadline are kept separately. Among the others they would delay the expiry
     of later writes, and forgetting one would make every retry up to its deadline unknown."""

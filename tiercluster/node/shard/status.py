@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
 
 from tiercluster.cluster.protocol.messages import (
@@ -65,11 +66,14 @@ class StatusReports:
         incarnation = self._view.incarnation or self._token
         return Welcome(self._settings.id, incarnation, self._view.encoded, self.direct_port)
 
-    def report(self, stats: ShardStats, serving: ServingChanged, now: float) -> Result:
+    def report(
+        self, stats: ShardStats, serving: ServingChanged, too_far: Mapping[str, int], now: float
+    ) -> Result:
         """Answer STATUS."""
         view, stats = self._view, self.counted(stats)
         status = replace(
             node_status(self._settings, view.map, self.leader_status, serving, stats),
+            too_far=too_far,
             pid=os.getpid(),
             incarnation=self._token,
             uptime_s=round(now - self._started, 3),

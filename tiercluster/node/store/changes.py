@@ -46,7 +46,7 @@ def idempotency_key_of(origin: Origin, now: float) -> bytes:
         rid = origin.rid | (_COUNTED if origin.kind is _INCR else 0)
     else:
         return NO_IDEMPOTENCY_KEY
-    left_ms = min(max(int((origin.deadline - now) * 1000), 0), MAX_MS)
+    left_ms = min(max(int((origin.kept_until - now) * 1000), 0), MAX_MS)
     return (
         _IDEMPOTENCY_KEY.pack(origin.client, rid, left_ms) if origin.client else NO_IDEMPOTENCY_KEY
     )

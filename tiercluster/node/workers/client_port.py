@@ -7,11 +7,8 @@ has one.
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import os
-import socket
-import sys
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from pathlib import Path
@@ -21,8 +18,10 @@ import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
 from tiercluster.cluster.net.curve_keys import KEY_CHARACTERS
+from tiercluster.cluster.net.link import HANDSHAKE_MS
 from tiercluster.cluster.net.listener import Connections, Listener, source_of
 from tiercluster.cluster.net.sockets import NOBLOCK, Context, is_readable, send_frames, user_of
+from tiercluster.cluster.net.traffic import traffic_of
 from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
@@ -40,10 +39,10 @@ MAX_FRAMES = 3  # of a request: identity, header, body
 DISCARDED_AT_ONCE = 256  # frames of a message that has more
 FULL_LOG_S = 60.0  # between two warnings that there is no room for connections
 UNKNOWN_KEY_LOG_S = 10.0
+STUCK_S = 5.0  # a connection that has sent nothing for so long is not merely slow
 SPARE_SOCKETS = 4096  # up to so many connections are remembered even if they have closed
 _SILENT = -1  # in place of an application: the connections that have sent no request
 _MORE = int(zmq.SNDMORE) | NOBLOCK
-_RECEIVED = slice(128, 136)  # tcpi_bytes_received, in Linux's struct tcp_info
 
 log = structlog.get_logger("tiercluster.clients")
 
@@ -75,6 +74,7 @@ class ClientPort:
         # ZeroMQ learns that messages have left a queue only in steps of half its length. So a queue
         # of SEND_MESSAGES would drop answers of a client that waits for just over half as many.
         router.sndhwm = 2 * SEND_MESSAGES
+        router.handshake_ivl = HANDSHAKE_MS  # clients may be far away
         router.routing_id = settings.id.encode()  # see `PeerLinks`
         router.router_mandatory = True  # else it drops an answer to a full queue in silence
         router.copy_threshold = 0
@@ -82,9 +82,11 @@ class ClientPort:
         tcp_ports = 1 + bool(settings.redis)
         self.connections = Connections(router, client_places(tcp_ports))
         self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
-        self.unread_answers = UnreadAnswers(self._identities, self._drop, self._application_of)
+        self.unread_answers = UnreadAnswers(
+            self._identities, self._drop, self._application_of, _is_sending
+        )
         self._unread_requests = UnreadRequests(
-            self.connections, self._identities, received_bytes, self._drop
+            self.connections, self._identities, _received_bytes, self._drop
         )
         self._is_discarding = False  # frames of a refused message are still to be read
         self._caller = b"", b""  # the identity and the key of the last request
@@ -247,11 +249,14 @@ class ClientPort:
         if larger := holding_more(held, sender.application):
             connections.displace(places[holders.index(larger[0])], source)
 
-    def count_unread_requests(self, now: float) -> None:
+    def count_unread_requests(self, now: float) -> list[bytes]:
+        """Returns the identities of the connections on which a long request is arriving."""
         unread = self._unread_requests
-        if unread.dropped and not is_readable(self.socket):  # all their requests are thrown away
-            unread.dropped.clear()
-        unread.recount(now)
+        growing = unread.recount(now)
+        if not (growing or unread.dropped) or is_readable(self.socket):
+            return []
+        unread.dropped.clear()  # all their requests are thrown away
+        return growing
 
     def _drop(self, descriptor: int, reason: str, held_bytes: int) -> None:
         self._counters[f"clients_dropped_{reason}"] += 1
@@ -259,17 +264,12 @@ class ClientPort:
         self.connections.shut(descriptor)
 
 
-def received_bytes(descriptor: int) -> int:
-    """What a connection has received since it began; 0 if it is closed, or that is not known."""
-    info = b""
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError):
-            connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
-            try:
-                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RECEIVED.stop)
-            finally:
-                connection.detach()  # ZeroMQ closes the descriptor
-    return int.from_bytes(info[_RECEIVED], sys.byteorder)
+def _received_bytes(descriptor: int) -> int:
+    return traffic_of(descriptor).received_bytes
+
+
+def _is_sending(descriptor: int) -> bool:
+    return traffic_of(descriptor).stuck_s < STUCK_S
 
 
 # --- access control -------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ import structlog
 from tiercluster.cluster.net.tls import server_context
 from tiercluster.cluster.protocol.framing import TOKEN_BYTES, Body, FrameReader, Ticket, pieces
 from tiercluster.cluster.protocol.messages import WireError
+from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.backpressure import Output, Strangers, TimeSlice
 from tiercluster.node.access.check import ANYBODY, Credential
@@ -43,7 +44,8 @@ log = structlog.get_logger("tiercluster.clients")
 
 
 class DirectPort:
-    """``serve`` gets the identity of a connection, the frames of a request, and its sender."""
+    """``serve`` gets the identity of a connection, the frames of a request, and its sender.
+    ``on_arriving`` gets the identity now and then, while a long request arrives."""
 
     def __init__(
         self,
@@ -54,6 +56,7 @@ class DirectPort:
         keys: NodeKeys | None = None,
     ) -> None:
         self._serve = serve
+        self.on_arriving: Callable[[bytes], None] = lambda identity: None
         self._counters = counters
         self._limit = limit
         self._places = Counter[int]()  # by application: the connections that have shown a token
@@ -150,7 +153,9 @@ class DirectPort:
         self._last_id += 1
         identity = self._last_id.to_bytes(ID_BYTES, "big")
         admit = partial(self._admit, client) if self._server_key else None
-        protocol = _DirectProtocol(identity, self._serve, admit, self._time_slice, self._lost)
+        protocol = _DirectProtocol(
+            identity, self._serve, admit, self._time_slice, self._lost, self.on_arriving
+        )
         self._connections[identity] = protocol, client
         return protocol
 
@@ -166,11 +171,14 @@ class _DirectProtocol:
         admit: Admit | None,
         time_slice: TimeSlice,
         on_lost: Callable[[bytes], object],
+        on_arriving: Callable[[bytes], object],
     ) -> None:
         self._identity = identity
         self._serve = serve
         self._time_slice = time_slice
         self._on_lost = on_lost
+        self._on_arriving = on_arriving
+        self._report_at = 0.0  # 0: no request is incomplete
         self._admit = admit
         self._token = self.key = b""
         self.sender = None if admit else ANYBODY
@@ -195,6 +203,19 @@ class _DirectProtocol:
         self.resume()
         if self.is_paused:  # an upper bound; `resume` counts exactly once no request waits
             self.held_bytes += len(data) + reader.held_bytes
+        elif self.held_bytes:
+            self._report_arrival(monotonic())
+        else:
+            self._report_at = 0.0
+
+    def _report_arrival(self, now: float) -> None:
+        if now < self._report_at:
+            return
+        if self._report_at:
+            self.is_serving = True
+            self._on_arriving(self._identity)
+            self.is_serving = False
+        self._report_at = now + RECEIVING_S
 
     def _read_token(self, data: bytes) -> bytes:
         """What follows a valid token; otherwise nothing."""

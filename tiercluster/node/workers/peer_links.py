@@ -45,7 +45,7 @@ HEARTBEAT_TIMEOUT_MS = 1000
 SILENT_MS = 5000  # after which the other side may close the connection
 RARE_HEARTBEAT_MS = 30_000
 UNACKNOWLEDGED_MS = 2000  # until the kernel ends a connection with rare heartbeats (Linux)
-HANDSHAKE_MS = 1000
+HANDSHAKE_MS = 3000  # even a member that is too far away must connect, so that `doctor` can say so
 BACKLOG = 512
 RECONNECT_MS, RECONNECT_MAX_MS = 50, 500
 

@@ -107,6 +107,7 @@ class ShardWorker:
             self._context, poller, settings.id, keys, loop.reply_received, count_bad_reply
         )
         self._direct = DirectPort(poller, loop.frames_received, tcp_places(), counters, keys)
+        self._direct.on_arriving = loop.frames_arriving
         self._direct.tcp.on_channel = lambda *its: step(ChannelArrived(*its), monotonic())
         self._direct_port = 0  # its number
         self._offered_port = 0  # the same, or 0 while it is not offered
@@ -273,7 +274,8 @@ class ShardWorker:
 
     def do_chores(self, now: float) -> None:
         self._poller.has_used_zmq = True  # rebinding a port also uses its socket
-        self._clients.count_unread_requests(now)
+        for identity in self._clients.count_unread_requests(now):
+            self._loop.frames_arriving(identity)
         self._audit.tick(now)
 
     def is_clogged(self, identity: bytes) -> bool:

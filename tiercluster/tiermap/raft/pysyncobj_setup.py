@@ -12,10 +12,12 @@ hash, and a string longer than the data.
 
 from __future__ import annotations
 
+import _socket
 import io
 import logging
 import os
 import pickle
+import socket
 import struct
 from collections.abc import Callable
 from typing import IO, Any, NoReturn
@@ -196,3 +198,8 @@ def call_back(callback: Callable[..., None] | None, result: Any, reason: int) ->
         callback(result, reason)
     except Exception:  # whatever the caller's code does
         log.critical("a callback failed", exc_info=True)
+
+
+# Importing pysyncobj replaces this function, in the whole process, by one that works only on
+# Windows.
+socket.inet_ntop = _socket.inet_ntop

@@ -6,8 +6,11 @@ from collections import deque
 from collections.abc import Callable
 
 from tiercluster.cluster.net.link import Link
+from tiercluster.cluster.net.pulse import Pulse
 from tiercluster.cluster.protocol.codec import decode_reply, decode_request
+from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import Reply, Request
+from tiercluster.cluster.protocol.round_trip import NEAR, RoundTrip
 
 
 class FakeConnection:
@@ -23,7 +26,9 @@ class FakeConnection:
         self.takes = True
         self.answers: Callable[[Request], list[list[bytes]]] = lambda request: []
         self.sent: list[Request] = []
-        self.direct = None
+        self.direct = self.forwarder = None
+        self.path, self.quick_bytes, self.round_trip = NEAR, float(LARGE_BYTES), RoundTrip()
+        self.pulse = Pulse(self.round_trip)
         self._arrived: deque[list[bytes]] = deque()
 
     def stamp(self, deadline: float) -> int:
@@ -62,6 +67,10 @@ class FakeConnection:
         return False
 
     close_direct = Link.close_direct
+    note_write = Link.note_write
+
+    def measure(self, seconds: float) -> None:
+        """Tests set ``path`` themselves."""
 
     def read_monitor(self, now: float) -> bool:
         return False

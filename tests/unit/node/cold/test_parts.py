@@ -21,7 +21,7 @@ import pytest
 
 from tests.harness.small_parts import small_parts
 from tiercluster.large import channels
-from tiercluster.large.channels import Channel, NotOpened, connect
+from tiercluster.large.channels import Channel, NotOpened, Patience, connect
 from tiercluster.large.parts import Part
 from tiercluster.large.tickets import MAGIC, PREAMBLE_BYTES, ChannelTicket
 from tiercluster.node.cold import disk as disk_module
@@ -92,14 +92,14 @@ class Disk:
     def channel(self, order: ColdMovePart, **forged: Any) -> Iterator[Channel]:
         with ThreadPoolExecutor(1) as pool:
             accepted = pool.submit(self.accept, order)
-            with connect(ADDRESS, self.ticket._replace(**forged), WAIT_S) as channel:
+            with connect(ADDRESS, self.ticket._replace(**forged), Patience(WAIT_S)) as channel:
                 accepted.result()
                 yield channel
 
     def store(self) -> None:
         with self.channel(WRITE) as channel:
             channel.send(CONTENT)
-            channel.expect()
+            channel.await_stored()
         assert self.answer() == DONE
 
 
@@ -152,7 +152,7 @@ def test_only_the_named_channels_are_cut(disk: Disk) -> None:
         assert_hung_up(cut)
         assert {disk.answer().token, disk.answer().token} == {2, 3}
         kept.send(CONTENT)
-        kept.expect()
+        kept.await_stored()
     assert disk.answer() == DONE
 
 

@@ -20,7 +20,7 @@ SERVING = ServingChanged(True, "", 0)
 def test_a_node_claims_only_a_quorum_that_it_sees_itself(is_first_hand: bool) -> None:
     reports = StatusReports(settings(), "t", MapView("n1", "t"), 0.0)
     reports.leader_status = ConsensusReport("n2", True, True, "", is_first_hand=is_first_hand)
-    said = decode_status(reports.report(STATS, SERVING, 1.0))
+    said = decode_status(reports.report(STATS, SERVING, {}, 1.0))
     assert (said.quorum, said.hears_quorum) == (is_first_hand, True)
     assert decode_status(reports.brief()) == NodeStatus(said.id, leader="n2", quorum=is_first_hand)
 

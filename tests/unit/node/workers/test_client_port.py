@@ -22,6 +22,7 @@ from tiercluster.node.access import backpressure
 from tiercluster.node.access.backpressure import CROWDED_SLOW_S, SLOW_S
 from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.workers import client_port
 from tiercluster.node.workers.client_port import ClientPort
 from tiercluster.node.workers.peer_links import tune
 from tiercluster.node.workers.poller import Poller
@@ -85,12 +86,23 @@ def test_a_connection_is_clogged_until_it_has_read(world: World) -> None:
     assert not world.unread.is_clogged(b"c")
 
 
+def test_a_client_to_which_bytes_are_still_leaving_is_only_slow(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client_port, "STUCK_S", 3600.0)
+    world.unread.recount(SLOW_S - 1)
+    world.unread.recount(2 * SLOW_S)
+    assert not world.counters
+
+
 @pytest.mark.parametrize("is_crowded", [True, False])
 def test_a_client_that_never_reads_is_hung_up_on(
     world: World, is_crowded: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if is_crowded:
         monkeypatch.setattr(backpressure, "CROWDED_BYTES", 2**20)
+    else:  # the kernel's clock cannot be moved, and by that the connection has just sent something
+        monkeypatch.setattr(client_port, "STUCK_S", 0.0)
     assert world.unread.is_clogged(b"other") is is_crowded
     timeout_s = CROWDED_SLOW_S if is_crowded else SLOW_S
     world.unread.recount(timeout_s - 1)

@@ -9,6 +9,7 @@ way, when the guard refuses it, and for as long as there is no quorum. So both a
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import IntEnum, StrEnum, auto
@@ -61,6 +62,7 @@ class FindingKind(StrEnum):
     TIER_DOWN = auto()
     TIER_FAILING = auto()
     CUT_OFF = auto()
+    TOO_FAR = auto()
     NOT_JOINED = auto()
     NOT_SERVING = auto()
     NO_TIER = auto()
@@ -106,6 +108,7 @@ class Runbook(StrEnum):
     SIZES = "the-index-does-not-fit-in-memory"
     DOMAINS = "replicas-or-voters-share-a-host-or-zone"
     CREDENTIALS = "credentials-and-certificates"
+    TOO_FAR = "nodes-are-too-far-apart"
     CLOCK = "a-clock-is-wrong"
     DIGESTS = "members-disagree"
     TWO_CLUSTERS = "two-clusters-share-an-address"
@@ -137,6 +140,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.TIER_DOWN: Rule(Level.FAILURE, "tier {}", Runbook.TIER_DOWN),
     FindingKind.TIER_FAILING: Rule(Level.FAILURE, "tier {}", Runbook.TIER_DOWN),
     FindingKind.CUT_OFF: Rule(Level.WARNING, "quorum at {}", Runbook.NO_QUORUM),
+    FindingKind.TOO_FAR: Rule(Level.WARNING, "distance of {}", Runbook.TOO_FAR, is_awaited=False),
     FindingKind.NOT_JOINED: Rule(Level.WARNING, "node {}", None),
     FindingKind.NOT_SERVING: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
     FindingKind.NO_TIER: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
@@ -750,6 +754,7 @@ def _of_status(
             "others"
         )
         yield Finding(FindingKind.OTHER_VERSION, node, text, advice)
+    yield from _of_distances(node, status)
     yield from _of_credentials(node, status)
     yield from _of_counts(node, status)
 
@@ -774,6 +779,22 @@ def _cut_off(node: str, status: NodeStatus) -> str:
     elif status.serving:
         clauses.append("it keeps serving, because it still holds its serving lease")
     return "; ".join(clauses)
+
+
+def _of_distances(node: str, status: NodeStatus) -> Iterator[Finding]:
+    if not status.too_far:
+        return
+    longest_ms = max(status.too_far.values())
+    text = (
+        f"a round trip from {node} to {listed(sorted(status.too_far))} takes up to "
+        f"{longest_ms} ms, which is too long for its lease"
+    )
+    lease_s = math.ceil(longest_ms / 200)  # five round trips
+    advice = (
+        "keep the nodes in one region (clients may be anywhere), or set detector.lease_s to "
+        f"{lease_s} and detector.down_after_s to {lease_s + 0.5:g} on all nodes"
+    )
+    yield Finding(FindingKind.TOO_FAR, node, text, advice)
 
 
 def _of_credentials(node: str, status: NodeStatus) -> Iterator[Finding]:

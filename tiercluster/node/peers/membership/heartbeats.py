@@ -14,6 +14,7 @@ heartbeat is, and `Renewals` says whom to ping then. Times are monotonic seconds
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from contextlib import suppress
 from heapq import nsmallest
 from zlib import crc32
@@ -30,6 +31,7 @@ from tiercluster.cluster.protocol.messages import (
     Result,
     Status,
 )
+from tiercluster.cluster.protocol.round_trip import RoundTrip
 from tiercluster.common.addresses import split
 from tiercluster.node.common.effects import Outbox, ToControl, ToPeer
 from tiercluster.node.common.invariants import require
@@ -69,6 +71,7 @@ IN_TURN_S = 1.0  # between two pings to members that nothing waits for: their cl
 COMPARED = 8  # members that get our latencies
 QUIET_S = 5.0  # without data requests; then the heartbeats slow down
 ROUNDED_S = 0.001  # leases travel as whole milliseconds
+FAR_SHARE = 0.25  # of a lease: with a longer round trip, one late answer ends the lease
 LATE_S = 0.05  # a heartbeat this late means a busy host, which ends the quiet pace
 
 
@@ -111,6 +114,7 @@ class Heartbeats:
         self._before_move: set[str] = set()  # incarnations from before this node changed address
         self._is_waiting_for_all = self._tells_all = self.has_news = False
         self._in_turn_at = now + IN_TURN_S
+        self._round_trips = defaultdict[str, RoundTrip](RoundTrip)
         self._timeout_multiplier = 1.0
         self._timeout_multiplier_of: dict[str, float] = {}  # by grantor, from its last grant
         self.withheld: frozenset[str] = frozenset()
@@ -123,6 +127,8 @@ class Heartbeats:
         `ShardCore._use_map` for the order of the calls."""
         view, new, node = self._view, self._view.map, self._settings.id
         before = {m.id: m.incarnation for m in view.previous.members}
+        for gone in self._round_trips.keys() - {m.id for m in new.present}:
+            del self._round_trips[gone]
         joined = [m for m in new.members if before.get(m.id) != m.incarnation]
         self._grantors = [one for one in view.others_up if one in view.grantors]
         self._out_of_sync = [one for one in view.others_up if node in view.members[one].out_of_sync]
@@ -404,6 +410,12 @@ class Heartbeats:
         if not message.awaits and message.node in self._view.members:
             self._ownership.confirm(message.node, message.incarnation, message.map_version, now)
 
+    def too_far(self) -> dict[str, int]:
+        """The round trips in ms to the members that are too far away for the leases."""
+        limit_s = FAR_SHARE * self._settings.detector.lease_s
+        trips = self._round_trips.items()
+        return {node: int(1000 * one.smoothed_s) for node, one in trips if one.smoothed_s > limit_s}
+
     def pong_received(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
         """Take the answer to a ping: extend the lease, and record the contact. A pong from
         another cluster is ignored."""
@@ -416,6 +428,7 @@ class Heartbeats:
             self._announce_recovery(node, now)
         trusted = node not in self.withheld
         sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
+        self._round_trips[node].measure(now - sent_at)
         # No member grants a longer lease than this.
         lease_s = min(pong.lease_ms / 1000, MAX_MULTIPLIER * self._settings.detector.lease_s)
         # A member that is no grantor grants nothing. Ping it as if it granted our usual lease.

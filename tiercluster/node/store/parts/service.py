@@ -3,7 +3,7 @@
     MovePart --a write of a new part--> room is made --> its file is created --.
         |<---------------------------------------------------------------------'
         |--by CHANNEL--> a ticket --its connection arrives--> the cold process takes that over
-        |--by RELAY--> the cold process reads or writes one piece --> the answer
+        |--by RELAY--> the cold process reads or writes a few pieces --> the answer
         '--by FILE--> the client of a local node has written the pieces itself
 
 These requests need no lease and no ownership: a part never changes, so any copy of it is right.
@@ -34,7 +34,7 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.errors import SerializationError
-from tiercluster.large.parts import PART_PIECES, Part, bytes_of, read_part
+from tiercluster.large.parts import PART_PIECES, RELAYED_PIECES, Part, bytes_of, read_part
 from tiercluster.large.tickets import NUMBER_BYTES, ChannelTicket
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.shares import may_take
@@ -53,7 +53,7 @@ from .replicator import WRITER_S, Replicator, UsualHolders
 from .room import Room
 from .table import HeldPart, LargeValue
 
-TICKET_S = 3.0  # within which its connection must arrive
+TICKET_S = 6.0  # within which its connection must arrive; a far client needs seven round trips
 COUNTERS = (
     *("large_values_evicted", "large_values_collected", "large_values_lost"),
     *("large_values_not_admitted", "parts_copied", "parts_lost"),
@@ -232,7 +232,9 @@ class PartService:
         """The request's part; SerializationError if no client of ours would send this."""
         part, size_bytes = read_part(args.part), args.end - args.start
         is_relayed, is_shared = args.via == Via.RELAY, self._settings.shares_files
-        if not part.has_range(args.start, args.end) or (is_relayed and size_bytes > bytes_of(1)):
+        if not part.has_range(args.start, args.end) or (
+            is_relayed and size_bytes > bytes_of(RELAYED_PIECES)
+        ):
             raise SerializationError("not a range of whole pieces, or too many for one message")
         if len(body) != (size_bytes if is_relayed and args.is_write else 0):
             raise SerializationError("the body does not match the range of the part")

@@ -70,6 +70,7 @@ CASES: list[tuple[View, str, bool]] = [
     (view(all_say=IDLE, silent=("n2",)), "silent n2, not_serving n1, not_serving n3", True),
     (view(says={"is_in_minority": True, "serving": False}), "not_serving n2, cut_off n2", True),
     (view(says={"digest": "other"}), "disagree", False),
+    (view(says={"too_far": {"n1": 160}}), "too_far n2", False),
     (view(says={"failed_frames": 1}), "disagree n2", False),
     (view({"state": NodeState.DOWN}, silent=("n2",)), "node_down n2", True),
     (view({"state": NodeState.LEFT}, silent=("n2",)), "no_vote n2", True),

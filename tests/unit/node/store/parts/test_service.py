@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from tests.harness.memory_parts import PIECE
-from tests.harness.small_parts import PART_PIECES, small_parts
+from tests.harness.small_parts import PART_PIECES, RELAYED_PIECES, small_parts
 from tests.unit.node.shard_world import World, counter, key, settings
 from tiercluster.cluster.protocol.messages import (
     DropValues,
@@ -288,11 +288,13 @@ INVALID = [
 def test_what_no_client_would_send_is_refused_and_changes_nothing() -> None:
     shard, (valid, _) = Shard(), write(ABSENT)
     before = len(shard.cold.log), shard.table.changes
-    ranges = (1, PIECE + 1), (0, 1), (PIECE, 0), (0, 2 * PIECE), (2 * PIECE, 3 * PIECE)
+    longer = ABSENT._replace(size_bytes=(RELAYED_PIECES + 1) * PIECE)
+    ranges = (1, PIECE + 1), (0, 1), (PIECE, 0), (2 * PIECE, 3 * PIECE)
     for request in (
         *((FindParts((one,)), b"") for one in INVALID),
         *((replace(valid, part=one), DATA) for one in INVALID),
         *((replace(valid, start=a, end=b), bytes(max(b - a, 0))) for a, b in ranges),
+        (replace(valid, part=longer.pack(), end=longer.size_bytes), bytes(longer.size_bytes)),
         (valid, DATA[1:]),
         (read(STORED), DATA),
         write(ARRIVING, PIECE, Via.FILE),

@@ -1,0 +1,149 @@
+"""A server that is reached only through a tunnel or a proxy, which may be slow and far."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from click.testing import CliRunner
+
+from tests.harness.cluster import WAIT_TIMEOUT_S, ClusterUnderTest, wait_until
+from tests.harness.ports import free_ports
+from tests.harness.tunnel import DOWN, UP, Tunnel
+from tiercluster import AsyncClient, Client
+from tiercluster.cli.main import cli
+from tiercluster.cluster.session.session import MAX_SESSIONS
+from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
+
+MIB = 2**20
+ADVERTISED = "127.0.0.1:1"  # where nothing answers
+NAME = "cache.invalid:7701"  # only the proxy resolves it
+SLOW_BYTES_PER_S = 2e6
+TIERS = {"hot": "128MiB", "warm": "64MiB", "cold": "512MiB"}
+
+
+class Hidden(ClusterUnderTest):
+    def command(self, node: str) -> list[str]:
+        return [*super().command(node), f"--advertise={ADVERTISED}"]
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with Hidden(tmp_path_factory.mktemp("server"), nodes=1, sizes=TIERS) as cluster:
+        yield cluster.address("n1")
+
+
+def test_a_member_is_reached_where_it_has_answered(server: str) -> None:
+    large = os.urandom(9 * MIB)
+    with Tunnel(server) as tunnel, Client(tunnel.address, timeout=WAIT_TIMEOUT_S) as cache:
+        assert cache.set("large", large)
+        tunnel.hang_up()
+        assert cache.get("large") == large
+        with ThreadPoolExecutor(4) as threads:  # their sessions begin with the map
+            assert all(threads.map(cache.exists, ["large"] * 20))
+        assert min(tunnel.carried) > len(large)
+
+
+def test_a_proxy_carries_every_connection_and_resolves_the_names(server: str) -> None:
+    large = os.urandom(9 * MIB)
+    with Tunnel({NAME: server}) as proxy:
+        url = f"socks5://{proxy.address}"
+        with Client(NAME, proxy=url, timeout=WAIT_TIMEOUT_S) as cache:
+            assert cache.set("proxied", large)
+            with pickle.loads(pickle.dumps(cache)) as copy:
+                assert copy.get("proxied") == large
+        assert min(proxy.carried) > len(large)
+        for words, env in (["--proxy", url], {}), ([], {"TIERCLUSTER_PROXY": url}):
+            done = CliRunner().invoke(cli, ["ttl", "proxied", "--cluster", NAME, *words], env=env)
+            assert done.exit_code == 0, done.output
+
+
+def test_a_proxy_that_is_not_running_is_named() -> None:
+    url = f"socks5://127.0.0.1:{free_ports(1)[0]}"
+    for _ in range(5):  # with ZeroMQ's own SOCKS, closing would abort the process
+        with (
+            Client(NAME, proxy=url, timeout=WAIT_TIMEOUT_S) as cache,
+            pytest.raises(Unavailable, match=f"through the proxy at {url[9:]}: Could not connect"),
+        ):
+            cache.get("k")
+    wait_until(lambda: all(t.name != "tiercluster-proxy" for t in threading.enumerate()), "ended")
+
+
+@pytest.mark.slow
+def test_a_member_that_cannot_be_reached_gets_both_remedies(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    with ClusterUnderTest(tmp_path_factory.mktemp("three")) as cluster:
+        known = {NAME: cluster.address("n1")}
+        with Tunnel(known) as proxy, Client(NAME, proxy=f"socks5://{proxy.address}") as cache:
+            key = next(k for k in map(str, range(99)) if cache.explain(k).owner == "n2")
+            with pytest.raises(TierclusterError, match=f"not reached {cluster.address('n2')}"):
+                cache.get(key)
+    with Client(NAME) as cache, pytest.raises(TierclusterError, match=r"ssh -L.*socks5://"):
+        cache.get("k")
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.parametrize("round_trip_s", [0.0, 0.3])
+@pytest.mark.parametrize("size_bytes", [7 * MIB, 12 * MIB])
+def test_a_value_that_takes_longer_than_the_timeout_crosses_once(
+    server: str, round_trip_s: float, size_bytes: int
+) -> None:
+    value = os.urandom(size_bytes)
+    with Tunnel(server, round_trip_s, SLOW_BYTES_PER_S) as tunnel, Client(tunnel.address) as cache:
+        assert cache.set("slow", value)
+        assert cache.get("slow") == value
+        assert max(tunnel.carried) < 1.05 * size_bytes
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_many_writes_at_once_share_a_slow_link(server: str) -> None:
+    values = {f"many {number}": os.urandom(MIB) for number in range(24)}
+
+    async def store(address: str) -> None:
+        async with AsyncClient(address) as cache:
+            writes = [cache.set(key, value) for key, value in values.items()]
+            assert all(
+                await asyncio.gather(
+                    *writes, cache.incr("counted", initial=0), cache.set("small", 1)
+                )
+            )
+            assert await asyncio.gather(*map(cache.get, values)) == list(values.values())
+            assert await cache.get("counted") == 1
+
+    with Tunnel(server, 0.04, 3 * SLOW_BYTES_PER_S) as tunnel:
+        asyncio.run(store(tunnel.address))
+        assert max(tunnel.carried) < 1.05 * len(values) * MIB
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_threads_beyond_the_sessions_wait_for_slow_reads(server: str) -> None:
+    value, count = os.urandom(MIB), MAX_SESSIONS + 6
+    with Client(server) as near:
+        assert near.set("shared", value)
+    tunnel = Tunnel(server, 0.04, 2 * SLOW_BYTES_PER_S)
+    with tunnel, Client(tunnel.address) as cache, ThreadPoolExecutor(count) as threads:
+        assert list(threads.map(cache.get, ["shared"] * count)) == [value] * count
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.parametrize("way", [UP, DOWN])
+def test_the_timeout_counts_from_the_last_progress(server: str, way: int) -> None:
+    value = os.urandom(7 * MIB)
+    with Client(server) as near:
+        assert near.set("stalls", value)
+    with Tunnel(server, 0.0, SLOW_BYTES_PER_S) as tunnel, Client(tunnel.address) as cache:
+        tunnel.stalls_at[way] = 4 * MIB
+        with pytest.raises((DeadlineExceeded, Unavailable)):
+            cache.set("stalls", value) if way == UP else cache.get("stalls")
+        assert 0.7 < time.monotonic() - tunnel.stalled_at < 1.5

@@ -1,0 +1,106 @@
+"""What the bytes on a connection say: progress, silence or a lost attempt to connect."""
+
+from __future__ import annotations
+
+import socket
+
+from tiercluster.cluster.net.pulse import (
+    LOADED_SILENT_S,
+    LOOK_S,
+    MAX_HANDSHAKES,
+    REDIAL_S,
+    SILENT_S,
+    Pulse,
+)
+from tiercluster.cluster.net.traffic import Traffic, traffic_of
+from tiercluster.cluster.protocol.round_trip import RoundTrip
+
+PONG_BYTES = 40
+
+
+class Wire:
+    def __init__(self) -> None:
+        self.now, self.received_bytes = 100.0, 0
+        self.round_trip = RoundTrip()
+        self.pulse = Pulse(self.round_trip, lambda _: Traffic(self.received_bytes))
+
+    def passes(self, seconds: float, bytes_each: int = 0, *, has_message: bool = False) -> bool:
+        """Look regularly; True as soon as the connection counts as dead."""
+        for _ in range(round(seconds / LOOK_S)):
+            self.now += LOOK_S
+            self.received_bytes += bytes_each
+            if self.pulse.look(self.now, has_message=has_message):
+                return True
+        return False
+
+    def connect(self, round_trip_s: float = 0.0) -> Wire:
+        self.received_bytes = 0
+        self.pulse.dialled(self.now)
+        self.pulse.look(self.now, has_message=False)
+        self.passes(round_trip_s)
+        self.pulse.connected(7, self.now)
+        self.pulse.opened(self.now)
+        self.passes(LOOK_S, 300)
+        return self
+
+
+def test_heartbeats_keep_a_connection_alive_but_are_no_progress() -> None:
+    wire = Wire().connect()
+    assert not wire.passes(10.0, PONG_BYTES)
+    assert wire.pulse.progress_at < 0
+    assert not wire.passes(SILENT_S - LOOK_S)
+    assert wire.passes(3 * LOOK_S)
+
+
+def test_a_far_member_may_be_silent_for_longer() -> None:
+    wire = Wire().connect(0.3)
+    assert wire.pulse.shaken_at > 100
+    assert not wire.passes(2.0)
+    assert wire.passes(2.0)
+
+
+def test_a_long_message_is_progress_and_may_stall() -> None:
+    wire = Wire().connect()
+    wire.passes(1.0, 1400)
+    assert wire.pulse.progress_at == wire.now
+    assert not wire.passes(LOADED_SILENT_S - 2 * LOOK_S)
+    assert wire.passes(4 * LOOK_S)
+
+
+def test_whole_messages_that_wait_to_be_read_are_no_progress() -> None:
+    wire = Wire().connect()
+    wire.passes(1.0, 50_000, has_message=True)
+    assert wire.pulse.progress_at < 0
+
+
+def test_without_the_kernels_figures_no_connection_is_given_up() -> None:
+    wire = Wire()
+    wire.pulse.connected(7, wire.now)
+    wire.pulse.opened(wire.now)
+    assert not wire.passes(10.0)
+
+
+def test_a_lost_attempt_to_connect_is_repeated_once() -> None:
+    wire = Wire()
+    wire.pulse.dialled(wire.now)
+    assert wire.passes(REDIAL_S + LOOK_S)
+    wire.pulse.dialled(wire.now)
+    assert not wire.passes(10.0)
+
+
+def test_handshakes_that_lead_nowhere_stop_counting_as_progress() -> None:
+    wire = Wire()
+    for _ in range(MAX_HANDSHAKES):
+        last = wire.connect(0.1).pulse.shaken_at
+    assert wire.connect(0.1).pulse.shaken_at == last
+    wire.pulse.answered()
+    assert wire.connect(0.1).pulse.shaken_at > last
+
+
+def test_the_kernel_counts_the_bytes_of_a_real_connection() -> None:
+    server = socket.create_server(("127.0.0.1", 0))
+    with server, socket.create_connection(server.getsockname()) as near, server.accept()[0] as far:
+        far.sendall(bytes(1234))
+        near.recv(1234, socket.MSG_WAITALL)
+        assert traffic_of(near.fileno()).received_bytes == 1234
+    assert traffic_of(-1) == Traffic()

@@ -1,0 +1,149 @@
+"""A session over a slow link: what moves a deadline, and what a write then asks of the nodes."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import pytest
+
+from tiercluster.cluster.protocol.codec import encode_reply
+from tiercluster.cluster.protocol.messages import (
+    NO_BODY,
+    Kind,
+    Mode,
+    Refusal,
+    Reply,
+    Request,
+    Status,
+    Stored,
+)
+from tiercluster.cluster.protocol.round_trip import Path
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.attempt import MAX_RESTARTS, Attempt
+from tiercluster.cluster.session.operations import GetOp, Operation, StoreOp
+from tiercluster.cluster.session.session import KEPT_S, WINDOW_BYTES, Session
+from tiercluster.tiermap import Member, TierMap
+
+from .fake_connection import FakeConnection
+
+MAP = TierMap("c", 5, 5, (Member("n1", "a:1", incarnation="x#1"),), replicas=2)
+LARGE = bytes(2**20)
+
+
+class World:
+    def __init__(self, slack_s: float = 0.0) -> None:
+        self.now = 100.0
+        self.link = FakeConnection("n1", "a:1")
+        self.link.path = Path("a:1", slack_s)
+        self.session = Session(cast(Any, None), ["a:1"], None, Router(MAP))
+        self.session.members.links = {"a:1": cast(Any, self.link)}
+
+    def begin(self, operation: Operation) -> Attempt:
+        return self.session.begin(operation, self.now, self.now + 1.0)
+
+    def passes(self, seconds: float, *, is_moving: bool = False) -> None:
+        for _ in range(round(seconds * 10)):
+            self.now += 0.1
+            if is_moving:
+                self.link.pulse.progressed(self.now)
+            self.session.pump(self.now)
+
+    def answer(self, status: Status, text: str = "", at: int = -1) -> None:
+        asked = self.asked[at]
+        fields = Stored((7,)) if status is Status.OK else Refusal(text)
+        reply = Reply(asked.kind, asked.rid, 5, int(self.now * 1000), status, fields)
+        self.link.arrive(encode_reply(reply))
+        self.session.pump(self.now)
+        self.passes(0.1)
+
+    @property
+    def asked(self) -> list[Request]:
+        return [one for one in self.link.sent if one.kind in (Kind.GET, Kind.STORE)]
+
+
+def store(value: bytes = LARGE) -> StoreOp:
+    return StoreOp(Mode.SET, (b"\0k",), (value,), b"\0", None)
+
+
+def remembered_until(request: Request) -> int:
+    return request.deadline_ms + (request.slow.kept_ms if request.slow else 0)
+
+
+def test_a_read_whose_answer_is_arriving_neither_ends_nor_is_repeated() -> None:
+    world = World()
+    read = world.begin(GetOp((b"\0k",)))
+    world.passes(30.0, is_moving=True)
+    world.passes(0.8)
+    assert (read.is_done, len(world.asked)) == (False, 1)
+    world.passes(0.4)
+    assert read.error is not None
+    assert read.operation.waived_s == pytest.approx(30.0)
+
+
+def test_a_far_member_gets_its_slack_unless_the_caller_relies_on_the_deadline() -> None:
+    world, punctual = World(slack_s=2.0), GetOp((b"\0k",))
+    punctual.is_punctual = True
+    calls = world.begin(GetOp((b"\0k",))), world.begin(punctual)
+    world.passes(1.2)
+    assert [call.is_done for call in calls] == [False, True]
+    world.passes(2.0)
+    assert calls[0].is_done
+
+
+def test_a_small_write_on_a_lan_asks_for_nothing_special() -> None:
+    world = World()
+    world.begin(store(b"small"))
+    assert (world.asked[0].slow, world.asked[0].deadline_ms) == (None, 101_000)
+
+
+def test_a_late_body_is_named_and_not_sent_again() -> None:
+    world = World()
+    write = world.begin(store())
+    world.passes(5.0, is_moving=True)
+    world.answer(Status.DEADLINE)
+    first, second = world.asked
+    assert second.slow is not None
+    assert (second.body, second.slow.body_of) == (b"", first.rid)
+    assert world.now < second.deadline_ms / 1000 <= write.deadline
+    world.answer(Status.OK)
+    assert (write.is_done, write.error) == (True, None)
+
+
+def test_a_body_that_is_never_kept_is_sent_only_a_few_times() -> None:
+    world = World()
+    write = world.begin(store())
+    for _ in range(20):
+        world.passes(2.0, is_moving=True)
+        world.answer(Status.DEADLINE)
+        world.answer(Status.RETRY, NO_BODY)
+    assert write.error is not None
+    assert 1 < sum(bool(one.body) for one in world.asked) <= MAX_RESTARTS + 2
+
+
+def test_no_retry_of_a_write_that_may_be_applied_outlasts_the_memory_of_it() -> None:
+    world = World(slack_s=0.5)
+    write = world.begin(store(b"small"))
+    world.passes(3.0, is_moving=True)
+    world.link.epoch += 1
+    world.session.members.has_changed = True
+    world.passes(0.6, is_moving=True)
+    world.answer(Status.MOVED)
+    first, repeated, after_move = world.asked
+    assert (repeated.rid, after_move.prior) == (first.rid, first.rid)
+    assert first.deadline_ms < 103_000 < repeated.deadline_ms
+    assert [remembered_until(one) for one in world.asked] == [pytest.approx(111_500, abs=3)] * 3
+    world.passes(KEPT_S, is_moving=True)
+    world.answer(Status.RETRY)
+    assert len(world.asked) == 3
+    assert "not known whether this was applied" in str(write.error)
+
+
+def test_large_writes_wait_for_room_in_the_window_and_small_ones_do_not() -> None:
+    world, count = World(), WINDOW_BYTES // len(LARGE)
+    writes = [world.begin(store()) for _ in range(count + 2)]
+    world.begin(store(b"small"))
+    world.passes(3.0, is_moving=True)
+    assert len(world.asked) == count + 1
+    world.answer(Status.OK, at=0)
+    assert len(world.asked) == count + 2
+    assert not any(write.error for write in writes)

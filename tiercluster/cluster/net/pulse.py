@@ -1,0 +1,170 @@
+"""Judges a ZeroMQ connection by the bytes that arrive: is it making progress, or is it dead?
+
+    IDLE --ZeroMQ dials--> DIALLING --TCP is connected--> SHAKING --the handshake is over--> OPEN
+      ^-----------------------+-----------------------------+--------------closed-------------+
+
+ZeroMQ's own timeouts cannot do this. They are fixed before the round trip is known, and they count
+whole messages, so that a long one looks like silence. Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from enum import Enum, auto
+
+from tiercluster.cluster.protocol.round_trip import RECEIVING_S, RoundTrip
+
+from .traffic import Traffic, traffic_of
+
+LOOK_S = RECEIVING_S  # between two looks, while a call waits
+UNWATCHED_S = 0.25  # after a longer gap between two looks, it is not known when an event came
+# The kernel repeats a lost SYN only after a second, which is the whole default timeout.
+REDIAL_S = 0.5
+MIN_STEP_S = 0.02  # a quicker step of a handshake is not worth counting
+NEAR_S = 0.005  # the round trip that is assumed if all steps were quicker
+MAX_HANDSHAKES = 3  # in a row without an answer from the member; further ones are no progress
+SILENT_S = 0.3  # without a byte, not even of a heartbeat: the connection is dead
+LOADED_SILENT_S = 3.0  # the same during a long message, behind which the heartbeats queue up
+HEARTBEAT_BYTES_PER_S = 1024  # at most
+MIN_UNREAD_BYTES = 1024  # of a long message
+
+
+class Phase(Enum):
+    IDLE = auto()
+    DIALLING = auto()
+    SHAKING = auto()
+    OPEN = auto()
+
+
+class Pulse:
+    """The signs of life of one link's connections.
+
+    Attributes:
+        shaken_at: When a slow handshake last took a step.
+        progress_at: When more of a long message last arrived, here or at the member.
+        loaded_at: The same, or when a long message was sent.
+        read_bytes: The owner adds the size of each message that it reads.
+    """
+
+    def __init__(
+        self, round_trip: RoundTrip, traffic: Callable[[int], Traffic] = traffic_of
+    ) -> None:
+        self._round_trip = round_trip
+        self._traffic = traffic
+        self.phase = Phase.IDLE
+        self.shaken_at = self.progress_at = self.loaded_at = -math.inf
+        self.read_bytes = 0
+        self._descriptor = -1
+        self._handshakes = 0
+        self._may_redial = True
+        self._stepped_at = self._looked_at = self._heard_at = -math.inf
+        self._received_bytes = 0
+        self._unread_bytes = 0.0
+
+    # --- events -----------------------------------------------------------------------------------
+
+    def dialled(self, now: float) -> None:
+        self.phase = Phase.DIALLING
+        self._stepped_at = now
+
+    def connected(self, descriptor: int, now: float) -> None:
+        self.phase = Phase.SHAKING
+        self._descriptor = descriptor
+        self._received_bytes = 0
+        self._handshakes += 1
+        self._step(now, now)
+
+    def opened(self, now: float) -> None:
+        if self.phase is Phase.SHAKING:
+            self.phase = Phase.OPEN
+            self._step(now, now)
+            if not self._round_trip.smoothed_s and now < self._looked_at + UNWATCHED_S:
+                self._round_trip.measure(NEAR_S)  # so that a slow first answer counts as a pause
+            self._heard_at = now
+            self._unread_bytes = self.read_bytes = 0
+
+    def answered(self) -> None:
+        """The member has answered a request, so its next connection deserves patience again."""
+        self._handshakes = 0
+        self._may_redial = True
+
+    def closed(self) -> None:
+        self.phase = Phase.IDLE
+
+    def progressed(self, now: float) -> None:
+        self.progress_at = self.loaded_at = now
+
+    def _step(self, at: float, now: float) -> None:
+        """Each step of a handshake takes about one round trip."""
+        took_s = at - self._stepped_at
+        self._stepped_at = max(self._stepped_at, at)
+        is_timed = MIN_STEP_S <= took_s < math.inf and now < self._looked_at + UNWATCHED_S
+        if is_timed and self._handshakes <= MAX_HANDSHAKES:
+            self.shaken_at = at
+            self._round_trip.guess(took_s)
+
+    # --- looking ----------------------------------------------------------------------------------
+
+    @property
+    def quiet_at(self) -> float:
+        """Until when a long message may still be under way."""
+        return self.loaded_at + LOADED_SILENT_S + self._round_trip.slack_s
+
+    def is_loaded(self, now: float) -> bool:
+        return now < self.quiet_at
+
+    def is_look_due(self, now: float) -> bool:
+        return now >= self._looked_at + LOOK_S / 2
+
+    def look(self, now: float, *, has_message: bool) -> bool:
+        """Take the kernel's figures. True if the connection is to be made anew. ``has_message``:
+        one is complete and unread, so unread bytes say nothing."""
+        elapsed_s = now - self._looked_at
+        match self.phase:
+            case Phase.IDLE:
+                is_dead = False
+            case Phase.DIALLING:
+                is_dead = self._is_dial_lost(now)
+            case Phase.SHAKING:
+                is_dead = False
+                if self._fresh_bytes(now):
+                    self._step(self._heard_at, now)
+            case Phase.OPEN:
+                self._count_unread(now, elapsed_s, has_message)
+                is_dead = self._is_silent(now)
+        self._looked_at = now
+        return is_dead
+
+    def _is_dial_lost(self, now: float) -> bool:
+        if not self._may_redial or now < self._stepped_at + REDIAL_S + self._round_trip.smoothed_s:
+            return False
+        self._may_redial = False
+        return True
+
+    def _fresh_bytes(self, now: float) -> int:
+        traffic = self._traffic(self._descriptor)
+        fresh_bytes = max(traffic.received_bytes - self._received_bytes, 0)
+        self._received_bytes += fresh_bytes
+        if fresh_bytes:
+            self._heard_at = now - traffic.silent_s
+        return fresh_bytes
+
+    def _count_unread(self, now: float, elapsed_s: float, has_message: bool) -> None:
+        """A message is long if parts of it have arrived between each of two pairs of looks."""
+        news_bytes = self._fresh_bytes(now) - HEARTBEAT_BYTES_PER_S * elapsed_s
+        had_begun = self._unread_bytes >= MIN_UNREAD_BYTES
+        self._unread_bytes = max(self._unread_bytes + news_bytes - self.read_bytes, 0.0)
+        self.read_bytes = 0
+        if news_bytes > 0 and self._unread_bytes >= MIN_UNREAD_BYTES and not has_message:
+            self.loaded_at = now
+            self.progress_at = now if had_begun else self.progress_at
+
+    def _is_silent(self, now: float) -> bool:
+        """Never where the kernel has no figures. The map still tells of a dead member there."""
+        limit_s = SILENT_S + self._round_trip.slack_s
+        return (
+            bool(self._received_bytes)
+            and now > self._heard_at + limit_s
+            and not self.is_loaded(now)
+        )

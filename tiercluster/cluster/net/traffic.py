@@ -1,0 +1,48 @@
+"""What the kernel knows of a TCP connection that ZeroMQ owns.
+
+ZeroMQ shows a message only when it is complete, which may take minutes on a slow link. These
+figures tell such a message from silence. They are read through the C library: a `socket` object
+would own the descriptor, and close it if an exception came before it was detached.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import socket
+import sys
+from functools import cache
+from struct import Struct
+from typing import NamedTuple
+
+# Linux's struct tcp_info: the ms since data was sent, data came, and an ACK came; the bytes
+# received.
+_TCP_INFO = 11, Struct("=44xI4xII68xQ")
+_TCP_CONNECTION_INFO = 0x106, Struct("=88xQ")  # of macOS: tcpi_rxbytes
+
+
+class Traffic(NamedTuple):
+    """``silent_s``: since data last arrived. ``stuck_s``: since the connection last sent data, or
+    got an acknowledgement, whichever is longer ago. A system that does not tell has the default."""
+
+    received_bytes: int = 0
+    silent_s: float = 0.0
+    stuck_s: float = float("inf")
+
+
+def traffic_of(descriptor: int) -> Traffic:
+    """The defaults if the connection is closed."""
+    option, layout = _TCP_INFO if sys.platform == "linux" else _TCP_CONNECTION_INFO
+    info, size = ctypes.create_string_buffer(layout.size), ctypes.c_uint32(layout.size)
+    if _libc().getsockopt(descriptor, socket.IPPROTO_TCP, option, info, ctypes.byref(size)):
+        return Traffic()
+    *ages_ms, received_bytes = layout.unpack(info.raw)
+    if not ages_ms or not received_bytes:
+        return Traffic(received_bytes)
+    sent_ms, received_ms, acknowledged_ms = ages_ms
+    return Traffic(received_bytes, received_ms / 1000, max(sent_ms, acknowledged_ms) / 1000)
+
+
+@cache
+def _libc() -> ctypes.PyDLL:
+    """The call never waits, so it keeps the interpreter lock: a busy thread would take it."""
+    return ctypes.PyDLL(None)

@@ -1,0 +1,73 @@
+"""The round trip to a member, from which every wait for the network is derived. Pure.
+
+Each such wait is what it would be on a LAN, plus `RoundTrip.slack_s`. The estimate is that of
+V. Paxson et al.: Computing TCP's Retransmission Timer. RFC 6298, 2011.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+ALPHA: Final = 1 / 8
+BETA: Final = 1 / 4
+K: Final = 4
+RESENDS: Final = 5  # round trips in which TCP replaces a packet that is lost twice
+LAN_S: Final = 0.1  # every wait has this much room for the network already
+GRANULARITY_S: Final = 0.002
+RECEIVING_S: Final = 0.05  # a message that takes longer is reported to its sender this often
+MAX_S: Final = 2.0  # a longer round trip counts as this
+
+
+class Path(NamedTuple):
+    """How a member was reached. ``endpoint``: the IP address and port at which it answered; empty
+    behind a proxy. ``slack_s``: see `RoundTrip`."""
+
+    endpoint: str = ""
+    slack_s: float = 0.0
+
+
+NEAR: Final = Path()
+
+
+class RoundTrip:
+    """Times are seconds, and 0 while nothing is known.
+
+    Attributes:
+        smoothed_s: The RFC's SRTT.
+        slack_s: What a wait needs beyond its length on a LAN. It is 0 up to about 15 ms.
+    """
+
+    __slots__ = ("_is_measured", "_variation_s", "slack_s", "smoothed_s")
+
+    def __init__(self) -> None:
+        self.smoothed_s = self._variation_s = self.slack_s = 0.0
+        self._is_measured = False
+
+    def guess(self, seconds: float) -> None:
+        """Use this until the first measurement, unless there is a guess already."""
+        if not self.smoothed_s:
+            self._update(seconds, seconds / 2)
+
+    def measure(self, seconds: float) -> None:
+        """Take the time from a small request to its answer.
+
+        Unlike TCP's samples, these include the pauses of both processes. So that a pause does not
+        make a near member seem far, a long sample counts only as twice the timeout, and a very
+        short one restarts the estimate."""
+        if not self._is_measured or seconds < self.smoothed_s / 2:
+            self._is_measured = True
+            self._update(seconds, seconds / 2)
+            return
+        error_s = min(seconds, 2 * self._timeout_s) - self.smoothed_s
+        variation_s = (1 - BETA) * self._variation_s + BETA * abs(error_s)
+        self._update(self.smoothed_s + ALPHA * error_s, variation_s)
+
+    @property
+    def _timeout_s(self) -> float:
+        """The RFC's RTO, without its lower bound."""
+        return self.smoothed_s + max(GRANULARITY_S, K * self._variation_s)
+
+    def _update(self, smoothed_s: float, variation_s: float) -> None:
+        self.smoothed_s = min(smoothed_s, MAX_S)
+        self._variation_s = min(variation_s, MAX_S / 2)
+        self.slack_s = max(self._timeout_s + RESENDS * self.smoothed_s - LAN_S, 0.0)
