@@ -90,6 +90,12 @@ def test_a_world_with_crashes_that_once_failed_passes(kind: str, seed: int) -> N
     run_kind(kind, seed)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [94000535, 94000671])
+def test_a_full_world_that_once_failed_passes(seed: int) -> None:
+    run(seed)
+
+
 def digest(seed: int, hash_seed: str) -> int:
     """The digest of its history, computed in a separate process."""
     code = (

@@ -68,12 +68,17 @@ class Room:
         # The times of the first and the last request for room; None stands for the log.
         self._waiting = OrderedDict[Part | None, tuple[float, float]]()
         self._wanted_until = self._loading_at = 0.0
+        self._seen_bytes = 0  # the size of the tier at the last tick
         self._is_loan_ending = False
 
     @property
     def is_idle(self) -> bool:
-        """False while a part waits for the log or the ledger, or those for parts to go."""
-        return not self._disk.wanted_bytes and None not in self._waiting
+        """False while a part waits for the log or the ledger, or those for parts to go. Also
+        once the disk has outgrown its limit, so that the wait for the collector begins at once."""
+        disk = self._disk
+        if self._table.values and disk.used_bytes > max(self._seen_bytes, disk.limit):
+            return False
+        return not disk.wanted_bytes and None not in self._waiting
 
     def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
         """READY if the part fits now; otherwise why not."""
@@ -103,6 +108,7 @@ class Room:
         """Give way to a log that has grown within its share, to rows that rank higher, or to a
         limit that has sunk."""
         disk = self._disk
+        self._seen_bytes = disk.used_bytes
         if now >= self._wanted_until:
             disk.want(0, 0)
         max_bytes = disk.kept_room(self._store.gives_way) - disk.ledger_bytes

@@ -438,7 +438,7 @@ class ColdTier:
     @property
     def waits_for_hand(self) -> bool:
         """Whether the next write could evict a live entry that has room on the disk."""
-        return self.due_bytes > 0 and self.hand < self.end and not self.is_crowded
+        return self.hand < self.end and self.due_bytes > 0 and not self.is_crowded
 
 
 class WholeDisk:
