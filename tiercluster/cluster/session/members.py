@@ -316,6 +316,9 @@ class Members:
         self.feed.use(max(offers.values(), key=attrgetter("version")))
         for link in offers:
             self._check_node(link)
+        if any(link.path.slack_s for link in offers):
+            self.route()
+            self.open_more()  # at once: one after the other, each would take six round trips
 
     @property
     def due(self) -> float:
@@ -481,7 +484,8 @@ class Members:
 
     def open_more(self) -> None:
         """Connect to further members and seeds, in search of one that is alive."""
-        for addresses in ([m.address for m in _spread(self._up())], list(self._seeds)):
+        advertised = [m.address for m in _spread(self._up()) if not self._is_aliased(m)]
+        for addresses in (advertised, list(self._seeds)):
             tried = filter(None, map(self.links.get, addresses))
             spare = MAX_SPARE_LINKS - sum(not link.is_ready for link in tried)
             for address in addresses:
@@ -489,6 +493,10 @@ class Members:
                     self._open(address)
                     self.routed = None
                     spare -= 1
+
+    def _is_aliased(self, member: Member) -> bool:
+        link = self.by_node.get(member.id)
+        return link is not None and link.is_ready and link.address != member.address
 
     def _addresses(self) -> list[str]:
         return [*self._up_addresses(), *self._seeds]
