@@ -42,6 +42,8 @@ SHORT: dict[str, tuple[str, ...]] = {
     "placement": (),
     "policies": (str(TRACES),),
     "raft_commit": ("--commits", "20", "--failovers", "1"),
+    "recovery": ("kill", "--rounds", "1"),
+    "slow_link": ("--ms", "40", "--sizes", "10", "1MiB"),
     "returning_node": ("--node", "10MB"),
     "rights": ("--rounds", "2"),
     "scripts": (),
@@ -59,6 +61,7 @@ SHORT: dict[str, tuple[str, ...]] = {
 NEEDS = {
     "floor": ("memcached redis-server", "pymemcache redis"),
     "large_results": ("openssl", ""),
+    "slow_link": ("redis-server", "redis"),
     "speed": ("memcached redis-server", "pymemcache redis"),
     "sick_stores": ("gcc", "rocksdict"),
     "stores": ("gcc", "rocksdict"),
