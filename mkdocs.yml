@@ -79,35 +79,35 @@ nav:
       - Cache large results: tutorial-large-results.md
       - Survive a node failure: tutorial.md
   - How-to guides:
-      - Using the cache:
-          - Using the client: client.md
+      - On your laptop:
+          - Running without a cluster: local.md
           - Caching functions: caching-functions.md
           - Caching batches: batches.md
-          - Running without a cluster: local.md
-          - Moving results between caches: archives.md
-          - Caching in CI: ci.md
-          - Framework integrations: frameworks.md
-          - Calls to language models: language-models.md
+          - Using the client: client.md
           - Testing your code: testing.md
-          - Coming from diskcache and joblib: coming-from-diskcache.md
-          - Coming from Redis and memcached: coming-from.md
-      - With your data tools:
+      - In CI and with a team:
+          - Caching in CI: ci.md
+          - Moving results between caches: archives.md
+          - One server for a team: one-server.md
+      - Running a cluster:
+          - Deploy a cluster: deployment.md
+          - Share a cluster: sharing.md
+          - Maintain a cluster: maintenance.md
+          - Observability: observability.md
+          - Dashboard: dashboard.md
+          - Troubleshooting: operations.md
+          - Use etcd instead of Raft: etcd.md
+      - With your tools:
           - PyTorch: pytorch.md
           - Dask: dask.md
           - Ray: ray.md
           - Spark: spark.md
           - Streamlit: streamlit.md
           - Jupyter: jupyter.md
-      - Running a cluster:
-          - One server for a team: one-server.md
-          - Deploy a cluster: deployment.md
-          - Maintain a cluster: maintenance.md
-          - Observability: observability.md
-          - Dashboard: dashboard.md
-          - Check space usage and hot keys: usage.md
-          - Limit the space of a namespace: quotas.md
-          - Troubleshooting: operations.md
-          - Use etcd instead of Raft: etcd.md
+          - Calls to language models: language-models.md
+          - Framework integrations: frameworks.md
+          - Coming from diskcache and joblib: coming-from-diskcache.md
+          - Coming from Redis and memcached: coming-from.md
   - Reference:
       - Python API:
           - Overview: api.md
@@ -131,9 +131,4 @@ nav:
   - Explanation:
       - Consistency guarantees: consistency.md
       - Reliability: reliability.md
-      - What survives a restart: restarts.md
-      - Clocks: clocks.md
-      - Behavior under overload: overload.md
-      - Scalability: scale.md
       - Security: security.md
-      - Rights by namespace: rights.md

@@ -165,7 +165,7 @@ tests:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations:
               summary: a is shedding load
-              what_to_do: docs/overload.md#what-to-do
+              what_to_do: docs/reliability.md#overload
       - alertname: TierclusterCopiesMissing
         eval_time: 40m
       - alertname: TierclusterCopiesMissing

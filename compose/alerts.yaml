@@ -134,7 +134,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is shedding load"
-          what_to_do: docs/overload.md#what-to-do
+          what_to_do: docs/reliability.md#overload
 
       - alert: TierclusterDrainForgotten
         expr: max by (subject) (tiercluster_finding{kind=~"tier_drained|node_drained"})

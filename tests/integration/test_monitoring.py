@@ -43,8 +43,8 @@ def test_a_node_exports_every_metric_that_is_queried_and_the_docs_list_all(tmp_p
     names = set(re.findall(r"tiercluster_\w+", asked))
     exported = set(re.findall(r"^# TYPE (\w+)", told, re.MULTILINE))
     assert names <= exported
-    pages = "".join((ROOT / "docs" / name).read_text() for name in ("observability.md", "usage.md"))
-    first_cells = "".join(re.findall(r"^\| [^|]+", pages, re.MULTILINE))
+    page = (ROOT / "docs" / "observability.md").read_text()
+    first_cells = "".join(re.findall(r"^\| [^|]+", page, re.MULTILINE))
     assert set(re.findall(r"tiercluster_\w+", first_cells)) == exported
     # These counters are not exported before their first event.
     later = {f"refused_{status.name.lower()}" for status in Status} | {"digest_mismatches"}

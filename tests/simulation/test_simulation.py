@@ -23,7 +23,7 @@ from .run import KINDS
 from .world import World
 
 QUICK_KINDS = ("crashes", "large")
-ONCE_FAILED = [  # docs/simulation.md has the causes
+ONCE_FAILED = [  # kinds and seeds
     ("large", 85000669),
     ("large", 92001812),
     ("many", 91001870),

@@ -58,7 +58,6 @@ ELSEWHERE = {
 }
 NOTHING_TO_DO = {
     "Size the cluster",
-    "Plan for near caches",
     "Use DNS names and changing addresses",
     # These need a service manager or a scheduler. Each says what was tested instead.
     "Run with systemd",

@@ -27,9 +27,11 @@ single JSON document, or one object per line if it streams.
 
 A tier is written `NODE/TIER`, such as `n2/cold`. `NODE/*` means all tiers of a node.
 
-`set` stores its value as text, even if it looks like a number. A value of `-` is read from stdin,
-and stored as text if it is text and as bytes otherwise. `get KEY` adds a newline after the value;
-`get KEY -` writes the exact bytes.
+### Common options
+
+Where a command lists one of these without a description, it means:
+
+{common}
 
 ### Connection options
 
@@ -100,26 +102,34 @@ def _with_inner(
 def markdown() -> str:
     """The whole page."""
     every = list(commands())
-    status = next(context for name, _, context in every if name == "status")
-    connection = [one for one in status.command.params if one.name in _CONNECTION]
-    lines = [_HEAD.format(connection=_option_list(connection, status))]
+    get = next(context for name, _, context in every if name == "get")
+    connection = _options([one for one in get.command.params if one.name in _CONNECTION], get)
+    common = _options([one for one in get.command.params if one.name not in _CONNECTION], get)
+    lines = [_HEAD.format(common="\n".join(common), connection="\n".join(connection))]
     for name, lazy in COMMANDS.items():
         lines.append(f"| [`{name}`](#tiercluster-{name}) | {_marked(lazy.short_help)} |")
-    return "\n\n".join(["\n".join(lines), *(p for one in every for p in _section(*one))]) + "\n"
+    paragraphs = (paragraph for one in every for paragraph in _section(*one, common))
+    return "\n\n".join(["\n".join(lines), *paragraphs]) + "\n"
 
 
-def _section(name: str, command: click.Command, context: click.Context) -> Iterator[str]:
+def _section(
+    name: str, command: click.Command, context: click.Context, common: list[str]
+) -> Iterator[str]:
     description, example = _EXAMPLE.split(inspect.cleandoc(command.help or ""))
     yield f"{'###' if ' ' in name else '##'} tiercluster {name}"
     yield f"`{context.command_path} {' '.join(command.collect_usage_pieces(context))}`"
     yield from filter(None, map(_paragraph, description.split("\n\n")))
     connects = {one.name for one in command.params}.issuperset(_CONNECTION)
     own = [one for one in command.params if not (connects and one.name in _CONNECTION)]
-    options = [_option_list(own, context)]
+    options = _options(own, context)
+    lines = [one for one in options if one not in common]
+    named = [one.removeprefix("- ").partition(":")[0] for one in options if one in common]
     if connects:
-        options.append("- The [connection options](#connection-options).")
-    if any(options):
-        yield "\n".join(filter(None, options))
+        named.append("[connection options](#connection-options)")
+    if named:
+        lines.append(f"- {', '.join(named)}")
+    if lines:
+        yield "\n".join(lines)
     yield f"```sh\n{textwrap.dedent(example).strip()}\n```"
 
 
@@ -131,10 +141,10 @@ def _paragraph(text: str) -> str:
     return lines and f"```text\n{lines}\n```"
 
 
-def _option_list(params: list[click.Parameter], context: click.Context) -> str:
+def _options(params: list[click.Parameter], context: click.Context) -> list[str]:
     options = (one for one in params if isinstance(one, click.Option))
     records = filter(None, (one.get_help_record(context) for one in options))
-    return "\n".join(f"- `{names}`: {_marked(' '.join(text.split()))}" for names, text in records)
+    return [f"- `{names}`: {_marked(' '.join(text.split()))}" for names, text in records]
 
 
 def _marked(text: str) -> str:

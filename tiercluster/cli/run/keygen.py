@@ -150,7 +150,7 @@ def keygen(
     DIR/hmac_key, which is created if necessary.
 
     --read and --write restrict an application to these namespaces, and replace its earlier rights.
-    Without either, a new application may use all namespaces. See docs/rights.md.
+    Without either, a new application may use all namespaces. See docs/sharing.md#rights.
 
     To rotate credentials without downtime, run three steps: --rotate start creates new key pairs
     (all of them, or only those you name), --rotate switch activates them, and --rotate finish

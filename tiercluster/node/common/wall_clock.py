@@ -1,7 +1,7 @@
 """The wall clock as the shard knows it: a steady offset from the monotonic clock.
 
 Entries expire by the monotonic clock. The offset only translates: for expiry times that outlive a
-reboot, and for those that a Redis client gives or asks for as Unix times (docs/clocks.md).
+reboot, and for those that a Redis client gives or asks for as Unix times (decision 0054).
 """
 
 from __future__ import annotations
