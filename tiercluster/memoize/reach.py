@@ -753,7 +753,7 @@ class _Walk:
         if wrapped := vars(function).get("__wrapped__"):
             self._variable(function, "", f"what {label} wraps", lambda: wrapped, context)
             self._annotations(label, function, innermost(wrapped), context.but(Unknown.PASS))
-        written = {} if is_exact and not wrapped else written_parts(code)
+        written = {} if is_exact and not wrapped else written_parts(code, closure_of(function))
         uses = [use for use in code.uses if use.name not in written]
         is_made_for_user = not wrapped and context.unknown is not Unknown.PASS
         context = context if is_exact and not wrapped else context.but(Unknown.PASS)

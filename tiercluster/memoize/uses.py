@@ -5,13 +5,14 @@ from __future__ import annotations
 import inspect
 import sys
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
 from tiercluster.values.classes import attributes, derives_from, module_of
 
 from .bytecode import ITEM, Access, Code, Use
+from .fingerprints import StandsFor
 from .origins import globals_in, is_users
 from .roles import is_written
 from .states import is_proxy
@@ -19,6 +20,7 @@ from .variables import CONTAINERS, MISSING
 
 RECORDERS = ("append", "appendleft", "extend", "add", "update", "clear")  # these return nothing
 _READERS = ("get", "items", "keys", "values", "copy", "index", "count")
+_NAMES = ("__name__", "__qualname__", "__module__", "__doc__", "__class__")  # read for messages
 _POOLS = ("multiprocessing.pool:Pool", "concurrent.futures._base:Executor")
 _LOOKUPS = ("globals", "eval", "exec", "__import__")
 _LOADERS = frozenset(
@@ -71,13 +73,18 @@ def handed_on(value: Any, use: Use) -> Iterator[str]:
         yield from ("_initializer", "_initargs")
 
 
-def written_parts(code: Code) -> dict[str, set[str]]:
+def written_parts(code: Code, closure: Mapping[str, Any]) -> dict[str, set[str]]:
     """For each variable that a library's function changes, the attributes that it changes. `ITEM`
-    stands for an item, and "" for the variable itself."""
+    stands for an item, and "" for the variable itself.
+
+    Functions, cached functions and clients are not listed, and so count as a whole. Their
+    attributes would lack the code, or lead to connections, which differ in each process."""
     parts = {name: {""} for name in code.rebound}
     for use in code.uses:
-        if not use.is_global and may_change({}, use):
-            parts.setdefault(use.name, set()).add((*use.path, use.target)[0])
+        part = (*use.path, use.target)[0]
+        is_whole = issubclass(type(closure.get(use.name)), FunctionType | StandsFor)
+        if not (use.is_global or is_whole or part in _NAMES) and may_change({}, use):
+            parts.setdefault(use.name, set()).add(part)
     return parts
 
 
@@ -85,7 +92,7 @@ def options_in(value: Any, written: Collection[str]) -> list[str]:
     """The attributes that count of an object whose ``written`` parts a library's function changes.
     Nothing counts of a memo or a counter, which changes as a whole."""
     kind = type(value)
-    is_whole = "" in written or ITEM in written or issubclass(kind, Collection | FunctionType)
+    is_whole = "" in written or ITEM in written or issubclass(kind, Collection)
     names = () if is_whole else attributes(value)
     return [name for name in names if name not in written and not is_written(kind, name)]
 

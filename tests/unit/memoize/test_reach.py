@@ -23,6 +23,7 @@ from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.common.recent import Recent
 from tiercluster.errors import NotRemembered, Unavailable
 from tiercluster.memoize import origins
+from tiercluster.memoize.reach import Tracking, reach_of
 from tiercluster.memoize.variables import MIN_TRUSTED_BYTES
 
 Log = pytest.LogCaptureFixture
@@ -50,6 +51,13 @@ class Retry:
             noting.mode = mode
             return function() * mode
         return functools.wraps(function)(counting if function.__name__ == 'g' else noting)
+def traced(function):
+    return lambda: (function.__name__, function())
+def counted(function):
+    def counting():
+        function.calls = 1
+        return function()
+    return counting
 def checked(function):
     return functools.wraps(function)(lambda: function())
 """,
@@ -330,6 +338,18 @@ def test_an_invalidation_asks_one_node(served: ServedCluster, cache: Client) -> 
     assert sum(any(r.kind is Kind.SCAN for r in served[node].seen) for node in ("n1", "n2")) == 1
 
 
+@pytest.mark.parametrize("decorator", ["traced", "counted"])
+def test_the_client_of_a_cached_function_in_a_wrapper_does_not_count(
+    project: Project, decorator: str
+) -> None:
+    """Ray wraps the methods of an actor like this."""
+    above = f"import kit\n@kit.{decorator}\n@cache.cached\ndef g(): return 1"
+    app = project.load(program(above, "return g()"), FRAMEWORKS)
+    symbols = reach_of(app.f, Tracking(), "").symbols
+    assert "function app.g" in symbols
+    assert [label for label in symbols if "_run" in label or "tiercluster" in label] == []
+
+
 def test_a_hit_takes_one_round_trip(project: Project, cache: Client) -> None:
     app = project.load(program("N = [1]", "return N"))
     app.f()
@@ -381,6 +401,9 @@ def test_what_is_read_indirectly_counts(
         ("class A: n = %d\ndef g(a: 'A'): ...", "typing.get_type_hints(g)['a'].n"),
         ("@kit.Retry(%d)\ndef g(): return 1", "g()"),
         ("@kit.Retry(%d)\ndef h(): return 1", "h()"),
+        ("@kit.traced\ndef g(): return %d", "g()"),
+        ("@kit.counted\ndef g(): return %d", "g()"),
+        ("g = functools.partial(abs, %d)\ng.__name__ = 'g'\ng = kit.traced(g)", "g()"),
         ("@contextlib.contextmanager\ndef c(n): yield\n@c(%d)\ndef g(): ...", "g()"),
         ("kit.patch = lambda: %d", "kit.patch()"),
         ("def scaled(x): return %d", "'y ~ scaled(x)'"),
