@@ -7,6 +7,7 @@ from typing import Any
 
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.store import probes
+from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.probes import RoutineProbes
 from tiercluster.tiermap import AdminState, Health, machine
 
@@ -28,7 +29,7 @@ PROBE_BUGS = {
     ),
     "a probe has no time to sync": Bug(set_to(probes, "SYNC_S", 0.0), 1, only(BACK), is_idle=True),
     "a full disk keeps its blocks": Bug(
-        set_to(probes, "trim", lambda *arguments: None),
+        set_to(BlockWriter, "give_way", lambda self, now: None),
         8,
         only(BACK),
         is_idle=True,
