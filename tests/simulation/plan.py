@@ -202,6 +202,7 @@ class Plan:
     has_shards: bool = False  # the further nodes of a host are named like the shards of its first
     has_transactions: bool = False  # Redis clients use MULTI, WATCH and scripts (`transactors`)
     has_directories: bool = False  # they are emptied, damaged and put back (`directories`)
+    has_short_pages: bool = False  # those of a backfill end within a slot, as in a large cache
     only_calls: tuple[str, ...] = ()  # of `transactors` or `large_users`, equally often; none: all
     user_every_s: float = 0.04  # between two calls of `users`, on average
     has_persistence: bool = False  # most values are persistent, and must survive (`durability`)

@@ -106,6 +106,8 @@ def _bug(plant: Plant, seed: int, found: str, *faults: str, **more: Any) -> Bug:
     return Bug(plant, seed, only(found), faults, has_transactions=True, **more)
 
 
+_STAGED = {"faults": (), "rough_s": 6.0}  # a visit brings the only fault
+
 TRANSACTION_BUGS = {
     "a transaction reaches a replica in pieces": _bug(
         set_to(ReplicationSender, "together", lambda self, slot: nullcontext()), 2, WHOLE
@@ -147,17 +149,16 @@ TRANSACTION_BUGS = {
     ),
     "a backfill overwrites divergent writes one by one": _bug(
         set_to(UncommittedSuffix, "tear", lambda self, source, ops: None),
-        1,
+        0,
         WHOLE,
-        "lopsided_twice",
-        every_s=3.0,
         replicas=3,
+        changes={"only_calls": ("fatal_write",), "has_short_pages": True, **_STAGED},
     ),
     "a replica keeps the first attempt of an aborted EXEC": _bug(
         set_to(Verbs, "send_again", lambda self, entries, slot: None),
         0,
         VOID,
         replicas=3,
-        changes={"only_calls": ("fatal_watch",), "faults": (), "rough_s": 6.0},
+        changes={"only_calls": ("fatal_watch",), **_STAGED},
     ),
 }

@@ -269,19 +269,34 @@ class Transactors:
             self._judge.passed_watch(step, key, since, seen)
 
     def _fatal_watch(self, who: str, tag: Tag) -> Visit:
-        """Once in a world without other faults: the owner dies after a watched EXEC, whose changes
-        reach all replicas but the next owner."""
-        if self._loop.now < self._may_kill_at:
-            return
-        nodes = {node.name: node for node in self._nodes}
-        owner, heir, *_ = internals.holders_of(self._nodes[0], tag.first)
-        if who == f"{owner}r":  # that port would die too, and not retry
-            return
-        self._may_kill_at = inf
-        yield [_select(tag.first), [b"WATCH", _name(tag.first)]]
+        """The owner dies after a watched EXEC. That came through another port, which retries."""
+        if self._may_kill() and who != f"{self._holders(tag)[0]}r":
+            self._may_kill_at = inf
+            yield [_select(tag.first), [b"WATCH", _name(tag.first)]]
+            yield from self._fatal_exec(self._writing(who, "watched MULTI", tag))
+
+    def _fatal_write(self, who: str, tag: Tag) -> Visit:
+        """The owner dies after the second of two writes. Its port dies too, so nobody retries, and
+        it is left to a backfill to bring the first write back."""
+        if self._may_kill() and who == f"{self._holders(tag)[0]}r":
+            self._may_kill_at = inf
+            yield from self._exec([self._writing(who, "MULTI", tag)])
+            yield 0.5  # else the next owner would send that one again, in one piece
+            yield from self._fatal_exec(self._writing(who, "MULTI", tag))
+
+    def _fatal_exec(self, step: Step) -> Visit:
+        """Once in a world without other faults: the changes reach all replicas but the next owner,
+        and then the owner dies."""
+        owner, heir, *_ = self._holders(step.tag)
         self._network.cut(owner, heir)
-        self._loop.after(0.05, nodes[owner].crash)
-        yield from self._exec([self._writing(who, "watched MULTI", tag)])
+        self._loop.after(0.05, next(node for node in self._nodes if node.name == owner).crash)
+        yield from self._exec([step])
+
+    def _may_kill(self) -> bool:
+        return self._loop.now >= self._may_kill_at
+
+    def _holders(self, tag: Tag) -> Sequence[str]:
+        return internals.holders_of(self._nodes[0], tag.first)
 
 
 class _Visitor:

@@ -264,6 +264,8 @@ class World:
             stack.enter_context(patch.object(accounts, "MIN_SLACK_BYTES", SLACK_BYTES))
             if "disks_away" in self.plan.crashes:
                 stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
+            if self.plan.has_short_pages:
+                stack.enter_context(patch.object(backfill, "PORTION", 2))
             for module in (second_copies, intake) if self.plan.begins_full else ():
                 stack.enter_context(patch.object(module, "SHORT_OUTAGE_S", SHORT_OUTAGE_S))
             if self.plan.has_locks:
