@@ -40,6 +40,7 @@ from tests.harness.tables import all_values, arrow_values, pandas_values, polars
 from tiercluster.errors import SerializationError
 from tiercluster.values import sections
 from tiercluster.values.serialization import Encoding, ValueCodec
+from tiercluster.values.shapes import MIN_ROWS
 
 from . import value_classes as app
 
@@ -193,6 +194,12 @@ def _containers() -> Iterator[Any]:
     yield from (cbor2.CBORTag(1, HOLE), numpy.array([HOLE, HOLE], object))
 
 
+def _long_lists() -> Iterator[Any]:
+    """Most of them are stored as columns."""
+    rows = (*_scalars(), *_objects(), *_containers(), {"a", "b"})
+    yield from ([row] * MIN_ROWS for row in rows)
+
+
 def _labelled(count: int) -> Iterator[Any]:
     """The objects of pandas in which labels are hashed."""
     labels = pandas.Index([f"{HOLE}{at}" for at in range(count)], dtype=object, name=HOLE)
@@ -331,6 +338,7 @@ class Grammar:
         rules = {
             self.container: 4,
             self.instance: 4,
+            self.columns: 3,
             self.keyed: 8,
             self.labelled: 1,
             self.table: 1,
@@ -460,6 +468,13 @@ class Grammar:
 
     def container(self, depth: int) -> Any:
         return self._filled(self._pick(_trees(_containers)), lambda: self.value(depth))
+
+    def columns(self, depth: int) -> Any:
+        tree = self._pick([one for one in _trees(_long_lists) if type(one) is Tag])
+        parts = self._filled(tree.item, self.leaf)
+        if self._chance(0.4):
+            parts[self._random.randrange(1, len(parts))] = self.value(depth)
+        return self._varied(Tag(NAMED, parts), 0.01)
 
     def instance(self, depth: int) -> Any:
         """An object of the application, often with attributes that its class lacks."""

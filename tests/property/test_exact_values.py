@@ -11,11 +11,13 @@ from decimal import Decimal
 from enum import IntEnum, IntFlag, StrEnum
 from fractions import Fraction
 from ipaddress import ip_address, ip_interface
+from itertools import product
 from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import numpy
 import pydantic
 import pytest
 from hypothesis import given, settings
@@ -25,6 +27,7 @@ from tiercluster.errors import CannotWrite
 from tiercluster.memoize.function_keys import FunctionKeys
 from tiercluster.values.keys import encode_key
 from tiercluster.values.serialization import ValueCodec
+from tiercluster.values.shapes import MIN_ROWS
 
 T = TypeVar("T")
 
@@ -98,6 +101,8 @@ def seen(value: Any) -> Any:
             inner = [*map(seen, value)]
         case set() | frozenset():
             inner = sorted(repr(seen(member)) for member in value)
+        case numpy.ndarray():
+            inner = repr(value), value.dtype.type, value.dtype.metadata, value.flags.fnc
         case Model():
             inner = seen([dict(value), value._note, value.model_fields_set])  # noqa: SLF001
         case Box() | Order():
@@ -181,6 +186,46 @@ def test_a_value_comes_back_as_it_was_or_is_refused_when_stored(
     codec = ValueCodec(serializer)
     with suppress(CannotWrite):
         assert seen(codec.decode(*codec.encode(value))) == seen(value)
+
+
+def assert_long_list_comes_back(common: Any, odd: Any, at: int = -1) -> None:
+    items, codec = [common] * MIN_ROWS, ValueCodec("cbor")
+    items[at] = odd
+    assert seen(codec.decode(*codec.encode(items))) == seen(items)
+
+
+@given(STORABLE, STORABLE, st.lists(st.sampled_from(WRAPPINGS), max_size=2), st.integers(-1, 0))
+@settings(max_examples=100)
+def test_a_long_list_comes_back_as_it_was(common: Any, odd: Any, ways: list[Any], at: int) -> None:
+    for way in ways:
+        common, odd = way(common), way(odd)
+    assert_long_list_comes_back(common, common)
+    assert_long_list_comes_back(common, odd, at)
+
+
+GRID = numpy.arange(4).reshape(2, 2)
+NEARLY_ALIKE = [
+    [(), (1,), (1, 2), (True, 2.0), Single(1)],
+    [{}, {"1": 1}, {Word.ONE: 1}, {b"1": 1}, {"1" * 200: 1}, {"a": 1, "b": 2}, {"b": 2, "a": 1}],
+    [[], [1], [1] * 300, [(1,)], set(), {"1"}, {Word.ONE}, {b"1"}, frozenset("1")],
+    [Box(1), Labelled(1), Model(), Model(item=None), Model(other=1), noted(1)],
+    [NOON.date(), *(NOON.replace(tzinfo=zone, fold=at) for zone in ZONES[:3] for at in (0, 1))],
+    [GRID, GRID.T, GRID[0], GRID[:, 0], GRID[:0], numpy.array(1), *map(GRID.astype, "idO?")],
+    [GRID, GRID.astype(">i8"), GRID.astype("M8[s]")],
+]
+
+
+@pytest.mark.parametrize("group", NEARLY_ALIKE, ids=lambda group: type(group[0]).__name__)
+def test_one_item_that_differs_from_the_others_stays_different(group: list[Any]) -> None:
+    for common, odd in product(group, repeat=2):
+        assert_long_list_comes_back(common, odd)
+
+
+@pytest.mark.parametrize("way", [*WRAPPINGS, lambda x: x])
+def test_a_long_list_with_one_item_that_cannot_be_stored_is_refused(way: Any) -> None:
+    for odd in UNSTORABLE:
+        with pytest.raises(CannotWrite):
+            ValueCodec("cbor").encode([*[way("1")] * MIN_ROWS, way(odd)])
 
 
 class Event(pydantic.BaseModel, Generic[T], frozen=True):

@@ -29,6 +29,11 @@ from .classes import MAX_CLASSES, attributes, definitions, derives_from, module_
 
 MODEL: Final = "pydantic.main:BaseModel"
 URL: Final = "pydantic.networks:AnyUrl"
+LEAVES: Final[frozenset[type]] = frozenset((str, bytes, int, float, bool, type(None)))
+
+
+def are_leaves(items: Iterable[Any]) -> bool:
+    return LEAVES.issuperset(map(type, items))
 
 
 def exactly(kind: type, component: Any) -> Any:

@@ -210,12 +210,12 @@ def with_attributes(kind: type, values: Mapping[str, Any]) -> Any:
 def set_attributes(made: Any, values: Mapping[str, Any]) -> None:
     """Give a new object these `attributes`, without running any code of its class."""
     kind: type = type(made)
-    slots = _slots(kind)
-    for name, value in values.items():
-        if name in slots:
-            slots[name].__set__(made, value)
-        else:  # not ``vars``, which would call the class's ``__getattribute__``
-            object.__getattribute__(made, "__dict__")[name] = value
+    if slots := _slots(kind):
+        values = dict(values)
+        for name in slots.keys() & values.keys():
+            slots[name].__set__(made, values.pop(name))
+    if values:  # not ``vars``, which would call the class's ``__getattribute__``
+        object.__getattribute__(made, "__dict__").update(values)
 
 
 @lru_cache(MAX_CLASSES)

@@ -31,7 +31,7 @@ from ipaddress import (
     IPv6Interface,
     IPv6Network,
 )
-from itertools import chain
+from itertools import chain, islice, repeat
 from pathlib import PosixPath, PurePosixPath
 from pickle import PicklingError
 from types import FunctionType, MethodType, UnionType
@@ -42,10 +42,12 @@ from zoneinfo import ZoneInfo
 import cbor2
 
 from .allowed import (
+    LEAVES,
     MAX_NAME_CHARS,
     MAX_TEXT_CHARS,
     MODEL,
     URL,
+    are_leaves,
     are_texts,
     attribute_check,
     checked_keys,
@@ -66,6 +68,7 @@ from .classes import (
     native_base,
     with_attributes,
 )
+from .columns import COLUMNS, Columns
 from .sections import Section
 
 T = TypeVar("T")
@@ -73,6 +76,9 @@ T = TypeVar("T")
 MAX_DEPTH: Final = 200  # writing some thousands of levels overflows the stack of cbor2 (SIGSEGV)
 MAX_CONTAINERS: Final = 2 * MAX_DEPTH + 1  # a tag and a list for each level, and a big integer
 MAX_FLAG_VALUES: Final = 10_000  # of one `Flag` class that is not an `IntFlag`
+MIN_ROWS: Final = 32  # a shorter list is quicker item by item
+MAX_COLUMNS_DEPTH: Final = 12  # or a long list that contains itself would be split at each level
+ROW_BYTES: Final = 2  # of padding; or columns within columns would make many objects of each byte
 NAMED: Final = 27  # http://cbor.schmorp.de/generic-object
 # For each library, its module in `arrays` and the extra that installs it.
 LIBRARIES: Final = {
@@ -82,9 +88,10 @@ LIBRARIES: Final = {
     "PIL": ("pillow", "pillow"),
 }
 _SECTION = "section"  # the name of what stands in the CBOR for the next section
-_JSON_LEAVES: frozenset[type] = frozenset((str, int, float, bool, type(None)))
-_LEAVES = _JSON_LEAVES | {bytes}
+_COLUMNS = "columns"  # and of a list that is stored as `columns`
+_JSON_LEAVES = LEAVES - {bytes}
 _IN_CBOR: frozenset[type] = frozenset((date, Fraction, complex, UUID))
+_WITHOUT_COLUMNS = _IN_CBOR - COLUMNS.keys()
 _STRINGS: frozenset[type] = frozenset((str, bytes))
 _ZONE_NAME = re.compile(r"[\w+-]+(/[\w+-]+){0,3}", re.ASCII)
 _TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself"
@@ -94,12 +101,14 @@ class Shape(NamedTuple):
     """``components`` takes an object apart, and ``make`` makes it of its class and those
     components. ``key`` replaces ``components`` for an argument, which need not be fit to be
     stored. ``pickled`` gets an object that is about to be pickled, also of a subclass. It raises
-    `WouldBeLost`, or returns a reduction, or NotImplemented for the object's own."""
+    `WouldBeLost`, or returns a reduction, or NotImplemented for the object's own. ``columns``: a
+    quicker way for many objects than the components of each."""
 
     components: Callable[[Any], Collection[Any]]
     make: Callable[..., Any]
     key: Callable[[Any], Collection[Any]] | None = None
     pickled: Callable[[Any], Any] | None = None
+    columns: Columns | None = None
 
 
 def dumps(value: Any, sections: list[Section]) -> bytes:
@@ -110,15 +119,16 @@ def dumps(value: Any, sections: list[Section]) -> bytes:
 
 def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:
     kind: type = type(value)
-    if kind in _LEAVES:
+    if kind in LEAVES:
         return value
     if not levels:
         raise ValueError(_TOO_DEEP)
     if kind is list:
-        return _each(value, levels - 1, sections)
+        is_long = len(value) >= MIN_ROWS and levels > MAX_DEPTH - MAX_COLUMNS_DEPTH
+        return (_long_list if is_long else _each)(value, levels - 1, sections)
     # Other keys and members go by name: cbor2 would hash them before the reader has checked them.
     if kind is dict and _are_strings(value):
-        if _are_leaves(value.values()):
+        if are_leaves(value.values()):
             return value
         return dict(zip(value, _each(value.values(), levels - 1, sections), strict=True))
     if kind in _IN_CBOR or (kind is set and _are_strings(value)):
@@ -129,11 +139,43 @@ def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:
         sections.append(value)
         return cbor2.CBORTag(NAMED, [_SECTION])
     components = _each(_shape(kind).components(value), levels - 1, sections)
-    name = kind.__name__ if kind in _SHAPES else _stored_name(kind)
-    return cbor2.CBORTag(NAMED, [checked_text(name), *components])
+    return cbor2.CBORTag(NAMED, [checked_text(_stored_name(kind)), *components])
+
+
+def _long_list(items: list[Any], levels: int, sections: list[Section]) -> Any:
+    kinds: set[type] = set(map(type, items))
+    if kinds <= LEAVES:
+        return items
+    kind = kinds.pop()
+    has_columns = not (kinds or kind in _WITHOUT_COLUMNS or issubclass(kind, Section))
+    if not has_columns or (columns := _columns(kind).split(items)) is None:
+        return _each(items, levels, sections)
+    head = [_COLUMNS, checked_text(_stored_name(kind)), bytes(ROW_BYTES * len(items))]
+    return cbor2.CBORTag(NAMED, [*head, *_each(columns, levels, sections)])
+
+
+def _of_columns(name: Any, padding: Any, *columns: Any) -> list[Any]:
+    kind, count = _stored_class(exactly(str, name)), len(exactly(bytes, padding)) // ROW_BYTES
+    items = list(islice(_columns(kind).join(kind, *columns), count + 1))
+    if len(items) != count:
+        raise ValueError("columns do not have the length that their list has")
+    return items
+
+
+def _columns(kind: type) -> Columns:
+    """Without a quicker way, the components of each object are a row."""
+    if kind in COLUMNS:
+        return COLUMNS[kind]
+    shape = _shape(kind)
+    return shape.columns or Columns(
+        lambda items: [list(map(tuple, map(shape.components, items)))],
+        lambda kind, rows: (shape.make(kind, *exactly(tuple, row)) for row in exactly(list, rows)),
+    )
 
 
 def _stored_name(kind: type) -> str:
+    if kind in _SHAPES or kind in COLUMNS:
+        return kind.__name__
     if name := _REGISTERED[kind][0] if kind in _REGISTERED else library_name(kind):
         return name
     if (scope := current_scope.get()) is not None:
@@ -141,19 +183,18 @@ def _stored_name(kind: type) -> str:
     return name_of(kind)
 
 
-def _stored_class(name: str) -> type | None:
+def _stored_class(name: str) -> type:
     known = _BY_NAME.get(name)
     if known is not None and not name.startswith(SCRIPT):  # each run of a script has its own
         return known
-    return class_named(checked_text(name)) or known or _library_class(name)
+    kind = class_named(checked_text(name)) or known or _library_class(name)
+    if kind is None:
+        raise ValueError(f"{name} is not loaded here; import its module first")
+    return kind
 
 
 def _each(items: Collection[Any], levels: int, sections: list[Section]) -> Collection[Any]:
-    return items if _are_leaves(items) else [_for_cbor(item, levels, sections) for item in items]
-
-
-def _are_leaves(items: Collection[Any]) -> bool:
-    return _LEAVES.issuperset(map(type, items))
+    return items if are_leaves(items) else [_for_cbor(item, levels, sections) for item in items]
 
 
 def _are_strings(items: Collection[Any]) -> bool:
@@ -164,9 +205,9 @@ def read_named(item: Any) -> Any:
     """Decode the content of tag 27. Raises for anything that we do not write."""
     if type(item) is not list or not item or type(item[0]) is not str:
         raise ValueError("a named value without a name")
+    if item[0] == _COLUMNS:
+        return _of_columns(*item[1:])
     kind = _stored_class(item[0])
-    if kind is None:
-        raise ValueError(f"{item[0]} is not loaded here; import its module first")
     return _shape(kind).make(kind, *item[1:])
 
 
@@ -364,7 +405,7 @@ _SHAPES: dict[type, Shape] = {
     **dict.fromkeys((IPv4Address, IPv4Interface, IPv4Network), _as_text(MAX_NAME_CHARS)),
     **dict.fromkeys((IPv6Address, IPv6Interface, IPv6Network), _as_text(MAX_NAME_CHARS)),
 }
-_BY_NAME = {kind.__name__: kind for kind in _SHAPES}
+_BY_NAME = {kind.__name__: kind for kind in (*_SHAPES, *COLUMNS)}
 
 # --- Registered types -----------------------------------------------------------------------------
 
@@ -404,7 +445,7 @@ def register_type(
         isinstance(cls, type) and type(version) is int and all(map(callable, (encode, decode)))
     ):
         raise TypeError("register_type takes a class, two functions and an integer version")
-    if cls in {*_LEAVES, *_IN_CBOR, *_SHAPES, list} or library_name(cast(type, cls)):
+    if cls in {*LEAVES, *_IN_CBOR, *_SHAPES, list} or library_name(cast(type, cls)):
         raise ValueError(f"{cls.__qualname__} has a built-in format; wrap it in a class of yours")
     shape = checked_shape(parts, encode, decode)
 
@@ -658,4 +699,19 @@ def _with_fields(kind: type, names: list[str]) -> Shape:
         check(values)
         return with_attributes(kind, values)
 
-    return Shape(components, make)
+    def checked(states: list[Any]) -> list[Any]:
+        if set(map(type, states)) != {dict} or not are_texts(chain.from_iterable(states)):
+            raise ValueError("the name of an attribute is not a string")
+        for values in states:
+            check(values)
+        return states
+
+    def split(items: list[Any]) -> list[Any]:
+        return [listed, checked(list(map(attributes, items)))]
+
+    def join(kind: type, written: Any, states: Any) -> Iterator[Any]:
+        if set(exactly(str, written).split()) != words:
+            raise _changed(kind)
+        return map(with_attributes, repeat(kind), checked(exactly(list, states)))
+
+    return Shape(components, make, columns=Columns(split, join))

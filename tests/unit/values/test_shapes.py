@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import cProfile
 import re
 import sqlite3
 import sys
 import time as clock
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from enum import Enum, Flag, IntEnum
@@ -18,9 +20,10 @@ import cbor2
 import pytest
 from pydantic import create_model
 
-from tiercluster.errors import SerializationError
+from tiercluster import register_type
+from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.values.serialization import Encoding, ValueCodec
-from tiercluster.values.shapes import MAX_DEPTH, NAMED
+from tiercluster.values.shapes import MAX_DEPTH, MIN_ROWS, NAMED
 
 Point = namedtuple("Point", "x y")
 columns: dict[str, Any] = {"first name": (str, ...)}
@@ -168,10 +171,86 @@ def test_a_deep_value_can_be_read_or_is_not_written(way: Callable[[Any], Any]) -
         CBOR.encode(way(value))
 
 
+def wrapped_in_long_lists(value: Any) -> Any:
+    for way in (Money, lambda one: (one,), lambda one: {"a": one}, lambda one: Point(one, 0)):
+        value = [way(value), *[way(0)] * MIN_ROWS]
+    return value
+
+
+def test_a_deep_value_in_long_lists_can_be_read_or_is_not_written() -> None:
+    value: Any = 1
+    with suppress(CannotWrite):
+        while True:
+            stored = CBOR.encode(wrapped_in_long_lists(value := (value,)))
+    assert CBOR.decode(*stored)
+
+
+def test_a_long_list_that_contains_itself_is_not_split_at_each_level() -> None:
+    visits = []
+
+    class Visited:
+        pass
+
+    register_type(Visited, parts=(), encode=lambda item: visits.append(item) or (), decode=Visited)
+    rows: list[Any] = []
+    rows += [(Visited(), rows)] * MIN_ROWS
+    with pytest.raises(SerializationError, match="contains itself"):
+        CBOR.encode(rows)
+    assert len(visits) < 10 * MIN_ROWS
+
+
+@pytest.mark.parametrize(
+    "row", [lambda n: (n, date(2026, 1, 1)), lambda n: {"id": n, "at": datetime(2026, 1, 1)}]
+)
+def test_a_long_list_of_like_items_is_not_walked_in_python(row: Callable[[int], Any]) -> None:
+    rows = [*map(row, range(5000))]
+    with cProfile.Profile(builtins=False) as profile:
+        found = there_and_back(rows)
+    walks = [one for one in profile.getstats() if "shapes" in one.code.co_filename]
+    assert found == rows
+    assert sum(one.callcount for one in walks) < 100
+
+
+def as_columns(name: str, count: int, *parts: Any) -> Any:
+    return cbor2.CBORTag(NAMED, ["columns", name, bytes(2 * count), *parts])
+
+
+def test_columns_as_the_next_test_makes_them_are_read() -> None:
+    item = as_columns(f"{__name__}:Money", 1, "cents", as_columns("dict", 1, ["cents"], [5]))
+    assert CBOR.decode(cbor2.dumps(item), Encoding.CBOR) == [Money(5)]
+
+
+ENDLESS = cbor2.CBORTag(NAMED, ["range", 0, 2**60, 1])
+
+
+@pytest.mark.parametrize(
+    ("item", "why"),
+    [
+        (as_columns("tuple", 0, [1]), "do not have the length"),
+        (as_columns("tuple", 2, [1]), "do not have the length"),
+        (as_columns("tuple", 1, [1], [1, 2]), "different lengths"),
+        (as_columns("tuple", 1, ENDLESS), "expected list"),
+        (as_columns("dict", 1, [1], [1]), "do not fit"),
+        (as_columns("dict", 1, ["k" * 101], [1]), "do not fit"),
+        (as_columns("set", 1, b"\1", [1]), "do not fit"),
+        (as_columns("list", 1, b"\2", [1]), "do not fit"),
+        (as_columns("list", 3, [1, -1, 1], [1]), "expected bytes"),
+        (as_columns("frozenset", 1, [ENDLESS]), "expected tuple"),
+        (as_columns("subprocess:Popen", 1, [["true"]]), "__del__"),
+        (as_columns(f"{__name__}:Money", 1, "cents", [{"__array__": 1}]), "not allowed"),
+        (as_columns(f"{__name__}:Money", 1, "cents", [ENDLESS]), "not a string"),
+    ],
+)
+def test_columns_that_we_would_not_write_are_refused(item: Any, why: str) -> None:
+    with pytest.raises(SerializationError, match=why):
+        CBOR.decode(cbor2.dumps(item), Encoding.CBOR)
+
+
+@pytest.mark.parametrize("count", [1, MIN_ROWS])
 def test_a_class_that_has_changed_or_is_not_loaded_is_an_error(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
-    stored = CBOR.encode(Money(5)), CBOR.encode(Point(1, 2)), CBOR.encode(Colour.RED)
+    stored = [CBOR.encode([one] * count) for one in (Money(5), Point(1, 2), Colour.RED)]
 
     @dataclass
     class Richer:

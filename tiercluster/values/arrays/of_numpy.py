@@ -20,12 +20,14 @@ from numpy.lib.format import descr_to_dtype, dtype_to_descr
 
 from tiercluster.values.allowed import exactly
 from tiercluster.values.classes import WouldBeLost
+from tiercluster.values.columns import Columns
 from tiercluster.values.sections import ALIGNMENT, Buffer, Section, digest
 from tiercluster.values.shapes import Shape
 
 MAX_DTYPE_CHARS: Final = 32 * 1024  # about 1,500 fields
 MAX_DTYPES: Final = 64  # whose reading is remembered
 MAX_ITEM_BYTES: Final = 2**31 - 1  # numpy adds up the sizes of fields in 32 bits, unchecked
+MAX_STACKED_BYTES: Final = 16 * 1024  # smaller arrays are cheaper to copy than to take one by one
 _ASCII, _UTF8 = b"\x93NUMPY\x01\x00", b"\x93NUMPY\x03\x00"
 _HEADER_LENGTH = {_ASCII: struct.Struct("<H"), _UTF8: struct.Struct("<I")}
 _HEADER = re.compile(
@@ -222,6 +224,21 @@ def _of_array(kind: type, *components: Any) -> Any:
     return array.reshape(sizes, order=_order(exactly(bool, is_fortran)))
 
 
+def _stacked(arrays: list[Any]) -> list[Any] | None:
+    first = arrays[0]
+    is_small = 0 < first.nbytes <= MAX_STACKED_BYTES and first.ndim in (1, 2, 3)
+    if not is_small or first.dtype.kind not in "biufc":
+        return None
+    # By identity, because dtypes are equal in spite of their metadata.
+    layouts = {(id(one.dtype), one.shape, one.flags.fnc) for one in arrays}
+    is_alike = layouts == {(id(first.dtype), first.shape, False)}
+    return [Npy(numpy.array(arrays, first.dtype, order="C"))] if is_alike else None
+
+
+def _unstacked(kind: type, section: Any) -> Iterator[Any]:
+    return (exactly(kind, row) for row in read_npy(section))
+
+
 def _pickled(array: Any) -> Any:
     if isinstance(array, numpy.memmap) and array.mode in ("r+", "w+"):
         raise WouldBeLost("changes of a memmap would no longer reach its file; return the path")
@@ -245,7 +262,9 @@ def _of_scalar(kind: type, descr: Any, data: Any, aligned: Any = ()) -> Any:
 
 _SCALARS = frozenset(numpy.dtype(code).type for code in "?bhilqBHILQefdFDmMSUV")
 SHAPES: Final[dict[type, Shape]] = {
-    numpy.ndarray: Shape(_array_components, _of_array, pickled=_pickled),
+    numpy.ndarray: Shape(
+        _array_components, _of_array, pickled=_pickled, columns=Columns(_stacked, _unstacked)
+    ),
     **dict.fromkeys(_SCALARS, Shape(_scalar_components, _of_scalar)),
     # Not by way of an array, which drops the zeros at their end.
     numpy.str_: Shape(lambda text: ["".join(text)], lambda kind, text: kind(exactly(str, text))),

@@ -1,0 +1,101 @@
+"""A long list of items of one type as columns, which take no call of Python for each item.
+
+    [(1, "a"), (2, "b"), ...]  <-->  [1, 2, ...], ["a", "b", ...]
+
+A column is an ordinary value: the rules of `shapes` hold for it, and it may be split in turn.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from datetime import UTC, date, datetime
+from itertools import accumulate, chain, pairwise, repeat
+from operator import setitem
+from typing import Any, Final, NamedTuple
+
+from .allowed import are_leaves, are_texts, checked_text, exactly
+
+MAX_GROUP_CELLS: Final = 32  # of lists or sets that are joined; longer ones gain nothing
+MAX_LABEL_CHARS: Final = 100  # of a key that is stored once, and printed with each of the dicts
+
+
+class Columns(NamedTuple):
+    """``split`` returns the columns of a list, or None if its items are not alike. ``join`` takes
+    the class and the columns, which a hostile writer may have chosen, and yields the items."""
+
+    split: Callable[[list[Any]], Sequence[Any] | None]
+    join: Callable[..., Iterable[Any]]
+
+
+def _split_rows(rows: Sequence[Any]) -> list[list[Any]] | None:
+    width = len(rows[0])
+    if not 0 < width <= len(rows) or set(map(len, rows)) != {width}:
+        return None
+    cells = list(chain.from_iterable(rows))
+    return [cells[at::width] for at in range(width)]
+
+
+def _checked(columns: Sequence[Any]) -> Sequence[list[Any]]:
+    if len({len(exactly(list, column)) for column in columns}) != 1:
+        raise ValueError("columns have different lengths")
+    return columns
+
+
+def _split_dicts(rows: list[Any]) -> list[Any] | None:
+    labels, keys = list(rows[0]), list(chain.from_iterable(rows))
+    is_alike = 0 < len(labels) * len(rows) == len(keys) and are_texts(keys)
+    if not (is_alike and _are_labels(labels) and keys == labels * len(rows)):
+        return None
+    cells = list(chain.from_iterable(map(dict.values, rows)))
+    return [labels, *(cells[at :: len(labels)] for at in range(len(labels)))]
+
+
+def _join_dicts(kind: type, labels: Any, *columns: Any) -> list[Any]:
+    if not _are_labels(exactly(list, labels)) or len(labels) != len(columns):
+        raise ValueError("the keys of some dicts do not fit their columns")
+    rows = list(map(dict.copy, repeat(dict.fromkeys(labels), len(_checked(columns)[0]))))
+    for label, column in zip(labels, columns, strict=True):
+        deque(map(setitem, rows, repeat(label), column), maxlen=0)
+    return rows
+
+
+def _are_labels(keys: list[Any]) -> bool:
+    return are_texts(keys) and max(map(len, keys)) <= MAX_LABEL_CHARS
+
+
+def _split_groups(groups: list[Any]) -> list[Any] | None:
+    """Only of leaves: if the lists contained themselves, their cells would grow at each level."""
+    if max(sizes := list(map(len, groups))) > MAX_GROUP_CELLS:
+        return None
+    cells = list(chain.from_iterable(groups))
+    is_flat = are_leaves(cells) if type(groups[0]) is list else are_texts(cells)
+    return [bytes(sizes), cells] if is_flat else None
+
+
+def _join_groups(kind: type, sizes: Any, cells: Any) -> Iterable[Any]:
+    ends = list(accumulate(exactly(bytes, sizes), initial=0))
+    if ends[-1] != len(exactly(list, cells)) or (kind is set and not are_texts(cells)):
+        raise ValueError("some lists or sets do not fit their cells")
+    groups = [cells[start:end] for start, end in pairwise(ends)]
+    return groups if kind is list else map(set, groups)
+
+
+def _split_times(times: list[datetime]) -> list[Any] | None:
+    is_plain = all((one.tzinfo is None or one.tzinfo is UTC) and not one.fold for one in times)
+    return [list(map(datetime.isoformat, times))] if is_plain else None
+
+
+COLUMNS: Final[dict[type, Columns]] = {
+    tuple: Columns(_split_rows, lambda kind, *columns: zip(*_checked(columns), strict=True)),
+    dict: Columns(_split_dicts, _join_dicts),
+    **dict.fromkeys((list, set), Columns(_split_groups, _join_groups)),
+    date: Columns(
+        lambda days: [list(map(date.toordinal, days))],
+        lambda kind, days: map(date.fromordinal, exactly(list, days)),
+    ),
+    datetime: Columns(
+        _split_times,
+        lambda kind, texts: map(datetime.fromisoformat, map(checked_text, exactly(list, texts))),
+    ),
+}
