@@ -66,6 +66,7 @@ from .single_flight import (
     single_flight_lock,
     try_lock,
 )
+from .traces import SLOTS
 from .watching import note_files
 
 T = TypeVar("T")
@@ -288,9 +289,18 @@ class CachedCalls:
         if fuller is not None and fuller.key != call.key:
             note_files(fuller.keyed_paths)
             return (yield from self._cached(fuller))
+        default = self._keys.default
+        if default and default.has_rivals and (yield from self._is_taken(call)):
+            if call.slot + 1 < SLOTS:
+                return (yield from self._cached(default.in_slot(call, call.slot + 1)))
+            # By chance, so that the results of hosts that are gone do not keep their slots.
+            call = default.in_slot(call, chance.randrange(SLOTS))
         yield from self._log_miss(call)
         loader = self._loader(call)
         return self._counted(loader, (yield from load_missing(loader, self._lock, deadline)))
+
+    def _is_taken(self, call: Call) -> Procedure[bool | None]:
+        return self._api.or_recompute(self._explainer.is_taken(call))
 
     def _with_imports(self, call: Call) -> Procedure[Call]:
         return _with_imports(self._keys, self._catalog, call)
@@ -358,6 +368,9 @@ class CachedCalls:
 
     def _recompute(self, call: Call) -> Procedure[Any]:
         call = (yield from self._if_checkable(self._with_imports(call))) or call
+        if (default := self._keys.default) is not None:
+            others = [default.in_slot(call, slot).key for slot in range(1, SLOTS)]
+            yield from self._api.or_recompute(self._api.delete_many(others))
         return (yield from self._overwrite(call.key, self._loader(call).load(Turn()))).value
 
     def _overwrite(self, key: Key, load: Procedure[Outcome]) -> Procedure[Outcome]:
@@ -485,6 +498,8 @@ class CallLoader:
             call = yield from _with_imports(keys, self._parts.catalog, call)
         except (NoValidator, SerializationError):
             return False
+        if keys.default is not None:
+            call = keys.default.in_slot(call, old.slot)
         if call.key == old.key:
             return False
         self.call = call

@@ -102,10 +102,12 @@ class Call:
         has_tensors: The arguments do, as in `Description`.
         files: The hash of each file in the key, by path.
         absent: The paths in the key at which there is nothing.
+        slot: See `traces`.
     """
 
     group = version = ""
     has_tensors = False
+    slot = 0
     arguments: Sequence[Argument] = ()
     hashed: Sequence[_Hashed] = ()
     reaches: Sequence[Reach] = ()
@@ -176,7 +178,8 @@ def listed(names: Sequence[str]) -> str:
 
 class DefaultKeys:
     """Derives the default keys of one function. ``options``: the fingerprints of those options of
-    the decorator that belong to its version. ``checkout``: that of its `Home`, if it has one."""
+    the decorator that belong to its version. ``checkout``: that of its `Home`, if it has one.
+    ``has_rivals``: a read has met a result from another place that was no hit here."""
 
     def __init__(
         self,
@@ -195,6 +198,7 @@ class DefaultKeys:
         self._logs = log_parameters(inner)
         self._seeds = seed_parameters(inner) - tracking.untracked
         self.surroundings = Surroundings(self._checkout, tracking.untracked, self._settings)
+        self.has_rivals = False
         self._caveats = caveats
         self._current: tuple[Reach, str] | None = None
         self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)
@@ -288,9 +292,16 @@ class DefaultKeys:
 
     def _with_key(self, call: Call) -> Call:
         own = [reach.digest for reach in call.reaches[:1]]
-        everything = digest_of([*own, sorted(call.inputs.items())])
+        slot = [call.slot] if call.slot else []
+        everything = digest_of([*own, sorted(call.inputs.items()), *slot])
         call.key = f"{call.group}:{call.version}:{everything.hex()}"
         return call
+
+    def in_slot(self, call: Call, slot: int) -> Call:
+        """A copy of a complete call, with the key of that slot."""
+        other = copy(call)
+        other.slot = slot
+        return self._with_key(other)
 
     # --- imports that only some calls carry out (see `imports`) ---------------------------------
 

@@ -132,7 +132,9 @@ class Run:
         ]
         for one in inputs:
             default.surroundings.pass_on(one)
-        return [Trace((*one, *options), caveats).packed() for one in inputs]
+        place = default.surroundings.place()
+        traces = (Trace((*one, *options), caveats, place if one else b"") for one in inputs)
+        return [trace.packed() for trace in traces]
 
     def _findings(self, default: DefaultKeys, after: Call) -> Iterator[Caveat]:
         """The caveats that only a run can show, so that a hit must repeat them."""
@@ -157,6 +159,7 @@ def accepts(keys: FunctionKeys, data: bytes) -> Procedure[bool]:
         return False
     surroundings = keys.default.surroundings
     if trace.inputs and (yield FileWork(partial(surroundings.changed, trace.inputs))):
+        keys.default.has_rivals |= trace.place != surroundings.place()
         return False
     surroundings.pass_on(trace.inputs)
     keys.caveats.add(*(one for one in trace.caveats if one.name not in surroundings.untracked))

@@ -2,7 +2,9 @@
 
 A trace is stored in the result's envelope, so a read gets both in one round trip. The result is a
 hit only if every input is as the run found it, as in ccache's direct mode. Otherwise the function
-runs, and its new result takes the place of the old one.
+runs, and its new result takes the place of the old one. Only a result from another *place* (a host
+and its directories) stays, because a colleague's files may differ for good: the call then goes on
+to the next of a few *slots*, each of which has a key of its own.
 
 See docs/decisions/0083-traces.md.
 """
@@ -11,6 +13,7 @@ from __future__ import annotations
 
 import glob
 import os
+import socket
 import zlib
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
@@ -32,6 +35,7 @@ from .outside import NoValidator
 from .watching import Reader
 
 STATE_BYTES: Final = 8
+SLOTS: Final = 4  # for results of one call that have read different things
 MAX_TRACE_BYTES: Final = MAX_VALUE_BYTES // 2  # compressed
 MAX_PLAIN_BYTES: Final = 16 * MAX_TRACE_BYTES
 MAX_ITEMS: Final = 2**22  # in its CBOR: an input has about seven
@@ -48,6 +52,7 @@ class Kind(StrEnum):
     LISTING = "list of"
     VARIABLE = "environment variable"
     SETTINGS = "environment variables"  # see `environment.named_settings`
+    CHECKOUT = "location of the checkout"  # the result holds a path there
     UNTRACKED = "option untracked"  # a pattern in it that has left something out of this trace
 
 
@@ -80,8 +85,11 @@ class Input:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
+    """``place``: the `Surroundings.place` of its run, if that has read anything."""
+
     inputs: tuple[Input, ...] = ()
     caveats: Annotated[tuple[Caveat, ...], Size(MAX_CAVEATS)] = ()
+    place: Annotated[bytes, Size(STATE_BYTES)] = b""
 
     def packed(self) -> bytes:
         """Empty if there is nothing in it. SerializationError if it is too large."""
@@ -126,6 +134,11 @@ class Surroundings(NamedTuple):
     untracked: Collection[str]
     settings: Callable[[], dict[str, str]]
 
+    def place(self) -> bytes:
+        """Tells this host and these directories from those of a colleague."""
+        directories = map(os.fsencode, (self.project, files.working_directory()))
+        return digest_of([socket.gethostname(), *directories])[:STATE_BYTES]
+
     def untracked_by(self, thing: str) -> str:
         """The pattern in ``untracked`` that matches an absolute path or ``env:NAME``, if any."""
         return min((one for one in self.untracked if self._matches(thing, one)), default="")
@@ -158,7 +171,8 @@ class Surroundings(NamedTuple):
     def _holds(self, one: Input) -> bool:
         """``untracked`` may have been extended since the run. `changed` compares the files."""
         name = os.fsdecode(one.name)
-        if self.untracked and one.kind is not Kind.UNTRACKED and self._is_left_out(one):
+        may_be_left_out = self.untracked and one.kind not in (Kind.CHECKOUT, Kind.UNTRACKED)
+        if may_be_left_out and self._is_left_out(one):
             return True
         match one.kind:
             case Kind.FILE:
@@ -171,6 +185,8 @@ class Surroundings(NamedTuple):
                 state = environment.value_digest(os.environ.get(name))
             case Kind.SETTINGS:
                 state = settings_digest(self.settings())
+            case Kind.CHECKOUT:
+                state = digest_of(self.project)
             case Kind.UNTRACKED:
                 return name in self.untracked
             case _:
@@ -208,7 +224,7 @@ class Surroundings(NamedTuple):
                         watch.note_variable(name, os.environ.get(name), Reader.USER)
                 case Kind.SETTINGS:
                     watching.note_copy()
-                case Kind.UNTRACKED:
+                case Kind.CHECKOUT | Kind.UNTRACKED:
                     pass
                 case _:
                     assert_never(one.kind)

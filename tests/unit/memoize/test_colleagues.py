@@ -20,6 +20,7 @@ from tiercluster import Client
 from tiercluster.cli.main import cli
 from tiercluster.memoize import versions
 from tiercluster.memoize.projects import home_at
+from tiercluster.memoize.traces import SLOTS
 
 Patch = pytest.MonkeyPatch
 Run = Callable[[Path], dict[str, Any]]
@@ -134,6 +135,65 @@ def test_another_checkout_hits_unless_its_data_differs(
     assert run_in("ada", "1") == (False, "1")
     assert run_in("bob", "1") == (True, "1")
     assert run_in("eve", "2") == (False, "2")
+
+
+@pytest.mark.parametrize(
+    "read", ['sorted(HERE.glob("*.csv"))', "{NAME: 1}", "HERE", 'f"sqlite:///{NAME}"']
+)
+def test_a_result_that_holds_a_path_in_its_checkout_is_no_hit_in_another(
+    read: str, run: Run, tmp_path: Path
+) -> None:
+    files = NAMED | {"train.py": TRAIN.format(read=read), "data.csv": "1"}
+    homes = ("ada", "bob", "ada", "bob")
+    scripts = {home: write(tmp_path / home, files) / "train.py" for home in homes}
+    found = [run(scripts[home]) for home in homes]
+    assert [one["hit"] for one in found] == [False, False, True, True]
+    for home, one in zip(homes, found, strict=True):
+        assert str(tmp_path / home) in str(one["result"])
+
+
+def scripts_with(data: str, tmp_path: Path) -> list[Path]:
+    """One checkout for each character, whose file shows only in the trace."""
+    text = TRAIN.format(read='Path(__file__).with_name("data.csv").read_text()')
+    files = NAMED | {"train.py": text}
+    return [
+        write(tmp_path / str(at), files | {"data.csv": one}) / "train.py"
+        for at, one in enumerate(data)
+    ]
+
+
+def test_colleagues_whose_files_differ_keep_their_results_and_share_equal_ones(
+    run: Run, tmp_path: Path
+) -> None:
+    ada, bob, eve = scripts_with("122", tmp_path)
+    found = [run(one) for one in (ada, bob, ada, bob, eve)]
+    assert [one["hit"] for one in found] == [False, False, True, True, True]
+    assert [one["result"] for one in found] == list("12122")
+    write(bob.parent, {"data.csv": "3"})
+    assert len(run(bob)["load"].results()) == 2  # a checkout replaces its own result
+    load, config = found[0]["load"], found[0]["Config"](2026)
+    assert load.invalidate(config)
+    assert not run(bob)["hit"]
+
+
+def test_a_call_has_only_so_many_results_and_the_latest_is_among_them(
+    run: Run, tmp_path: Path
+) -> None:
+    for script in scripts_with("abcdefg", tmp_path):
+        assert not run(script)["hit"]
+        assert (last := run(script))["hit"]
+    assert len(last["load"].results()) == SLOTS
+
+
+def test_the_refresh_switch_leaves_no_older_result_in_another_slot(
+    run: Run, tmp_path: Path, monkeypatch: Patch
+) -> None:
+    ada, bob = scripts_with("12", tmp_path)
+    run(ada), run(bob)
+    with monkeypatch.context() as patch:
+        patch.setenv("TIERCLUSTER_CACHED", "refresh")
+        load = run(bob)["load"]
+    assert len(load.results()) == 1
 
 
 def test_a_notebook_is_known_by_its_directory_in_the_project(
