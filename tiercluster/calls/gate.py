@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 
 from tiercluster.cluster.protocol.routing import SLOTS, Router
 from tiercluster.cluster.session.attempt import Overloaded
-from tiercluster.cluster.session.operations import MapOp, Operation, PeekOp
+from tiercluster.cluster.session.operations import MapOp, Operation, Patience, PeekOp
 from tiercluster.cluster.session.session import ClientClosed
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.clock import monotonic
@@ -117,7 +117,7 @@ class Gate:
         if self.is_shut:
             self.recover_soon()  # the child of a fork has no thread yet
             raise Unavailable(self._reason)
-        operation.is_patient = True
+        operation.patience = Patience.ALWAYS
         began = monotonic()
         is_fair = operation.until - began >= FAIR_SHARE * timeout_s
         try:

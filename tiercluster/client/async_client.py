@@ -474,8 +474,8 @@ class AsyncClient(Handle[Loops]):
     async def _carry_out(self, step: Step) -> Any:
         match step:
             case Operation():
-                if self._is_patient:
-                    step.is_patient = True
+                if not step.patience:
+                    step.patience = self._patience
                 connection, timeout = self._connection.current(), self._options.timeout
                 if self._near is None and not self._pending_invalidations:
                     return await connection.call(step, timeout)

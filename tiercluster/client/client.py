@@ -837,8 +837,8 @@ class Client(Handle[Pool]):
                 return time.sleep(step.seconds)
             with step.context():
                 return step.function()
-        if self._is_patient:
-            step.is_patient = True
+        if not step.patience:
+            step.patience = self._patience
         if self._near is None and not self._pending_invalidations:
             return self._connection.call(step, self._options.timeout)
         with nullcontext() if self._near is None else self._near.around(step):

@@ -22,6 +22,7 @@ from tiercluster.cluster.net.curve_keys import CurveKeys, line_of, load_client_k
 from tiercluster.cluster.options import (
     DEFAULT_DISK_CACHE_SIZE,
     DEFAULT_NODES,
+    OnError,
     Options,
     arguments_of_environment,
     arguments_of_url,
@@ -29,6 +30,7 @@ from tiercluster.cluster.options import (
     make_options,
 )
 from tiercluster.cluster.session.members import proxy_of
+from tiercluster.cluster.session.operations import Patience
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.credentials import credentials_in, hmac_key_in, is_line
 from tiercluster.large.transfer import Access
@@ -51,6 +53,13 @@ from .sharing import Share, is_in_streamlit, serializer_identity
 
 C = TypeVar("C", bound=Connection)
 H = TypeVar("H", bound="Handle[Any]")
+
+# Of plain calls. An error may end a job, so it comes only after the time that the user has allowed.
+_PATIENCE = {
+    OnError.MISS: Patience.NONE,
+    OnError.COMPUTE: Patience.ONCE,
+    OnError.RAISE: Patience.ALWAYS,
+}
 
 
 @shown_as("Client")
@@ -155,7 +164,7 @@ class Handle(StandsFor, Generic[C]):
         self, options: Options, swallowed: Swallowed, name: bytes, near: NearCache | None
     ) -> None:
         self._options = options
-        self._is_patient = not options.computes
+        self._patience = _PATIENCE[options.on_error]
         self._swallowed = swallowed
         self._pending_invalidations = (
             swallowed.unconfirmed.pending

@@ -129,6 +129,18 @@ def test_a_call_waits_for_a_node_that_restarts(
 
 
 @pytest.mark.slow
+def test_by_default_a_plain_call_waits_for_a_node_that_restarts(
+    single: ServedCluster, connect: Any
+) -> None:
+    with connect(single.address, timeout=WAIT_TIMEOUT_S) as cache:
+        cache.set("k", 1)
+        single.kill("n1")
+        (restart := threading.Timer(0.5, single.restart, ["n1"])).start()
+        assert cache.set("k", 2)
+        restart.join()
+
+
+@pytest.mark.slow
 def test_with_on_error_raise_each_call_waits_out_its_timeout(
     single: ServedCluster, connect: Any
 ) -> None:

@@ -407,7 +407,7 @@ class MergedRead(Operation):
         self.reads = reads
         self.keys = [read.keys[0] for read in reads]
         self.until = min([read.until for read in reads])
-        self.is_patient = all(read.is_patient for read in reads)
+        self.patience = min([read.patience for read in reads])
         self.answered = [False] * len(reads)
         self.calls = 0
 

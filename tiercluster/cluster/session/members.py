@@ -806,7 +806,7 @@ class Outages:
            ^                                                                                |
            +------------------- it answers a call, or it has reconnected -------------------+
 
-    A call that needs a member that is away fails at once, unless it `is_patient`. Reconnecting
+    A call that needs a member that is away fails at once, unless its `Patience` is ALWAYS. Reconnecting
     continues meanwhile, and every PROBE_EVERY_S one call waits for the member, up to PROBE_S. So
     clients that call rarely also notice its return."""
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from enum import IntEnum
 from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
 from tiercluster.cluster.protocol.codec import values_of
@@ -60,6 +61,14 @@ class UnixTime(float):
     __slots__ = ()
 
 
+class Patience(IntEnum):
+    """Whether a call waits until its deadline for members that are away, as they may restart."""
+
+    NONE = 0
+    ONCE = 1  # not if an earlier call has waited in vain
+    ALWAYS = 2
+
+
 class Operation:
     """One call. ``node``: the member to ask, None: the owner of each key. ``until`` (monotonic
     seconds): an upper bound on the deadline; once sent, the deadline itself, which a slow link
@@ -83,7 +92,7 @@ class Operation:
     router: Router | None = None  # in use when the last answer came
     calls: int = 1  # the number of user calls that it serves
     is_transfer = False  # of a large value: its call has no deadline for the whole from here on
-    is_patient = False  # it waits until its deadline for members that are away, as they may restart
+    patience = Patience.NONE
 
     def __init_subclass__(cls) -> None:
         declared = vars(cls)

@@ -57,7 +57,7 @@ from tiercluster.errors import (
 
 from .attempt import Attempt, RetryBudget, Sent, Subcall
 from .members import ANYBODY, HURRIED_RENEW_S, PROBE_S, RENEW_S, Members, Outages
-from .operations import KeyIndices, MapOp, Operation
+from .operations import KeyIndices, MapOp, Operation, Patience
 
 MAX_SESSIONS = 10  # of a pool; each takes five file descriptors for each node
 CHORES_S = 0.05  # between checks of all connections while the fast path succeeds
@@ -628,7 +628,8 @@ class Session:
         self._step_at = max(self._step_at, now + 0.0005)
 
     def _step_one(self, attempt: Attempt, now: float) -> None:
-        is_patient = attempt.operation.is_patient
+        patience = attempt.operation.patience
+        is_patient = patience is Patience.ALWAYS
         may_fail_fast = self._outages.current and not (is_patient or attempt.has_progressed)
         if may_fail_fast and (error := self._outage_error(attempt, now)) is not None:
             _give_up(attempt, error)
@@ -636,7 +637,7 @@ class Session:
         if self.members.conflict is not None:
             _give_up(attempt, self.members.conflict)
         elif self.members.all_failed_since(attempt.began) and not (
-            is_patient and self.members.may_return
+            patience is not Patience.NONE and self.members.may_return
         ):
             _give_up(attempt, self.members.unreachable_error([ANYBODY]))
         elif now >= attempt.deadline and (error := self.members.refusal(attempt)) is not None:
