@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -122,6 +123,56 @@ def test_many_writes_at_once_share_a_slow_link(server: str) -> None:
     with Tunnel(server, 0.04, 3 * SLOW_BYTES_PER_S) as tunnel:
         asyncio.run(store(tunnel.address))
         assert max(tunnel.carried) < 1.05 * len(values) * MIB
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.parametrize("round_trip_s", [0.0, 0.04])
+def test_many_small_values_at_once_share_a_slow_link(server: str, round_trip_s: float) -> None:
+    values = {f"small {number}": os.urandom(50_000) for number in range(200)}
+
+    async def read(cache: AsyncClient, number: int) -> object:
+        await asyncio.sleep(number * 0.002)  # so that the reads are not merged
+        return await cache.get(f"small {number}")
+
+    async def store(address: str) -> None:
+        async with AsyncClient(address) as cache:
+            assert all(await asyncio.gather(*map(cache.set, values, values.values())))
+            if round_trip_s:
+                reads = (read(cache, number) for number in range(len(values)))
+                assert await asyncio.gather(*reads) == list(values.values())
+
+    with Tunnel(server, round_trip_s, SLOW_BYTES_PER_S) as tunnel:
+        asyncio.run(store(tunnel.address))
+        assert max(tunnel.carried) < (1.1 if round_trip_s else 2.0) * len(values) * 50_000
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_long_messages_to_a_silent_member_do_not_hide_the_next_map(tmp_path: Path) -> None:
+    with ClusterUnderTest(tmp_path) as cluster, cluster.client("n1", timeout=2.5) as cache:
+        keys = [key for key in map(str, range(30)) if cache.explain(key).owner == "n1"]
+        cluster.freeze("n1")
+        assert cache.set(keys[0], os.urandom(200_000))
+        cluster.thaw("n1")
+
+
+@pytest.mark.slow
+def test_a_pause_while_the_client_connects_does_not_make_a_member_far(server: str) -> None:
+    async def block() -> None:
+        for _ in range(6):
+            time.sleep(0.2)
+            await asyncio.sleep(0)
+
+    async def slacks() -> list[float]:
+        async with AsyncClient(server, timeout=WAIT_TIMEOUT_S) as cache:
+            await asyncio.gather(cache.get("k"), block())
+            for _ in range(20):
+                await cache.get("k")
+            sessions = cache._connection.sessions()  # noqa: SLF001
+            return [link.path.slack_s for session in sessions for link in session.members]
+
+    assert asyncio.run(slacks()) == [0.0]
 
 
 @pytest.mark.slow

@@ -34,7 +34,7 @@ from tiercluster.errors import TierclusterError, Unauthorized, Unavailable
 
 from .curve_keys import CurveKeys
 from .direct import QUICK_WAIT_MS, ConnectDirect, Direct, Offer
-from .pulse import Phase, Pulse
+from .pulse import Phase, Pulse, route_to
 from .sockets import (
     CONNECT_TIMEOUT_MS,
     NOBLOCK,
@@ -46,6 +46,7 @@ from .sockets import (
     receive_frames,
     try_send,
 )
+from .window import Window
 
 if TYPE_CHECKING:
     from .socks import Forwarder
@@ -131,6 +132,7 @@ class Link:
         "round_trip",
         "silent_since",
         "socket",
+        "window",
     )
 
     def __init__(
@@ -139,7 +141,8 @@ class Link:
         self.address = address
         self.forwarder = _forwarder(self, proxy) if proxy else None
         self.round_trip = RoundTrip()
-        self.pulse = Pulse(self.round_trip)
+        self.pulse = Pulse(self.round_trip, route_to(proxy or address))
+        self.window = Window()
         self.path = NEAR
         self.quick_bytes: float = LARGE_BYTES
         self._keys = keys

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from enum import Enum, auto
+from weakref import WeakValueDictionary
 
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S, RoundTrip
 
@@ -26,6 +27,7 @@ NEAR_S = 0.005  # the round trip that is assumed if all steps were quicker
 MAX_HANDSHAKES = 3  # in a row without an answer from the member; further ones are no progress
 SILENT_S = 0.3  # without a byte, not even of a heartbeat: the connection is dead
 LOADED_SILENT_S = 3.0  # the same during a long message, behind which the heartbeats queue up
+QUEUED_SILENT_S = 30.0  # the same during long messages on other connections of its route
 HEARTBEAT_BYTES_PER_S = 1024  # at most
 MIN_UNREAD_BYTES = 1024  # of a long message
 
@@ -37,6 +39,21 @@ class Phase(Enum):
     OPEN = auto()
 
 
+class Route:
+    """The way to a far member or to a proxy. All connections that take it wait in the same queues,
+    so progress on one explains the delay of the others. Threads share it without a lock."""
+
+    progress_at = -math.inf
+
+
+_routes = WeakValueDictionary[str, Route]()
+
+
+def route_to(address: str) -> Route:
+    """The same for all connections of this process."""
+    return _routes.setdefault(address, Route())
+
+
 class Pulse:
     """The signs of life of one link's connections.
 
@@ -44,16 +61,19 @@ class Pulse:
         shaken_at: When a slow handshake last took a step.
         progress_at: When more of a long message last arrived, here or at the member.
         loaded_at: The same, or when a long message was sent.
+        served: The number of the call that was last answered over a slow link, and when.
         read_bytes: The owner adds the size of each message that it reads.
     """
 
     def __init__(
-        self, round_trip: RoundTrip, traffic: Callable[[int], Traffic] = traffic_of
+        self, round_trip: RoundTrip, route: Route, traffic: Callable[[int], Traffic] = traffic_of
     ) -> None:
         self._round_trip = round_trip
+        self._route = route
         self._traffic = traffic
         self.phase = Phase.IDLE
         self.shaken_at = self.progress_at = self.loaded_at = -math.inf
+        self.served = 0, -math.inf
         self.read_bytes = 0
         self._descriptor = -1
         self._handshakes = 0
@@ -94,6 +114,13 @@ class Pulse:
 
     def progressed(self, now: float) -> None:
         self.progress_at = self.loaded_at = now
+        if self._round_trip.slack_s:
+            self._route.progress_at = now
+
+    def sent_long(self, now: float) -> None:
+        """Only once in a silence, or the retries of a caller would keep a dead connection."""
+        if self._heard_at > self.loaded_at:
+            self.loaded_at = now
 
     def _step(self, at: float, now: float) -> None:
         """Each step of a handshake takes about one round trip."""
@@ -130,8 +157,11 @@ class Pulse:
                 is_dead = False
                 if self._fresh_bytes(now):
                     self._step(self._heard_at, now)
+                if self._handshakes <= MAX_HANDSHAKES:
+                    self.shaken_at = max(self.shaken_at, self._route.progress_at)
             case Phase.OPEN:
                 self._count_unread(now, elapsed_s, has_message)
+                self._follow_route(now)
                 is_dead = self._is_silent(now)
         self._looked_at = now
         return is_dead
@@ -158,7 +188,13 @@ class Pulse:
         self.read_bytes = 0
         if news_bytes > 0 and self._unread_bytes >= MIN_UNREAD_BYTES and not has_message:
             self.loaded_at = now
-            self.progress_at = now if had_begun else self.progress_at
+            if had_begun:
+                self.progressed(now)
+
+    def _follow_route(self, now: float) -> None:
+        if now < self._heard_at + QUEUED_SILENT_S:
+            self.progress_at = max(self.progress_at, self._route.progress_at)
+            self.loaded_at = max(self.loaded_at, self.progress_at)
 
     def _is_silent(self, now: float) -> bool:
         """Never where the kernel has no figures. The map still tells of a dead member there."""

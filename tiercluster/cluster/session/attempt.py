@@ -53,6 +53,7 @@ MAX_SHED = 3  # SHED answers to one subcall, after which the call fails
 MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one subcall of a SET, after which it fails
 MAX_ASKED = 64  # subcalls of a call that one node has not answered; the others wait
 MAX_RESTARTS = 3  # of a subcall's long messages; after that their progress counts no more
+MAX_SLOW_TRIES = 16  # of any subcall; the same
 BACKOFF_S = 0.004
 MAX_BACKOFF_S = 0.06
 SILENCE_S = 0.15  # the shortest wait before a request is repeated; doubles each time

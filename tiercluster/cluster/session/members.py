@@ -23,6 +23,7 @@ from tiercluster.cluster.net.direct import ConnectDirect, connect_direct, offer_
 from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.pulse import Phase
 from tiercluster.cluster.net.sockets import Context
+from tiercluster.cluster.net.window import TARGET_S
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import (
     Fields,
@@ -47,7 +48,7 @@ from tiercluster.tiermap import (
     process_of,
 )
 
-from .attempt import MAX_RESTARTS, SILENCE_S, Attempt, Pace, lost_quorum_error
+from .attempt import MAX_RESTARTS, MAX_SLOW_TRIES, SILENCE_S, Attempt, Pace, lost_quorum_error
 from .operations import MapOp
 
 RENEW_S = 2.0  # between renewals of the subscription to map changes
@@ -555,11 +556,16 @@ class Members:
         ready = [link for link in needed if link is not None and link.is_ready]
         awaited = [link for link in self if not link.is_ready] if len(ready) < len(needed) else []
         times = [link.pulse.shaken_at for link in (*ready, *awaited)]
-        if all(subcall.restarts <= MAX_RESTARTS for subcall in subcalls):
+        quiet = [link.pulse.quiet_at for link in ready]
+        if all(one.restarts <= MAX_RESTARTS and one.tries <= MAX_SLOW_TRIES for one in subcalls):
             times += [link.pulse.progress_at for link in ready]
+        for number, at in (link.pulse.served for link in ready):
+            if number <= attempt.number:  # the queue in front of this call has become shorter
+                times.append(at)
+                quiet.append(at + SILENCE_S + TARGET_S)
         return Pace(
             max(times, default=-math.inf),
-            max([link.pulse.quiet_at for link in ready], default=-math.inf),
+            max(quiet, default=-math.inf),
             max([link.path.slack_s for link in (*ready, *awaited)], default=0.0),
         )
 
@@ -733,9 +739,7 @@ def _first_refusal(links: Iterable[Link]) -> TierclusterError | None:
 
 
 def _is_silent(link: Link, now: float) -> bool:
-    if not link.silent_since or now - link.silent_since <= SILENCE_S + link.path.slack_s:
-        return False
-    return not link.pulse.is_loaded(now)
+    return bool(link.silent_since) and now - link.silent_since > SILENCE_S + link.path.slack_s
 
 
 def _has_failed(link: Link, since: float) -> bool:
@@ -806,9 +810,9 @@ class Outages:
            ^                                                                                |
            +------------------- it answers a call, or it has reconnected -------------------+
 
-    A call that needs a member that is away fails at once, unless its `Patience` is ALWAYS. Reconnecting
-    continues meanwhile, and every PROBE_EVERY_S one call waits for the member, up to PROBE_S. So
-    clients that call rarely also notice its return."""
+    A call that needs a member that is away fails at once, unless it is `Patience.ALWAYS`.
+    Reconnecting continues meanwhile, and every PROBE_EVERY_S one call waits for the member, up to
+    PROBE_S. So clients that call rarely also notice its return."""
 
     def __init__(self) -> None:
         self.current: dict[str, _Outage] = {}

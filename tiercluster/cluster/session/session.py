@@ -30,6 +30,7 @@ from tiercluster.cluster.net.direct import QUICK_WAIT_MS, ConnectDirect, Direct,
 from tiercluster.cluster.net.link import EVENTS_LOST_S, Link, has_greenlets, wait_for
 from tiercluster.cluster.net.pulse import LOOK_S
 from tiercluster.cluster.net.sockets import Context, close_all, new_context, share
+from tiercluster.cluster.net.window import TINY_BYTES
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import (
@@ -250,6 +251,7 @@ class Session:
         self._chores_at = 0.0
         self._step_at = 0.0
         self._windows: Counter[str | None] | None = None  # bytes by node, during one step
+        self._small_windows: Counter[str | None] | None = None  # the same for small writes
 
     # --- blocking calls ---------------------------------------------------------------------------
 
@@ -557,6 +559,8 @@ class Session:
             self.members.ask_others_for_map(link, now)
         if subcall.large_bytes:
             self._note_large_write(link, subcall, now)
+        if link.path.slack_s or link.pulse.loaded_at > attempt.began:
+            self._note_slow_answer(link, reply, attempt, subcall, now)
         self._note_answer(link, attempt.operation)
         attempt.note_reply(subcall, reply, now)
         self._fresh.append(attempt)
@@ -565,6 +569,17 @@ class Session:
         if subcall.tries == 1:  # a later one may have had no body
             link.note_write(subcall.large_bytes, now - subcall.sent_at)
         self.members.has_changed = True  # there is room in the window
+
+    def _note_slow_answer(
+        self, link: Link, reply: Reply, attempt: Attempt, subcall: Subcall, now: float
+    ) -> None:
+        took_s, round_trip_s = monotonic() - subcall.sent_at, link.round_trip.smoothed_s
+        if not subcall.repeats and 0 < took_s < round_trip_s / 2:
+            link.measure(took_s)  # a pause of this process has made the member seem far
+        if size_bytes := _small_bytes(attempt.operation, subcall.subset):
+            link.window.note_answer(size_bytes, now - subcall.sent_at - round_trip_s)
+        if reply.status is OK:
+            link.pulse.served = attempt.number, now
 
     def _handle_push(self, link: Link, reply: Reply) -> None:
         if isinstance(reply.fields, Refusal):
@@ -614,7 +629,7 @@ class Session:
         else:
             attempts = [a for a in self._fresh if id(a) in self._attempts]
         self._fresh.clear()
-        self._windows = None
+        self._windows = self._small_windows = None
         is_slow = bool(attempts) and self.members.is_any_slow(now)
         for attempt in attempts:
             if is_slow:
@@ -671,6 +686,9 @@ class Session:
         size_bytes = _large_bytes(operation, subcall.subset)
         if size_bytes and not subcall.large_bytes and not self._enter_window(node, size_bytes):
             return False
+        is_slow = link.path.slack_s or (subcall.tries and link.pulse.is_loaded(now))
+        if is_slow and not is_repeated and not self._enter_small_window(link, operation, subcall):
+            return False
         if is_repeated:
             sent = _repetition(attempt, subcall, link, size_bytes)
         else:
@@ -682,7 +700,7 @@ class Session:
         attempt.note_sent(subcall, sent, now)
         self._expect_reply(link, attempt, subcall, now)
         if len(frames[-1]) >= link.quick_bytes:
-            link.pulse.loaded_at = now
+            link.pulse.sent_long(now)
         if is_repeated:
             members.renew_by(now + HURRIED_RENEW_S)
         return True
@@ -697,6 +715,18 @@ class Session:
                     self._windows[subcall.node or subcall.body_at[0]] += subcall.large_bytes
         has_room = self._windows[node] < WINDOW_BYTES
         self._windows[node] += size_bytes if has_room else 0
+        return has_room
+
+    def _enter_small_window(self, link: Link, operation: Operation, subcall: Subcall) -> bool:
+        """Whether the link's `Window` has room for this request."""
+        if not (size_bytes := _small_bytes(operation, subcall.subset)):
+            return True
+        if self._small_windows is None:
+            self._small_windows = Counter()
+            for attempt, one in self._pending.values():
+                self._small_windows[one.node] += _small_bytes(attempt.operation, one.subset)
+        has_room = self._small_windows[link.node] < link.window.size_bytes
+        self._small_windows[link.node] += size_bytes if has_room else 0
         return has_room
 
     def _frames(
@@ -741,11 +771,19 @@ def _large_bytes(operation: Operation, subset: KeyIndices) -> int:
     return size_bytes if size_bytes >= LARGE_BYTES else 0
 
 
+def _small_bytes(operation: Operation, subset: KeyIndices) -> int:
+    """The size of the values in a request, if they count for a `Window`; else 0."""
+    size_bytes = sum(map(operation.size, subset)) if operation.is_write else 0
+    return size_bytes if TINY_BYTES <= size_bytes < LARGE_BYTES else 0
+
+
 def _new_request(attempt: Attempt, subcall: Subcall, link: Link, rid: int, size_bytes: int) -> Sent:
     is_slow = attempt.operation.is_write and (link.path.slack_s or size_bytes >= link.quick_bytes)
     kept_s = KEPT_S + size_bytes / SLOWEST_BYTES_PER_S if is_slow else 0.0
     deadline = attempt.deadline_for(subcall, kept_s)
     kept_ms = int((subcall.horizon - deadline) * 1000)
+    if link.path.slack_s and not attempt.operation.is_write:
+        deadline = max(deadline, link.pulse.quiet_at)  # a late read does no harm
     return Sent(link.node, rid, link.epoch, link.stamp(deadline), kept_ms, size_bytes)
 
 

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import socket
 
+import pytest
+
 from tiercluster.cluster.net.pulse import (
     LOADED_SILENT_S,
     LOOK_S,
     MAX_HANDSHAKES,
+    QUEUED_SILENT_S,
     REDIAL_S,
     SILENT_S,
     Pulse,
+    Route,
 )
 from tiercluster.cluster.net.traffic import Traffic, traffic_of
 from tiercluster.cluster.protocol.round_trip import RoundTrip
@@ -19,10 +23,12 @@ PONG_BYTES = 40
 
 
 class Wire:
-    def __init__(self) -> None:
+    def __init__(self, route: Route | None = None) -> None:
         self.now, self.received_bytes = 100.0, 0
         self.round_trip = RoundTrip()
-        self.pulse = Pulse(self.round_trip, lambda _: Traffic(self.received_bytes))
+        self.pulse = Pulse(
+            self.round_trip, route or Route(), lambda _: Traffic(self.received_bytes)
+        )
 
     def passes(self, seconds: float, bytes_each: int = 0, *, has_message: bool = False) -> bool:
         """Look regularly; True as soon as the connection counts as dead."""
@@ -65,6 +71,25 @@ def test_a_long_message_is_progress_and_may_stall() -> None:
     assert wire.pulse.progress_at == wire.now
     assert not wire.passes(LOADED_SILENT_S - 2 * LOOK_S)
     assert wire.passes(4 * LOOK_S)
+
+
+def test_long_messages_that_are_only_sent_do_not_keep_a_dead_connection() -> None:
+    wire, is_dead = Wire().connect(), False
+    for _ in range(4):
+        wire.pulse.sent_long(wire.now)
+        is_dead |= wire.passes(1.0)
+    assert is_dead
+
+
+@pytest.mark.parametrize(("round_trip_s", "silent_s"), [(0.0, SILENT_S), (0.05, QUEUED_SILENT_S)])
+def test_a_long_message_on_a_far_route_excuses_its_other_connections_for_a_while(
+    round_trip_s: float, silent_s: float
+) -> None:
+    route = Route()
+    busy, other = Wire(route).connect(round_trip_s), Wire(route).connect(round_trip_s)
+    while not other.passes(LOOK_S):
+        busy.passes(LOOK_S, 1400)
+    assert silent_s < other.now - 100 < silent_s + LOADED_SILENT_S + 1
 
 
 def test_whole_messages_that_wait_to_be_read_are_no_progress() -> None:

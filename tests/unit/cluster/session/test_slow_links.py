@@ -6,6 +6,7 @@ from typing import Any, cast
 
 import pytest
 
+from tiercluster.cluster.net.window import MIN_BYTES
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import (
     NO_BODY,
@@ -19,7 +20,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.round_trip import Path
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.attempt import MAX_RESTARTS, Attempt
+from tiercluster.cluster.session.attempt import MAX_RESTARTS, MAX_SLOW_TRIES, Attempt
 from tiercluster.cluster.session.operations import GetOp, Operation, StoreOp
 from tiercluster.cluster.session.session import KEPT_S, WINDOW_BYTES, Session
 from tiercluster.tiermap import Member, TierMap
@@ -136,6 +137,29 @@ def test_no_retry_of_a_write_that_may_be_applied_outlasts_the_memory_of_it() -> 
     world.answer(Status.RETRY)
     assert len(world.asked) == 3
     assert "not known whether this was applied" in str(write.error)
+
+
+def test_small_writes_to_a_far_member_wait_in_the_client_while_earlier_ones_are_answered() -> None:
+    world = World(slack_s=0.2)
+    writes = [world.begin(store(bytes(2**15))) for _ in range(20)]
+    assert len(world.asked) == 4
+    world.begin(store(b"tiny"))
+    world.answer(Status.OK)
+    for at in (*range(4), *range(5, 21)):
+        world.passes(0.3)
+        world.answer(Status.OK, at=at)
+    assert [(write.is_done, write.error) for write in writes] == [(True, None)] * 20
+    assert len(world.asked) == 21
+    assert world.link.window.size_bytes == MIN_BYTES
+
+
+def test_a_small_write_that_is_always_late_is_given_up() -> None:
+    world = World(slack_s=0.2)
+    write = world.begin(store(bytes(2**15)))
+    for _ in range(MAX_SLOW_TRIES + 2):
+        world.passes(2.0, is_moving=True)
+        world.answer(Status.DEADLINE)
+    assert write.error is not None
 
 
 def test_large_writes_wait_for_room_in_the_window_and_small_ones_do_not() -> None:
