@@ -84,7 +84,7 @@ def test_a_call_fails_at_once_if_no_member_is_reachable() -> None:
 
 
 def test_a_write_sent_before_all_nodes_died_has_an_unknown_outcome(single: ServedCluster) -> None:
-    with Client(single.address, timeout=10) as client:
+    with Client(single.address, timeout=2) as client:
         client.get("k")
         single["n1"].script(Kind.STORE, lambda request: None)
         gone = threading.Timer(0.2, single.close)

@@ -649,10 +649,11 @@ class Session:
         if may_fail_fast and (error := self._outage_error(attempt, now)) is not None:
             _give_up(attempt, error)
             return
+        may_wait = is_patient or (patience is Patience.ONCE and now < attempt.deadline)
         if self.members.conflict is not None:
             _give_up(attempt, self.members.conflict)
         elif self.members.all_failed_since(attempt.began) and not (
-            patience is not Patience.NONE and self.members.may_return
+            may_wait and self.members.may_return
         ):
             _give_up(attempt, self.members.unreachable_error([ANYBODY]))
         elif now >= attempt.deadline and (error := self.members.refusal(attempt)) is not None:
