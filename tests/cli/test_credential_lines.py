@@ -163,3 +163,15 @@ def test_a_line_from_after_the_start_of_a_rotation_outlasts_it(
         run("keygen", "--out=keys", f"--rotate={step}")
         assert works(during)
         assert not works(before)
+
+
+def test_a_line_in_place_of_an_address_is_refused_and_not_shown(
+    make_line: MakeLine, run: Run
+) -> None:
+    line = make_line()
+    for address in (line, f"{line}:7701", f"a:1,{line}", f"'{line}'"):
+        with pytest.raises(ValueError, match="credentials, not an address") as raised:
+            Client(address)
+        said = [run("status", "--cluster", address).err, run("start", "--join", address).err]
+        assert all("credentials, not an address" in text for text in said)
+        assert not any(line[20:40] in text for text in (*said, str(raised.value)))

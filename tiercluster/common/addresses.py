@@ -8,6 +8,8 @@ import re
 import socket
 from typing import Any
 
+from .credentials import is_line
+
 _ADDRESS = re.compile(
     r"(\[(?P<literal>[^\[\]]+)\]|(?P<name>[A-Za-z0-9._-]+|\*))(:(?P<port>[0-9]{1,5}))?"
 )
@@ -18,6 +20,8 @@ LOOPBACK_NAMES = ("localhost", "ip6-localhost", "ip6-loopback")
 def split(text: str, default_port: int = 0) -> tuple[str, int]:
     """Return the host, without brackets, and the port, which is required if ``default_port`` is 0.
     ValueError says what is wrong."""
+    if is_line(text):
+        raise ValueError("this is a line of credentials, not an address: expected HOST:PORT")
     if "@" in text:
         raise ValueError("an address cannot contain a user or password: expected HOST:PORT")
     if _is_ipv6(text) or _is_ipv6(text.rpartition(":")[0]):
