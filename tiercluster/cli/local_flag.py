@@ -35,12 +35,12 @@ def with_local_last(ctx: click.Context, words: list[str]) -> list[str]:
 def _is_directory(ctx: click.Context, before: list[str], word: str, after: list[str]) -> bool:
     if word.startswith("-"):
         return False
-    if word and glob.glob("tiercluster-[0-9]*", root_dir=os.path.expanduser(word)):
+    # An empty word, as from an unset variable, is refused later.
+    if not word or glob.glob("tiercluster-[0-9]*", root_dir=os.path.expanduser(word)):
         return True
     if not _is_complete(ctx, before + after):
         return False
-    is_path = not word or word.startswith(_PATH_STARTS)  # an empty one is refused later
-    return is_path or not _is_complete(ctx, [*before, word, *after])
+    return word.startswith(_PATH_STARTS) or not _is_complete(ctx, [*before, word, *after])
 
 
 def _is_complete(ctx: click.Context, words: list[str]) -> bool:

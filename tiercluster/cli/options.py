@@ -122,6 +122,13 @@ def members(text: str) -> str:
 json_flag = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of a table.")
 
 
+def not_empty(text: str) -> str:
+    """Any text but an empty one, as from an unset variable."""
+    if not text:
+        raise click.BadParameter("must not be empty.")
+    return text
+
+
 def _keep(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
     if value is not None:
         ctx.meta[META[str(param.name)]] = value
@@ -146,6 +153,7 @@ credentials_flag = click.option(
 
 proxy_flag = click.option(
     "--proxy",
+    type=not_empty,
     metavar="URL",
     expose_value=False,
     callback=_keep,

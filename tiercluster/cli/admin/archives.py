@@ -17,7 +17,7 @@ from tiercluster import Client
 from tiercluster.cli.connections import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import Location, deadline_flag, json_flag, reach_cluster
+from tiercluster.cli.options import Location, deadline_flag, json_flag, not_empty, reach_cluster
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.archives import container
 from tiercluster.client.archives.exports import export_archive
@@ -42,11 +42,14 @@ file_argument = click.argument("file", type=Location(readable=False), callback=_
 @click.option(
     "--function",
     "functions",
+    type=not_empty,
     multiple=True,
     metavar="NAME",
     help="Only the results of this cached function. Repeatable.",
 )
-@click.option("--key", "keys", multiple=True, metavar="KEY", help="Only this key. Repeatable.")
+@click.option(
+    "--key", "keys", type=not_empty, multiple=True, metavar="KEY", help="Only this key. Repeatable."
+)
 @click.option(
     "--namespace",
     "namespaces",
@@ -70,7 +73,8 @@ def export(
     """Write the cache's values to one FILE, for `tiercluster import`.
 
     The archive has their TTLs, costs and tags, and the records of cached functions. The cache may
-    be in use. FILE is replaced only once the archive is complete.
+    be in use. FILE is replaced only once the archive is complete, and only if it is an archive
+    itself. One that has values is not replaced by an empty one.
 
     \b
     Example:
