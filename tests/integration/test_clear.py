@@ -54,14 +54,17 @@ def test_the_space_of_a_function_is_free_when_the_command_returns(place: Path) -
         code, text = command("clear", "noise", "--local", place)
         assert (code, "give the full name or --namespace" in text) == (2, True)
         assert command("clear", "typo", "--local", place)[0] == 4
-        for namespace, count in (("", 6), ("n", 3)):
+        for namespace, count in (("(default)", 6), ("n", 3)):
             said = command("clear", "noise", "--namespace", namespace, "--local", place)
             assert said == (0, f"entries deleted: {count}\n")
         assert used_bytes(place) < EMPTY_BYTES
         assert [*cache.scan(), cached.explain(0, 3 * MiB).reason] == ["other", "invalidated"]
 
 
-@pytest.mark.parametrize("words", [[], ["f", "--all"], ["--all", "--namespace=a"]])
+@pytest.mark.parametrize(
+    "words",
+    [[], ["f", "--all"], ["--all", "--namespace=a"], ["--namespace="], ["f", "--namespace="]],
+)
 def test_it_does_not_guess_what_to_clear(words: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TIERCLUSTER_NAMESPACE", "a")
     assert command("clear", *words)[0] == 2

@@ -1,4 +1,4 @@
-"""Calls on many keys that ask each member in turn: scans, and deletes by prefix or pattern."""
+"""Calls that ask each member in turn: scans, deletes by prefix or pattern, and namespaces."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ import re
 from contextlib import suppress
 from copy import copy
 from itertools import compress, filterfalse
+from typing import NamedTuple
 
-from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE, Count, Kind, Reclaim
+from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE, Count, Kind, Reclaim, UsageQuery
 from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router, slot_of, slots_with
+from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
 from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, NodeOp, PeekOp, ScanOp
 from tiercluster.cluster.session.steps import Pause, Procedure, with_deadline
 from tiercluster.common.clock import monotonic
@@ -325,3 +327,49 @@ def _joined(segments: list[str]) -> str:
     if not others:
         return first
     return first + "".join(f"(?>.*?{segment})" for segment in others[:-1]) + ".*" + others[-1]
+
+
+# --- namespaces -----------------------------------------------------------------------------------
+
+MAX_COUNT_S = 300.0  # for a node to find its namespaces
+COUNT_PAUSE_S = 0.05
+COUNT_TRIES = 4
+
+
+class Namespaces(NamedTuple):
+    """``unnamed_entries``: about how many are in others, as a node names only its largest."""
+
+    names: set[bytes]
+    unnamed_entries: int
+
+
+def namespaces() -> Procedure[Namespaces]:
+    """The users' namespaces that have entries, by the nodes' counts: no scan goes across them."""
+    held = [one for usage in (yield from _usages()) for one in usage.held]
+    names = {one.namespace for one in held if one.namespace is not None}
+    unnamed = sum(one.entries for one in held if one.namespace is None)
+    return Namespaces({name for name in names if not name.startswith(b"\0")}, unnamed)
+
+
+def _usages() -> Procedure[list[NodeUsage]]:
+    """A new count of each member's namespaces."""
+    for _ in range(COUNT_TRIES):  # a failover voids the counts
+        before = (yield from fetch_map()).tier_map
+        for member in before.serving:
+            yield NodeOp(Kind.USAGE, member.id, UsageQuery(recount=True))
+        found = []
+        for member in before.serving:
+            found.append((yield from _counted(member.id)))
+        if (yield from fetch_map()).tier_map.ring_version == before.ring_version:
+            return found
+    raise Unavailable("members keep joining and leaving: name the namespaces")
+
+
+def _counted(node: str) -> Procedure[NodeUsage]:
+    until = monotonic() + MAX_COUNT_S
+    while monotonic() < until:
+        yield (ask := NodeOp(Kind.USAGE, node, UsageQuery()))
+        if not (usage := decode_usage(ask.result)).is_counting:
+            return usage
+        yield Pause(COUNT_PAUSE_S)
+    raise DeadlineExceeded(f"{node} has not listed its namespaces in time: name the ones you mean")

@@ -20,6 +20,7 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tests.unit.memoize.test_pickled_results import LOADED, SECRET, Box, Canary
 from tiercluster import AsyncClient, Client, Imported, export_archive, import_archive
+from tiercluster.calls import scans
 from tiercluster.client.archives import container, exports, imports
 from tiercluster.client.archives.container import Batch, Entry, Note, Retention
 from tiercluster.client.local.secret import LocalSecret
@@ -198,7 +199,7 @@ def test_all_namespaces_travel_by_default_and_unlisted_ones_are_reported(file: P
 
 def test_an_export_gives_up_if_the_namespaces_are_not_listed(connect: Connect, file: Path) -> None:
     for limit in ("MAX_COUNT_S", "COUNT_TRIES"):
-        with patch.object(exports, limit, 0), pytest.raises(TierclusterError, match=": name th"):
+        with patch.object(scans, limit, 0), pytest.raises(TierclusterError, match=": name th"):
             export_archive(connect(0, namespace=""), file)
 
 
@@ -470,7 +471,8 @@ def test_a_newer_format_is_refused(source: Client, file: Path) -> None:
 
 def test_an_export_that_fails_leaves_the_old_file_and_no_other(source: Client, file: Path) -> None:
     source.set_many({"a": 1, "b": 2})
-    file.write_text("the old archive")
+    export_archive(source, file, keys=["a"])
+    old = file.read_bytes()
     with pytest.raises(UnknownRef, match="no function nothing"):
         export_archive(source, file, functions=["nothing"])
     with pytest.raises(UnknownRef, match="no key c"):
@@ -480,7 +482,46 @@ def test_an_export_that_fails_leaves_the_old_file_and_no_other(source: Client, f
     full = OSError(28, "No space left")
     with patch("os.fsync", side_effect=full), pytest.raises(ArchiveError, match="No space left"):
         export_archive(source, file)
-    assert [one.read_text() for one in file.parent.iterdir()] == ["the old archive"]
+    assert [one.read_bytes() for one in file.parent.iterdir()] == [old]
+
+
+@pytest.mark.parametrize("is_zip", [False, True])
+def test_an_export_replaces_no_other_kind_of_file(source: Client, file: Path, is_zip: bool) -> None:
+    source.set("a", 1)
+    file.write_text("print('a script')")
+    if is_zip:
+        with zipfile.ZipFile(file, "w") as archive:
+            archive.writestr("0.bin", "a shard of a data set")
+    old = file.read_bytes()
+    with pytest.raises(ArchiveError, match="is no archive of tiercluster"):
+        export_archive(source, file)
+    assert file.read_bytes() == old
+
+
+@pytest.mark.parametrize("size_bytes", [1, MAX_VALUE_BYTES + 1])
+def test_an_export_replaces_an_empty_file_and_an_archive_even_if_it_is_cut(
+    source: Client, file: Path, size_bytes: int
+) -> None:
+    file.touch()
+    assert export_archive(source, file).values == export_archive(source, file).values == 0
+    source.set("a", bytes(size_bytes))
+    assert export_archive(source, file).values == export_archive(source, file).values == 1
+    os.truncate(file, 100)
+    assert export_archive(source, file).values == 1
+
+
+def test_an_empty_export_does_not_replace_an_archive_with_values(
+    source: Client, file: Path
+) -> None:
+    (cached := source.cached(fresh))(1)
+    export_archive(source, file)
+    old = file.read_bytes()
+    cached.invalidate(1)
+    with pytest.raises(ArchiveError, match="no values to export"):
+        export_archive(source, file)
+    assert file.read_bytes() == old
+    file.unlink()
+    assert export_archive(source, file).values == export_archive(source, file).values == 0
 
 
 def test_bad_arguments_name_their_remedy(source: Client, file: Path) -> None:

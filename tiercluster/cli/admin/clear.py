@@ -15,17 +15,14 @@ from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.cluster.protocol.messages import UsageQuery
 from tiercluster.common.clock import monotonic
 from tiercluster.memoize import catalog
 from tiercluster.memoize.reports import visible
 from tiercluster.values.labels import DEFAULT
 
 from .functions import named
-from .usage import summary_of
 
 CALL_S = 10.0
-MAX_NAMESPACES = 1000  # in one listing
 
 
 @click.command()
@@ -34,7 +31,8 @@ MAX_NAMESPACES = 1000  # in one listing
     "--namespace",
     envvar="TIERCLUSTER_NAMESPACE",
     metavar="NAME",
-    help="Clear this namespace, or only look there for the function. [env: TIERCLUSTER_NAMESPACE]",
+    help=f'Clear this namespace, or only look there for the function. "{DEFAULT}" is that of keys '
+    "without one. [env: TIERCLUSTER_NAMESPACE]",
 )
 @click.option("--all", "everything", is_flag=True, help="Clear every namespace.")
 @click.option(
@@ -64,8 +62,7 @@ def clear(
     disk space is free.
 
     NAME is as for `tiercluster functions`. Of a function with a custom key, only the results that
-    are listed there are found. On a cluster, the command asks before it clears a namespace or
-    everything.
+    are listed there are found. On a cluster, the command asks first.
 
     \b
     Example:
@@ -80,17 +77,28 @@ def clear(
         )
     if name is None and not (everything or is_typed):
         raise click.UsageError("say what to clear: a function's NAME, --namespace NAME, or --all")
+    if namespace == "":  # as from an unset variable
+        raise click.UsageError(
+            f'--namespace must not be empty: for the keys without one, pass "{DEFAULT}"'
+        )
     invocation = invocation_of(ctx)
-    with open_client(invocation, namespace or "", CALL_S) as client:
-        assert isinstance(client, Client)
-        if name is None and not (yes or invocation.local) and sys.stdin.isatty():
-            what = "all namespaces" if everything else f"the namespace {namespace!r}"
+
+    def confirm(what: str) -> None:
+        if not (yes or invocation.local) and sys.stdin.isatty():
             click.confirm(f"Clear {what} at {invocation.cluster}?", abort=True, err=True)
+
+    own = "" if namespace is None or (is_typed and namespace == DEFAULT) else namespace
+    with open_client(invocation, own, CALL_S) as client:
+        assert isinstance(client, Client)
         if name is not None:
-            count = _clear_function(client, name, everywhere=namespace is None)
+            function = _function(client, name, everywhere=namespace is None)
+            confirm(f"the results of {_described(function)}")
+            count = runner_of(client)(function.catalog.clear_results())
         elif everything:
-            count = _clear_all(ctx, client, timeout)
+            confirm("all namespaces")
+            count = _clear_all(client, timeout)
         else:
+            confirm(f"the namespace {namespace!r}")
             count = runner_of(client)(catalog.delete_namespace(api_of(client)))
         if as_json:
             print_json({"deleted": count})
@@ -98,34 +106,32 @@ def clear(
         _free_space(client, timeout)
 
 
-def _clear_function(client: Client, name: str, *, everywhere: bool) -> int:
+def _function(client: Client, name: str, *, everywhere: bool) -> catalog.Listed:
     run = runner_of(client)
     found = named(name, run(catalog.functions(api_of(client), everywhere=everywhere))[0])
     if len(found) > 1:
-        choices = ", ".join(
-            f"{visible(one.stats.name)} in {visible(one.stats.namespace) or DEFAULT}"
-            for one in found
-        )
+        choices = ", ".join(map(_described, found))
         raise Stop(Code.USAGE, f"{name} may mean {choices}: give the full name or --namespace")
-    count: int = run(found[0].catalog.clear_results())
-    return count
+    return found[0]
 
 
-def _clear_all(ctx: click.Context, client: Client, timeout_s: float) -> int:
+def _described(function: catalog.Listed) -> str:
+    return f"{visible(function.stats.name)} in {visible(function.stats.namespace) or DEFAULT}"
+
+
+def _clear_all(client: Client, timeout_s: float) -> int:
     """Nodes name only their largest namespaces, so others may appear once those are gone."""
     run, api = runner_of(client), api_of(client)
     cleared, count = set[bytes](), 0
     while True:
-        summary = summary_of(ctx, UsageQuery(recount=True), MAX_NAMESPACES, timeout_s)
-        usages = summary.usages
-        names = {one.namespace for one in usages if one.entries and one.namespace is not None}
+        names, unnamed_entries = run(scans.namespaces())
         if not cleared:  # a namespace may have records of functions, but no results any more
-            names |= run(catalog.namespaces(api))
-        if not (names := {one for one in names - cleared if not one.startswith(b"\0")}):
+            names |= {one for one in run(catalog.namespaces(api)) if not one.startswith(b"\0")}
+        if not (names := names - cleared):
             return count
         count += sum(run(catalog.delete_namespace(catalog.api_for(api, one))) for one in names)
         cleared |= names
-        if usages[-1].entries:  # a large value counts until its files are gone
+        if unnamed_entries:  # a large value counts until its files are gone
             _free_space(client, timeout_s)
 
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import stat
 import struct
 import time
@@ -48,6 +49,10 @@ MAX_MEMBERS: Final = 250_000  # whose directory fits into that
 
 _DESCRIPTION = "tiercluster.json"
 _LOCAL_HEADER = struct.Struct("<26xHH")  # ends with the sizes of its name and its extra field
+# The header of the first member: no compression, one of these names, and the extra field of ZIP64.
+# It tells an archive from other files even if the rest is damaged.
+_START = re.compile(rb"PK\x03\x04.{4}\0\0.{20}(0\.cbor|0\.bin|tiercluster\.json)\x01\0", re.DOTALL)
+_START_BYTES = 64
 # What `zipfile`, `json` and the codec raise for bytes that they cannot read.
 _DAMAGE = (
     zipfile.BadZipFile,
@@ -147,12 +152,13 @@ class Batch:
 @contextmanager
 def created(path: str | os.PathLike[str]) -> Iterator[Writer]:
     """A new archive, which replaces the file at ``path`` once the block has ended without an error.
-    ArchiveError if it cannot be written."""
+    ArchiveError if it cannot be written, if that file is of another kind, or if it has values and
+    the new archive has none."""
     target = Path(os.path.realpath(os.path.expanduser(path)))
     beside = target.with_name(f".tiercluster-{os.urandom(8).hex()}.tmp")
     try:
-        if target.exists() and not target.is_file():
-            raise ArchiveError(f"{path} is not a regular file: name one, such as results.zip")
+        if target.exists():
+            _check_replaceable(path, target)
         with open(beside, "xb") as file:
             with suppress(FileNotFoundError):
                 os.fchmod(file.fileno(), target.stat().st_mode & 0o777)
@@ -160,6 +166,11 @@ def created(path: str | os.PathLike[str]) -> Iterator[Writer]:
                 yield (writer := Writer(members))
                 writer.finish()
             os.fsync(file.fileno())
+        if not writer.has_entries and _has_entries(target):
+            raise ArchiveError(
+                f"there are no values to export, and {path} has some: check that you have named "
+                "the right cache and namespace, or delete the file"
+            )
         os.replace(beside, target)
         sync_directory(target.parent)
     except TierclusterError:  # some are OSErrors, too
@@ -171,6 +182,24 @@ def created(path: str | os.PathLike[str]) -> Iterator[Writer]:
             beside.unlink()
 
 
+def _check_replaceable(path: str | os.PathLike[str], target: Path) -> None:
+    if not target.is_file():
+        raise ArchiveError(f"{path} is not a regular file: name one, such as results.zip")
+    with open(target, "rb") as file:
+        start = file.read(_START_BYTES)
+    if start and not _START.match(start):
+        raise ArchiveError(
+            f"{path} exists and is no archive of tiercluster: name another file, or delete it"
+        )
+
+
+def _has_entries(path: Path) -> bool:
+    """Whether there is an intact archive with values."""
+    with suppress(ArchiveError), opened(path) as archive:
+        return any(batch.entries for batch, _ in archive.batches())
+    return False
+
+
 class Writer:
     """Collects entries and notes into batches."""
 
@@ -180,11 +209,13 @@ class Writer:
         self._namespace = b""
         self._entries: list[Entry] = []
         self._notes: list[Note] = []
+        self.has_entries = False
 
     def add_entry(self, namespace: bytes, entry: Entry) -> None:
         inline = entry.value if isinstance(entry.value, bytes) else b""
         self._make_room(namespace, inline, entry.key, entry.trace, entry.record, *entry.tags)
         self._entries.append(entry)
+        self.has_entries = True
 
     def add_note(self, namespace: bytes, note: Note) -> None:
         self._make_room(namespace, note.value)

@@ -13,18 +13,17 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from tiercluster.calls import cluster, scans
 from tiercluster.calls.api import READ_TRIES, Api
 from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.cluster.protocol.messages import Kind, Reply, UsageQuery, Values
-from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, NodeUsage, decode_usage
-from tiercluster.cluster.session.operations import KeyIndices, NodeOp
-from tiercluster.cluster.session.steps import Pause, Procedure
-from tiercluster.common.clock import monotonic
-from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, UnknownRef
+from tiercluster.cluster.protocol.messages import Reply, Values
+from tiercluster.cluster.protocol.usage import MAX_NAMESPACES
+from tiercluster.cluster.session.operations import KeyIndices
+from tiercluster.cluster.session.steps import Procedure
+from tiercluster.errors import SerializationError, UnknownRef
 from tiercluster.large.download import Download, PartGone
 from tiercluster.large.parts import PART_PIECES, bytes_of, read_manifest
 from tiercluster.memoize import catalog
@@ -46,10 +45,6 @@ from tiercluster.values.serialization import (
 
 from . import container
 from .container import Entry, Note, Progress, Retention, Writer, ignore_progress
-
-MAX_COUNT_S: Final = 300.0  # for a node to find its namespaces
-COUNT_PAUSE_S: Final = 0.05
-COUNT_TRIES: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +89,8 @@ def export_archive(
         progress: Called with the name of a stage, and the fraction of it that is done.
 
     Raises:
-        ArchiveError: The file cannot be written.
+        ArchiveError: The file cannot be written, or exists and is no archive, or has values while
+            there are none to export.
         UnknownRef: One of the functions or keys is not in the cache.
     """
     api, run = api_and_runner(cache)
@@ -152,30 +148,6 @@ def _contents(api: Api, choice: _Choice) -> Procedure[_Contents]:
     with_results = {record.function for record in found.values() if record}
     notes = yield from catalog.note_names(api, with_results if any(choice) else None)
     return _Contents(api, names, found, notes)
-
-
-def _usages() -> Procedure[list[NodeUsage]]:
-    """A new count of each member's namespaces. No scan goes across namespaces."""
-    for _ in range(COUNT_TRIES):  # a failover voids the counts
-        before = (yield from cluster.fetch_map()).tier_map
-        for member in before.serving:
-            yield NodeOp(Kind.USAGE, member.id, UsageQuery(recount=True))
-        found = []
-        for member in before.serving:
-            found.append((yield from _counted(member.id)))
-        if (yield from cluster.fetch_map()).tier_map.ring_version == before.ring_version:
-            return found
-    raise Unavailable("members keep joining and leaving: name the namespaces to export")
-
-
-def _counted(node: str) -> Procedure[NodeUsage]:
-    until = monotonic() + MAX_COUNT_S
-    while monotonic() < until:
-        yield (ask := NodeOp(Kind.USAGE, node, UsageQuery()))
-        if not (usage := decode_usage(ask.result)).is_counting:
-            return usage
-        yield Pause(COUNT_PAUSE_S)
-    raise DeadlineExceeded(f"{node} has not listed its namespaces in time: name those to export")
 
 
 def _failures(tier_map: TierMap) -> Iterator[str]:
@@ -252,14 +224,13 @@ class _Export:
         return Exported(self._values, self._size_bytes, self._signed_pickles, tuple(self._gaps))
 
     def _names(self) -> set[bytes]:
-        held = [one for usage in self._run(_usages()) for one in usage.held]
-        if unnamed := sum(one.entries for one in held if one.namespace is None):
+        found: scans.Namespaces = self._run(scans.namespaces())
+        if unnamed := found.unnamed_entries:
             self._gaps.append(
                 f"about {unnamed:,} values may be missing, because a node lists only its "
                 f"{MAX_NAMESPACES} largest namespaces: name the others"
             )
-        names = (one.namespace for one in held)
-        return {name for name in names if name is not None and not name.startswith(b"\0")}
+        return found.names
 
     def _copy_notes(self, contents: _Contents) -> None:
         namespace = contents.api.space.name
