@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -290,3 +291,9 @@ def test_each_cold_directory_is_checked(run: Run, tmp_path: Path) -> None:
     failed, passed = (line for line in lines if line["check"] == "cold_dir")
     assert (failed["level"], failed["text"]) == ("fail", f"{file} is not a directory")
     assert passed["level"] == "ok"
+
+
+def test_one_member_is_counted_in_the_singular(run: Run, cluster: StagedCluster) -> None:
+    alone = replace(cluster.map, members=cluster.map.members[:1])
+    cluster.state = replace(cluster.state, map=alone)
+    assert "c1, 1 member\n" in run("doctor").out

@@ -221,7 +221,8 @@ def _reach_cluster(invocation: Invocation, admin: AdminLike) -> Iterator[Diagnos
         if where not in members and not _node_at(admin, where):
             advice = "remove it from --cluster, or check that machine"
             yield Diagnosis(WARN, "cluster", f"no response from {where}", advice)
-    yield Diagnosis(OK, "cluster", f"{tier_map.cluster}, {len(tier_map.present)} members")
+    count = len(tier_map.present)
+    yield Diagnosis(OK, "cluster", f"{tier_map.cluster}, {count} member{'' if count == 1 else 's'}")
     yield from diagnose_cluster(view, events, time.time())
 
 
