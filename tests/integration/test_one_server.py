@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -109,3 +110,37 @@ def test_the_guide_leads_to_a_hit_and_to_three_voters(machines: Machines, tmp_pa
         assert client.get_many(values) == values
     assert machines.python("colleague", job.replace("10.0.0.1:7701", nodes), line) == REPORT
     assert not any(line[20:40] in log.read_text() for log in tmp_path.glob("n?.err"))
+
+
+def with_helpers(machines: Machines, flags: str) -> list[Process]:
+    """A server that two others have joined."""
+    start = "tiercluster start --id n{0} --listen 10.0.0.{0}:7701 --data data"
+    machines.start("n1", start.format(1))
+    join = f"{start} --join 10.0.0.1:7701 {flags}"
+    return [machines.start(f"n{number}", join.format(number)) for number in (2, 3)]
+
+
+def operate(machines: Machines, *commands: str) -> str:
+    script = "\n".join(f"tiercluster {command}" for command in commands)
+    return machines.sh("n1", script, TIERCLUSTER_CLUSTER=machines.here("10.0.0.1:7701"))
+
+
+@pytest.mark.parametrize(
+    ("flags", "before", "after"),
+    [
+        ("--no-vote", [], []),
+        ("", ["voter remove n2", "voter remove n3"], []),
+        ("", [], ["get k 2>&1 | grep 'voter recover'", "voter recover n1 --force"]),
+    ],
+    ids=["no vote", "votes removed", "recovered"],
+)
+def test_the_server_goes_on_when_its_helpers_have_stopped(
+    machines: Machines, flags: str, before: list[str], after: list[str]
+) -> None:
+    helpers = with_helpers(machines, flags)
+    operate(machines, "set k kept", "status --wait", *before)
+    for helper in helpers:
+        helper.send(signal.SIGTERM)
+        assert helper.wait(2 * WAIT_TIMEOUT_S) == 0
+    removals = "node remove n2", "node remove n3"
+    assert operate(machines, *after, *removals, "get k --timeout 30").endswith("kept\n")

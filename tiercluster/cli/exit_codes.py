@@ -76,6 +76,10 @@ def advice_on(error: Exception) -> str:
         )
     if isinstance(error, errors.Unavailable) and "no member reachable" in text:
         return f"; {START_OR_NAME}{_OR_LOCAL if DEFAULT_CLUSTER in text else ''}"
+    if isinstance(error, errors.NoQuorum) and "a majority of the voters" in text:
+        return (
+            "; if they will not come back, run `tiercluster voter recover NODE` for one that runs"
+        )
     if isinstance(error, errors.DeadlineExceeded) and "no response in time" in text:
         return "; check the address, and that the machine is up"
     if isinstance(error, errors.Refused) and "without --allow-faults" in text:

@@ -128,6 +128,7 @@ class NodeSettings:
     cluster: str = "default"  # name; nodes of other clusters are refused
     peers: tuple[tuple[str, str], ...] = ()  # every other voter: (id, raft host:port)
     join: str = ""  # client addresses of members of a running cluster, with commas between
+    vote: bool = True  # the autopilot may make this joining node a voter
     map: str = ""  # etcd://HOST:2379/NAME, to keep the map in etcd instead of Raft
     map_secrets: Path | None = None  # directory with the etcd credentials
     host: str = ""  # the name of its machine; empty: one of its own
@@ -234,6 +235,8 @@ class NodeSettings:
             raise ValueError(
                 "use only one of --map (etcd), --peer (a voter) and --join (a non-voter)"
             )
+        if not self.vote and not self.joins_through:
+            raise ValueError("--no-vote requires --join, and cannot be combined with --peer")
         if self.map_secrets and not self.map:
             raise ValueError("--map-secrets requires --map: add --map, or remove it")
         if self.weight <= 0:

@@ -91,6 +91,7 @@ class NodeJoined(CommandHeader):
     has_crashed: bool = False
     complete_in: Count = 0
     hash_secret: Secret = field(default=b"", repr=False)
+    declines_vote: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

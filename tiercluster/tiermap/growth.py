@@ -18,7 +18,7 @@ def candidates(tier_map: TierMap) -> list[Member]:
     if missing <= 0 or tier_map.autopilot.is_off or not _are_all_voters_up(tier_map):
         return []
     taken, node_of = {m.machine for m in tier_map.voters}, tier_map.started_as()
-    staying = (m for m in tier_map.members if m.lifecycle in _STAYING)
+    staying = (m for m in tier_map.members if m.lifecycle in _STAYING and not m.declines_vote)
     found = [m for m in staying if m.machine not in taken and node_of[m.id] == m.id]
     return found if len({m.machine for m in found}) >= missing else []
 

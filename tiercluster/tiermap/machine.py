@@ -688,6 +688,7 @@ def _newcomer(command: NodeJoined) -> Member:
         host=command.host,
         zone=command.zone,
         redis_port=command.redis_port,
+        declines_vote=command.declines_vote,
     )
 
 
@@ -708,6 +709,7 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         host=command.host,
         zone=command.zone,
         redis_port=command.redis_port,
+        declines_vote=command.declines_vote,
         state=NodeState.UP,
         incarnation=command.incarnation,
         unreachable_by=(),

@@ -356,6 +356,7 @@ class Member:
     ledger_void_until: Count = 0  # the last version under which its ledger may have missed changes
     unplaced_in: Count = 0  # the version in which its disk left the placement; 0: it is placed
     whole_in: Count = 0  # the last resumption, if it had all its entries while others had crashed
+    declines_vote: bool = False  # the autopilot gives it none (`start --no-vote`)
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]

@@ -13,7 +13,7 @@ from tests.cli.staged import UNREACHABLE, StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed, joined
 from tiercluster.cli.admin import proposals
 from tiercluster.errors import DeadlineExceeded, TierclusterError
-from tiercluster.tiermap import ClusterStop, Drain, Member, NodeState, Tier
+from tiercluster.tiermap import ClusterStop, Drain, Member, NodeState, Tier, VoterChange
 
 NOW = ("--wait", "--timeout", "0")
 NO_ROOM = {"slots_to_backfill": 3, "backfill_waits_for_room": 1}
@@ -304,3 +304,57 @@ def test_a_drain_says_that_it_waits_for_its_parts(
 ) -> None:
     cluster.said = {"n2": {"counters": {counter: 7}}}
     assert "7 parts of large values" in run("tier", "drain", "n2/cold", *NOW).err
+
+
+def place(cluster: StagedCluster, hosts: str, voters: int, **of_map: Any) -> None:
+    """n1, n2 and n3 run on these hosts, one letter each, and the first ``voters`` vote."""
+    members = tuple(
+        replace(member, host=host, raft=member.raft if at < voters else "")
+        for at, (member, host) in enumerate(zip(cluster.map.members, hosts, strict=False))
+    )
+    tier_map = replace(cluster.map, members=members, **{"voters_since": 1, **of_map})
+    cluster.state = replace(cluster.state, map=tier_map)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "voters", "replicas", "why"),
+    [
+        ("a", 1, 2, "run nodes on three machines"),
+        ("aaa", 1, 2, "give each its own --host"),
+        ("aab", 3, 2, "2 of 3 voters are on host a"),
+        ("abc", 3, 1, "values have no replicas"),
+    ],
+)
+def test_redundant_waits_while_one_machine_is_essential(
+    run: Run, cluster: StagedCluster, hosts: str, voters: int, replicas: int, why: str
+) -> None:
+    place(cluster, hosts, voters, replicas=replicas)
+    ran = run("status", "--redundant", "--timeout=0")
+    assert (ran.code, why in ran.err) == (5, True)
+    assert run("status", *NOW).code == 0
+
+
+def test_redundant_returns_for_three_voters_on_three_hosts(
+    run: Run, cluster: StagedCluster
+) -> None:
+    place(cluster, "abc", 3)
+    ran = run("status", "--redundant", *NOW)
+    assert (ran.code, ran.err) == (0, "")
+
+
+def test_wait_says_what_it_has_not_waited_for(run: Run, cluster: StagedCluster) -> None:
+    place(cluster, "aaa", 1)
+    assert "note: n1 is the only voter" in run("status", *NOW).err
+
+
+def test_a_healthy_change_of_the_voters_is_not_described_as_a_failure(
+    run: Run, cluster: StagedCluster
+) -> None:
+    place(cluster, "abc", 1, voter_change=VoterChange(5, "n2", "n2:2", is_automatic=True))
+    cluster.said = {"n2": {"note": "cannot vote yet: no Raft link"}}
+    assert "more voters are being added" in run("status", *NOW).err
+    place(cluster, "abc", 1, voter_change=VoterChange(), voters_since=cluster.map.version)
+    cluster.said = {node: {"quorum": False} for node in ("n1", "n2", "n3")}
+    assert run("status", *NOW).err.endswith(": the new voters have not elected a leader yet\n")
+    cluster.silent = {"n1"}
+    assert "there is no quorum" in run("status", *NOW).err

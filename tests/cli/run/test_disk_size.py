@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from structlog.testing import capture_logs
 
 from tests.cli.conftest import Run
 from tiercluster.cli.run import disk_size, start
@@ -24,7 +25,7 @@ def size(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Start:
     seen: list[NodeSettings] = []
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(start, "open_machine", seen.append)
-    monkeypatch.setattr(start, "run_node", lambda *_: 0)
+    monkeypatch.setattr(start, "run_node", lambda _, announce: announce(True) or 0)
     monkeypatch.setattr(start, "port_problem", lambda _: "")
 
     def started(free_bytes: int, *flags: str) -> int:
@@ -72,3 +73,13 @@ def test_a_second_start_does_not_change_the_size_of_a_node_that_runs(size: Start
     with open(lock_directory(Path("data")), "rb"):
         size(8 * GiB, "--cold=1MiB")
     assert size(8 * GiB) == 2 * GiB
+
+
+def test_start_logs_the_size_that_it_has_chosen(size: Start) -> None:
+    with capture_logs() as lines:
+        size(8 * GiB), size(0), size(0, "--cold=1GiB"), size(0, "--data=new")
+    assert [(line["size"], line["by"], line.get("note")) for line in lines] == [
+        ("2.0 GiB", "free space", None),
+        ("2.0 GiB", "last start", None),
+        ("256 MiB", "free space", "the minimum, because little space is free"),
+    ]

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from tests.cli.conftest import Run
 from tiercluster.cli.run import start
@@ -29,7 +30,8 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[NodeSettings]:
 
     def run_node(settings: NodeSettings, announce: Callable[[bool], None]) -> int:
         seen.append(settings)
-        announce(settings.has_vote)
+        with capture_logs():  # a real node has sent its log to stderr by now
+            announce(settings.has_vote)
         return 0
 
     monkeypatch.setattr(start, "run_node", run_node)
@@ -198,3 +200,11 @@ def test_an_unusable_data_directory_is_not_blamed_on_another_node(
     assert ran.code == 1
     assert "cannot use --data" in ran.err
     assert "No locks available" in ran.err
+
+
+@pytest.mark.parametrize("flags", [(), ("--join=a:1", "--peer=n2=b:2")])
+def test_a_node_that_starts_as_a_voter_cannot_decline_to_vote(
+    run: Run, flags: tuple[str, ...]
+) -> None:
+    ran = run("start", "--no-vote", *flags)
+    assert (ran.code, "--no-vote requires --join" in ran.err) == (2, True)

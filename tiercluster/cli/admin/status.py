@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 import click
 
 from tiercluster.cli.connections import fetch_view, open_admin
-from tiercluster.cli.exit_codes import Code
+from tiercluster.cli.exit_codes import Code, print_note
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
@@ -16,6 +17,7 @@ from tiercluster.common.units import short_size
 from tiercluster.node.monitoring.health.findings import (
     IDLE,
     OF_LAYOUT,
+    SINGLE_POINTS,
     FindingKind,
     awaited,
     causes,
@@ -59,10 +61,15 @@ class Tables(NamedTuple):
 @click.command()
 @click.argument("name", required=False)
 @wait_flags
+@click.option(
+    "--redundant", is_flag=True, help="Like --wait, and also until any one host or zone may fail."
+)
 @reach_cluster
 @json_flag
 @click.pass_context
-def status(ctx: click.Context, name: str | None, wait: bool, timeout: float, as_json: bool) -> None:
+def status(
+    ctx: click.Context, name: str | None, wait: bool, redundant: bool, timeout: float, as_json: bool
+) -> None:
     """Show the state of the cluster: nodes, tiers, sizes, hit ratios, leader and quorum.
 
     The tier map comes from any member that responds, and the statistics from each node that is UP.
@@ -75,7 +82,8 @@ def status(ctx: click.Context, name: str | None, wait: bool, timeout: float, as_
     With --wait, the command returns once it is safe to stop or drain the next node: all members are
     serving, no replicas are missing, no costly or much-read value has too few copies, and every
     tier is working, DRAINED, or a failed disk whose copies other nodes have taken. Until then, it
-    prints what it is waiting for.
+    prints what it is waiting for. A machine may still be a single point of failure, which is
+    printed as a note; --redundant waits until there is none.
 
     \b
     Example:
@@ -85,9 +93,11 @@ def status(ctx: click.Context, name: str | None, wait: bool, timeout: float, as_
       tiercluster status --json | jq -r '.nodes[].tiers[] | select(.state != "UP") | .ref'
     """
     invocation = invocation_of(ctx)
-    if wait:
+    if wait or redundant:
         with open_admin(invocation) as admin:
-            view = wait_until_none(_reasons_to_wait, admin, timeout)
+            view = wait_until_none(partial(_reasons_to_wait, redundant=redundant), admin, timeout)
+        for note in _advised(view, OF_LAYOUT):
+            print_note(f"note: {note}")
     else:
         view = fetch_view(invocation)
     only = find_members(view.map, name) if name else None
@@ -111,11 +121,33 @@ def status(ctx: click.Context, name: str | None, wait: bool, timeout: float, as_
         ctx.exit(Code.UNREACHABLE)
 
 
-def _reasons_to_wait(view: View) -> list[str]:
+def _reasons_to_wait(view: View, *, redundant: bool = False) -> list[str]:
     """Map versions differ after every change, so they are named only if nothing else is left."""
+    if _is_electing(view):
+        return ["the new voters have not elected a leader yet"]
     found = causes(awaited(view))
     others = [one for one in found if one.kind is not FindingKind.OTHER_VERSION]
-    return [one.text for one in others or found]
+    reasons = [one.text for one in others or found]
+    return reasons or (_single_points(view) if redundant else [])
+
+
+def _is_electing(view: View) -> bool:
+    """Whether the quorum is missing just after a change of the voters, while all of them answer."""
+    tier_map = view.map
+    is_new = not view.has_quorum and tier_map.voters_since == tier_map.version
+    return is_new and all(voter.id in view.statuses for voter in tier_map.voters)
+
+
+def _single_points(view: View) -> list[str]:
+    """Why the loss of one host or zone would end the quorum, or lose values."""
+    reasons = _advised(view, SINGLE_POINTS)
+    if not reasons and view.map.copies == 1:
+        return ["values have no replicas, which takes three nodes and --replicas 2 or more"]
+    return reasons
+
+
+def _advised(view: View, kinds: Sequence[FindingKind]) -> list[str]:
+    return [f"{one.text}; {one.advice}" for one in findings(view) if one.kind in kinds]
 
 
 def headline(view: View) -> str:

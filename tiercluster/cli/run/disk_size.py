@@ -13,15 +13,20 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+import structlog
+
 from tiercluster.common.files import replace_file
 from tiercluster.common.formats import check_formats
-from tiercluster.common.units import check_tier_size
+from tiercluster.common.units import check_tier_size, short_size
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.resources import default_disk_bytes
+from tiercluster.node.workers.resources import MIN_DISK_BYTES, default_disk_bytes
 from tiercluster.tiermap.raft import lock_directory
 
 RECORD = "disk_size"
 MAX_RECORD_BYTES = 64
+LAST_START, FREE_SPACE = "last start", "free space"  # the origins of a size
+
+log = structlog.get_logger("tiercluster.node")
 
 
 def choose(settings: NodeSettings) -> tuple[NodeSettings, str]:
@@ -30,7 +35,17 @@ def choose(settings: NodeSettings) -> tuple[NodeSettings, str]:
     recorded = _recorded(settings.data, len(disks))
     total_bytes = (recorded or _by_free_space(disks)) * len(disks)
     cold = replace(settings.cold, capacity_bytes=total_bytes)
-    return replace(settings, cold=cold), "last start" if recorded else "free space"
+    return replace(settings, cold=cold), LAST_START if recorded else FREE_SPACE
+
+
+def log_choice(settings: NodeSettings, origin: str) -> None:
+    """Tell the operator the size, if it has come from `choose`."""
+    size_bytes = settings.cold.capacity_bytes
+    said = {"size": short_size(size_bytes), "by": origin, "remedy": "--cold sets another size"}
+    if origin == FREE_SPACE and size_bytes == MIN_DISK_BYTES * len(_disks(settings)):
+        log.warning("cold_size_chosen", note="the minimum, because little space is free", **said)
+    elif origin in (FREE_SPACE, LAST_START):
+        log.info("cold_size_chosen", **said)
 
 
 def record(settings: NodeSettings) -> None:

@@ -20,7 +20,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT, StartError, run_node
 
 from . import disk_size, preflight
-from .config import load_or_stop, with_disk_size
+from .config import Effective, load_or_stop, with_disk_size
 from .machine import open_machine, supervise
 
 # Parameters whose name differs from that of their setting.
@@ -80,6 +80,12 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
 )
 @click.option(
     "--join", metavar="HOST:PORT", help="Join a running cluster through any of its members."
+)
+@click.option(
+    "--vote/--no-vote",
+    default=None,
+    help="Whether a joining node may become a voter by itself. Pass --no-vote to one that is "
+    "temporary, such as a spot instance. [default: on]",
 )
 @click.option(
     "--map",
@@ -178,7 +184,8 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
           --credentials credentials --join n1.example:7701
     """
     params["credentials"] = invocation_of(ctx).credentials
-    settings = with_disk_size(load_or_stop(file, _flags(params))).settings
+    effective = with_disk_size(load_or_stop(file, _flags(params)))
+    settings = effective.settings
     for problem in preflight.problems(settings):
         raise problem.stop()
     machine = open_machine(settings)
@@ -187,15 +194,17 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
         disk_size.record(settings)
     _watch_input(until_eof)
     if machine is not None:
-        ctx.exit(supervise(machine, partial(_print_ready, settings, f" shards={machine.count}")))
+        ctx.exit(supervise(machine, partial(_print_ready, effective, f" shards={machine.count}")))
     try:
-        code = run_node(settings, partial(_print_ready, settings, ""))
+        code = run_node(settings, partial(_print_ready, effective, ""))
     except StartError as error:
         raise Stop(preflight.code_of(error), str(error)) from error
     ctx.exit(code)
 
 
-def _print_ready(settings: NodeSettings, suffix: str, is_voter: bool) -> None:
+def _print_ready(effective: Effective, suffix: str, is_voter: bool) -> None:
+    settings = effective.settings
+    disk_size.log_choice(settings, effective.origins["cold.size"])
     try:
         click.echo(ready_line(settings, is_voter) + suffix)
         sys.stdout.flush()

@@ -393,6 +393,7 @@ class Lifecycle:
             zone=settings.zone,
             redis_port=settings.redis_port,
             hash_secret=b"" if tier_map.founded else self._hash_secret,
+            declines_vote=not settings.vote,
         )
         return Proposal(SUBJECT, ("join", self.incarnation, expected), command)
 

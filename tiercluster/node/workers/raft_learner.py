@@ -62,7 +62,7 @@ class Learner:
         return self._thread.is_alive()
 
     def _run(self) -> None:
-        self._report(LearnerStatus(self.since, problem="its disk is not responding"))
+        self._report(LearnerStatus(self.since, problem="its disk has not finished a trial write"))
         self._wait()
         while not self._stopping.is_set():
             try:

@@ -185,3 +185,17 @@ def test_an_operator_who_adds_the_node_on_trial_gets_a_real_vote_and_then_a_thir
     assert cluster.voters == f"n1 {trial.learner}"
     cluster.run(STABLE_S)
     assert cluster.voters == "n1 n2 n3"
+
+
+@pytest.mark.parametrize(
+    ("places", "voters"), [("/a /b /c", "n1"), ("x/a y/b x/c x/d", "n1 n3 n4")]
+)
+def test_a_member_that_declines_gets_no_vote_and_is_not_waited_for(
+    places: str, voters: str
+) -> None:
+    cluster = Cluster(places)
+    cluster.change("n2", declines_vote=True)
+    cluster.run(20 * STABLE_S)
+    assert cluster.voters == voters
+    found = findings(View(cluster.state.map, {}))
+    assert not any("being added" in one.text or "replace n4 n2" in one.advice for one in found)

@@ -71,12 +71,20 @@ def shared_votes(tier_map: TierMap) -> SharedVotes | None:
     return None
 
 
+def shared_host(tier_map: TierMap) -> str:
+    """A host name that several nodes report, as cloned machines do; empty if there is none. The
+    shards of a node count as one."""
+    node_of = tier_map.started_as()
+    hosts = Counter(m.host for m in tier_map.present if m.host and node_of[m.id] == m.id)
+    return next((host for host, nodes in hosts.items() if nodes > 1), "")
+
+
 def best_new_voter(tier_map: TierMap, instead_of: str) -> Member | None:
     """A member that is UP on a machine without a vote, in a zone with the fewest votes."""
     others = [voter for voter in tier_map.voters if voter.id != instead_of]
     machines, votes = {m.machine for m in others}, Counter(m.domain for m in others)
     free = (m for m in tier_map.members if m.state is NodeState.UP and not m.raft)
-    free = (m for m in free if m.machine not in machines)
+    free = (m for m in free if m.machine not in machines and not m.declines_vote)
     return min(free, key=lambda m: votes[m.domain], default=None)
 
 

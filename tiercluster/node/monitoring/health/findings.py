@@ -175,13 +175,10 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.UNEVEN_DOMAINS: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
     FindingKind.UNKNOWN_COMMANDS: Rule(Level.NOTE, "Redis clients", None, is_awaited=False),
 }
+# The loss of one host or zone would end the quorum, or lose values.
+SINGLE_POINTS = (FindingKind.COPIES_TOGETHER, FindingKind.VOTERS_TOGETHER, FindingKind.FEW_VOTERS)
 # They follow from where the nodes were started, and hold for every cluster on one machine.
-OF_LAYOUT = (
-    FindingKind.COPIES_TOGETHER,
-    FindingKind.VOTERS_TOGETHER,
-    FindingKind.FEW_VOTERS,
-    FindingKind.UNEVEN_DOMAINS,
-)
+OF_LAYOUT = (*SINGLE_POINTS, FindingKind.UNEVEN_DOMAINS)
 # The node answers for no keys.
 IDLE = frozenset(
     {FindingKind.NOT_SERVING, FindingKind.NO_TIER, FindingKind.SYNCING, FindingKind.NODE_DRAINED}
@@ -436,7 +433,9 @@ def _of_few_voters(view: View) -> Iterator[Finding]:
         text = f"{' and '.join(voters)} are the only voters, so each is a single point of failure"
     candidates = growth.candidates(tier_map)
     if candidates or growth.unfinished_since(tier_map):
-        notes = ((m.id, view.statuses.get(m.id, NodeStatus()).note) for m in candidates)
+        # The one that is on trial has obstacles for a moment even if all is well.
+        tried = (m.id for m in candidates if m.id != tier_map.voter_change.learner)
+        notes = ((node, view.statuses.get(node, NodeStatus()).note) for node in tried)
         stuck = [f"{node} {note}" for node, note in notes if note.startswith(CANNOT_VOTE)]
         text += f"; {stuck[0]}" if stuck else "; more voters are being added"
         advice = (
@@ -448,6 +447,13 @@ def _of_few_voters(view: View) -> Iterator[Finding]:
     advice = "to survive a failure, run nodes on three machines"
     if tier_map.autopilot.is_off:
         advice += ", and make three voters with `tiercluster voter add NODE`"
+    elif any(member.declines_vote for member in tier_map.present):
+        advice += ", without --no-vote"
+    if host := domains.shared_host(tier_map):
+        advice += (
+            f"; several nodes report the host name {host}: if they are on different machines, "
+        )
+        advice += "give each its own --host"
     yield Finding(FindingKind.FEW_VOTERS, "", text, advice)
 
 
