@@ -217,7 +217,10 @@ class Link:
         if self.is_up or not self._keys_in_doubt or (self.forwarder and self.forwarder.error):
             return ""
         if self._keys is None:
-            return f"requires credentials, and this client was given none (see {HOW_TO_GET})"
+            return (
+                f"requires credentials, and this client was given none (see {HOW_TO_GET}; in "
+                "Python, only from_env reads TIERCLUSTER_CREDENTIALS)"
+            )
         return "rejects these credentials"
 
     # --- keys -----------------------------------------------------------------------------------
