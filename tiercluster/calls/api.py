@@ -224,6 +224,13 @@ class Api:
                 sealed = _take_sealed(operation)
         return (yield from self._restore(operation, sealed)) if sealed else {}
 
+    def traces(self, encoded_keys: Sequence[bytes]) -> Procedure[dict[int, bytes]]:
+        """By index, the trace of each value that is there; empty if it has none."""
+        yield (read := GetOp(encoded_keys))
+        valid = yield from self.tags.valid(_take_sealed(read), read.until)
+        plain = {index: b"" for index, data in enumerate(read.datas) if data is not None}
+        return plain | {index: one.metadata.trace for index, one in valid.items()}
+
     def end_of_call(self) -> float:
         """The deadline for a multi-operation call that starts now."""
         return monotonic() + self.options.timeout

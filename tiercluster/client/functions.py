@@ -295,7 +295,8 @@ class CachedFunction(_Cached, Generic[P, T]):
         return found
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
-        """Return the cache key for these arguments, without contacting the cluster."""
+        """Return the cache key for these arguments, without contacting the cluster. To remove a
+        result, use `invalidate`: without ``key=``, a call may have several keys."""
         return self._run.at_once(self._run.calls.key_for, self._bound_args + args, kwargs)
 
 

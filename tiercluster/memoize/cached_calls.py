@@ -40,7 +40,7 @@ from tiercluster.values.serialization import (
     checked_persist,
 )
 
-from . import switches
+from . import slots, switches
 from .catalog import Catalog
 from .caveats import Caveat
 from .claims import Claim
@@ -66,7 +66,6 @@ from .single_flight import (
     single_flight_lock,
     try_lock,
 )
-from .traces import SLOTS
 from .watching import note_files
 
 T = TypeVar("T")
@@ -285,22 +284,16 @@ class CachedCalls:
             if aged is not None:
                 self._hits.note(self._catalog.start, call.key)
                 return aged.value
-        fuller = yield from self._if_checkable(self._with_imports(call))
-        if fuller is not None and fuller.key != call.key:
-            note_files(fuller.keyed_paths)
-            return (yield from self._cached(fuller))
-        default = self._keys.default
-        if default and default.has_rivals and (yield from self._is_taken(call)):
-            if call.slot + 1 < SLOTS:
-                return (yield from self._cached(default.in_slot(call, call.slot + 1)))
-            # By chance, so that the results of hosts that are gone do not keep their slots.
-            call = default.in_slot(call, chance.randrange(SLOTS))
+        if not call.slot:
+            fuller = yield from self._if_checkable(self._with_imports(call))
+            if fuller is not None and fuller.key != call.key:
+                note_files(fuller.keyed_paths)
+                return (yield from self._cached(fuller))
+            if (other := (yield from _in_chosen_slot(self._parts, call))).slot:
+                return (yield from self._cached(other))
         yield from self._log_miss(call)
         loader = self._loader(call)
         return self._counted(loader, (yield from load_missing(loader, self._lock, deadline)))
-
-    def _is_taken(self, call: Call) -> Procedure[bool | None]:
-        return self._api.or_recompute(self._explainer.is_taken(call))
 
     def _with_imports(self, call: Call) -> Procedure[Call]:
         return _with_imports(self._keys, self._catalog, call)
@@ -337,11 +330,12 @@ class CachedCalls:
         result until then, instead of each running a function that is failing."""
         lock = self._lock or RENEWED_LOCK
         hold, turn = lock.attempt(self._api, loader.encoded_key)
+        encoded_key = self._api.space.encode_key(loader.call.key)
         try:
             asked = hold.acquire(lock.ttl_s)
             if not (yield from self._api.best_effort(asked, 0, "the cached value was returned")):
                 return Outcome(aged.value, Fate.FOUND)
-            now = yield from self._api.or_recompute(self._read_with_age(loader.encoded_key))
+            now = yield from self._api.or_recompute(self._read_with_age(encoded_key))
             if now is not None and now.left_s > aged.left_s:
                 outcome = Outcome(now.value, Fate.FOUND)
             else:
@@ -369,7 +363,7 @@ class CachedCalls:
     def _recompute(self, call: Call) -> Procedure[Any]:
         call = (yield from self._if_checkable(self._with_imports(call))) or call
         if (default := self._keys.default) is not None:
-            others = [default.in_slot(call, slot).key for slot in range(1, SLOTS)]
+            others = [default.in_slot(call, slot).key for slot in range(1, slots.SLOTS)]
             yield from self._api.or_recompute(self._api.delete_many(others))
         return (yield from self._overwrite(call.key, self._loader(call).load(Turn()))).value
 
@@ -468,13 +462,20 @@ class CallLoader:
 
     def __init__(self, parts: Parts, call: Call, ttl_s: float | None) -> None:
         self.api = parts.api
-        self.encoded_key = parts.api.space.encode_key(call.key)
         self.call = call
         self._parts = parts
         self._ttl_s = ttl_s
 
+    @property
+    def encoded_key(self) -> bytes:
+        """That of the first slot, so that callers with any slot share one lock."""
+        default, call = self._parts.keys.default, self.call
+        first = default.in_slot(call, 0) if default is not None and call.slot else call
+        return self.api.space.encode_key(first.key)
+
     def read(self) -> Procedure[Just | None]:
-        return self.api.cached(self.encoded_key)
+        self.call = yield from _in_chosen_slot(self._parts, self.call)
+        return (yield from self.api.cached(self.api.space.encode_key(self.call.key)))
 
     def load(self, turn: Turn) -> Procedure[Outcome]:
         has_moved = turn.hold is not None and (yield from self._follow_key())
@@ -503,7 +504,6 @@ class CallLoader:
         if call.key == old.key:
             return False
         self.call = call
-        self.encoded_key = self.api.space.encode_key(call.key)
         return True
 
     def _compute(self, turn: Turn, metadata: Metadata | None) -> Procedure[Computed | Outcome]:
@@ -558,6 +558,12 @@ def objection(parts: Parts, value: Any, is_unchanged: bool) -> str:
     if not parts.caching.allows(value):
         return "unless= or cache_none= has left its result out"
     return ""
+
+
+def _in_chosen_slot(parts: Parts, call: Call) -> Procedure[Call]:
+    if (default := parts.keys.default) is None or not default.has_outdated:
+        return call
+    return (yield from parts.api.or_recompute(slots.chosen(parts.api, default, call))) or call
 
 
 def _with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:

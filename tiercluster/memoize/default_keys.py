@@ -102,7 +102,7 @@ class Call:
         has_tensors: The arguments do, as in `Description`.
         files: The hash of each file in the key, by path.
         absent: The paths in the key at which there is nothing.
-        slot: See `traces`.
+        slot: See `slots`.
     """
 
     group = version = ""
@@ -179,7 +179,7 @@ def listed(names: Sequence[str]) -> str:
 class DefaultKeys:
     """Derives the default keys of one function. ``options``: the fingerprints of those options of
     the decorator that belong to its version. ``checkout``: that of its `Home`, if it has one.
-    ``has_rivals``: a read has met a result from another place that was no hit here."""
+    ``has_outdated``: a read has met a result whose trace has failed."""
 
     def __init__(
         self,
@@ -198,7 +198,7 @@ class DefaultKeys:
         self._logs = log_parameters(inner)
         self._seeds = seed_parameters(inner) - tracking.untracked
         self.surroundings = Surroundings(self._checkout, tracking.untracked, self._settings)
-        self.has_rivals = False
+        self.has_outdated = False
         self._caveats = caveats
         self._current: tuple[Reach, str] | None = None
         self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)

@@ -23,6 +23,7 @@ from tiercluster.values.keys import Key, decode_text, encode_key
 from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, Envelope, Metadata, in_envelope
 from tiercluster.values.shapes import LIBRARIES
 
+from . import slots
 from .arguments import Argument, ClassOf
 from .catalog import Catalog, shortened
 from .default_keys import Call, listed
@@ -31,7 +32,7 @@ from .function_keys import FunctionKeys
 from .records import Digests, Record
 from .reports import Explanation, Reason, visible
 from .result_codec import ResultCodec
-from .traces import SLOTS, Input, unpacked
+from .traces import Input, unpacked
 from .versions import python_of
 
 MAX_COMPARED: Final = 100  # records among which the most similar call is sought
@@ -116,22 +117,12 @@ class Explainer:
         return list(dict.fromkeys(one.label for one in changed))
 
     def explain(self, call: Call) -> Procedure[Explanation]:
-        tried = call
-        while not (yield from self.would_hit(tried)):
-            if tried.slot + 1 == SLOTS or not (yield from self.is_taken(tried)):
-                return (yield from self.miss(call))
-            assert self._keys.default is not None
-            tried = self._keys.default.in_slot(call, tried.slot + 1)
-        record = yield from self.catalog.record(tried.key)
+        default = self._keys.default
+        used = call if default is None else (yield from slots.chosen(self._api, default, call))
+        if not (yield from self.would_hit(used)):
+            return (yield from self.miss(call))
+        record = yield from self.catalog.record(used.key)
         return self.said("hit", f"computed {short_time(record.age_s)} ago" if record else "")
-
-    def is_taken(self, call: Call) -> Procedure[bool]:
-        """Whether the slot of this call holds a result with a trace from another place."""
-        entry = yield from self._api.head(GetOp((self._api.space.encode_key(call.key),), meta=True))
-        trace = None if entry is None else unpacked(entry.metadata.trace)
-        if self._keys.default is None or trace is None:
-            return False
-        return trace.place not in (b"", self._keys.default.surroundings.place())
 
     def would_hit(self, call: Call) -> Procedure[bool]:
         """Reads the result, because only that shows whether this process can. A large one is

@@ -87,12 +87,8 @@ class Recording:
         return self._watch.is_incomplete or any(map(self._counts, unsearched))
 
     def _inputs(self, result: Any, items: Sequence[Any]) -> list[list[Input]]:
-        returned = strings_in(result)
-        self._collect(returned)
+        self._collect(result)
         others = list(self._other_inputs())
-        if self._names_checkout(returned):
-            project = digest_of(self._surroundings.project)
-            others.append(_input(Kind.CHECKOUT, Root.NONE, "", "", [project]))
         inputs = {path: self._inputs_of_file(path) for path in sorted(self._files)}
         return [
             [*chain.from_iterable(inputs[path] for path in paths), *others]
@@ -132,13 +128,13 @@ class Recording:
         shared = {path for path, file in self._files.items() if file.guess not in guesses} - named
         return [sorted(shared | one) for one in owned]
 
-    def _collect(self, returned: Sequence[str]) -> None:
+    def _collect(self, result: Any) -> None:
         for path, read in list(self._watch.read.items()):
             if self._is_input(path, read):
                 self._add_read(path, read)
         self._add_listings()
         self._add_guesses()
-        self._add_outputs(returned)
+        self._add_outputs(result)
         hashed = (self._absolute(one.name) for one in self._files.values() if one.kind is Kind.FILE)
         self._states = files.states(hashed)
         # Only now: a change between this test and the hashing would go into the trace.
@@ -337,14 +333,14 @@ class Recording:
 
     # --- what it has written --------------------------------------------------------------------
 
-    def _add_outputs(self, returned: Sequence[str]) -> None:
+    def _add_outputs(self, result: Any) -> None:
         """A file that the run has made counts only if a hit would rely on it."""
         outputs: dict[str, File] = {}
         if self._names.tests_existence:  # the next run may skip the download, and read this
             for path, name in list(self._watch.read_back.items()):
                 if self._names.covers(self._absolute(name)) and os.path.isfile(path):
                     outputs[path] = File(name, (ABSENT,))
-        for name in returned:
+        for name in strings_in(result):
             if ("/" in name or "." in name) and self._is_written(name):
                 outputs[os.path.realpath(name)] = File(name)
             elif self._watch.written and os.path.isdir(name):
@@ -372,12 +368,6 @@ class Recording:
         name = self._absolute(file.name)
         state = self._states[name] if file.kind is Kind.FILE else files.outline(name)
         return list(self._located(file.kind, file.name, "", state, file.also))
-
-    def _names_checkout(self, returned: Sequence[str]) -> bool:
-        """Keys and inputs hold paths relative to the checkout, but a result holds them as they are.
-        A colleague who got it would go on to read, or to write, the files of this checkout."""
-        starts = tuple(start for root, start in self._roots if root is Root.PROJECT and start)
-        return any(one in text or text == one[:-1] for one in starts for text in returned)
 
     def _other_inputs(self) -> Iterator[Input]:
         for listing, names in self._listings.items():

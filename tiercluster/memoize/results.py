@@ -25,6 +25,7 @@ from .claims import Claim
 from .default_keys import Call, ChangedArgument
 from .explanations import Explainer, Stored, preview
 from .function_keys import FunctionKeys
+from .named_files import strings_in
 from .single_flight import Fate, Outcome, Turn
 
 SEE_THE_LOG: Final = "it ran, but its result could not be stored; see the logger tiercluster"
@@ -130,6 +131,10 @@ class Results:
         began_at = time.time()
         data, flags = api.values.encode(value, claim.encoded_key)
         size_bytes = data.size_bytes if isinstance(data, Large) else len(data)
+        if (default := self._keys.default) is not None:
+            buffers = data.buffers if isinstance(data, Large) else [data]
+            trace = default.surroundings.tied(metadata.trace, strings_in(value), buffers)
+            metadata = metadata._replace(trace=trace)
         data, flags = api.entry(data, flags, metadata)
         record = self._explainer.recorder(
             Stored(call, size_bytes, flags, metadata, ttl_s, began_at), arguments

@@ -159,7 +159,7 @@ def accepts(keys: FunctionKeys, data: bytes) -> Procedure[bool]:
         return False
     surroundings = keys.default.surroundings
     if trace.inputs and (yield FileWork(partial(surroundings.changed, trace.inputs))):
-        keys.default.has_rivals |= trace.place != surroundings.place()
+        keys.default.has_outdated = True
         return False
     surroundings.pass_on(trace.inputs)
     keys.caveats.add(*(one for one in trace.caveats if one.name not in surroundings.untracked))

@@ -3,8 +3,7 @@
 A trace is stored in the result's envelope, so a read gets both in one round trip. The result is a
 hit only if every input is as the run found it, as in ccache's direct mode. Otherwise the function
 runs, and its new result takes the place of the old one. Only a result from another *place* (a host
-and its directories) stays, because a colleague's files may differ for good: the call then goes on
-to the next of a few *slots*, each of which has a key of its own.
+and its directories) stays: see `slots`.
 
 See docs/decisions/0083-traces.md.
 """
@@ -15,8 +14,8 @@ import glob
 import os
 import socket
 import zlib
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from functools import lru_cache
@@ -26,6 +25,7 @@ from tiercluster.common import codec
 from tiercluster.common.codec import Size
 from tiercluster.errors import SerializationError
 from tiercluster.values.limits import MAX_VALUE_BYTES
+from tiercluster.values.sections import Buffer
 
 from . import environment, files, watching
 from .bytecode import digest_of
@@ -35,13 +35,14 @@ from .outside import NoValidator
 from .watching import Reader
 
 STATE_BYTES: Final = 8
-SLOTS: Final = 4  # for results of one call that have read different things
 MAX_TRACE_BYTES: Final = MAX_VALUE_BYTES // 2  # compressed
 MAX_PLAIN_BYTES: Final = 16 * MAX_TRACE_BYTES
 MAX_ITEMS: Final = 2**22  # in its CBOR: an input has about seven
 MAX_CAVEATS: Final = 1000
 MAX_KEPT: Final = 256  # traces that are kept in their parsed form
 MAX_KEPT_BYTES: Final = 2048  # of such a one
+SAMPLES: Final = 64  # of a large result, in which to search for a path
+SAMPLE_BYTES: Final = 16 * 1024
 
 
 class Kind(StrEnum):
@@ -139,6 +140,22 @@ class Surroundings(NamedTuple):
         directories = map(os.fsencode, (self.project, files.working_directory()))
         return digest_of([socket.gethostname(), *directories])[:STATE_BYTES]
 
+    def tied(self, data: bytes, texts: Sequence[str], buffers: Sequence[Buffer]) -> bytes:
+        """A packed trace with the location of the checkout as an input, if the strings of the
+        result or its encoded form hold a path there. Keys and inputs have such paths in a relative
+        form, but a colleague who got that result would go on to use the files of this checkout."""
+        if not self.project:
+            return data
+        starts = {self.project, os.path.join(os.path.realpath(self.project), "")}
+        encoded = [os.fsencode(one) for one in starts]
+        encoded += (one.encode("utf-32-le", "replace") for one in starts)  # as in NumPy's arrays
+        is_named = any(one in text or text == one[:-1] for one in starts for text in texts)
+        if not (is_named or any(one in sample for sample in _samples(buffers) for one in encoded)):
+            return data
+        trace, state = unpacked(data) or Trace(), digest_of(self.project)[:STATE_BYTES]
+        inputs = (*trace.inputs, Input(Kind.CHECKOUT, Root.NONE, b"", states=(state,)))
+        return replace(trace, inputs=inputs, place=self.place()).packed()
+
     def untracked_by(self, thing: str) -> str:
         """The pattern in ``untracked`` that matches an absolute path or ``env:NAME``, if any."""
         return min((one for one in self.untracked if self._matches(thing, one)), default="")
@@ -228,6 +245,13 @@ class Surroundings(NamedTuple):
                     pass
                 case _:
                     assert_never(one.kind)
+
+
+def _samples(buffers: Sequence[Buffer]) -> Iterator[bytes]:
+    step = max(sum(map(len, buffers)) // SAMPLES, SAMPLE_BYTES)
+    for view in map(memoryview, buffers):
+        for start in range(0, len(view), step):
+            yield view[start : start + SAMPLE_BYTES].tobytes()
 
 
 def settings_digest(settings: dict[str, str]) -> bytes:

@@ -27,7 +27,7 @@ NEAR_S = 0.005  # the round trip that is assumed if all steps were quicker
 MAX_HANDSHAKES = 3  # in a row without an answer from the member; further ones are no progress
 SILENT_S = 0.3  # without a byte, not even of a heartbeat: the connection is dead
 LOADED_SILENT_S = 3.0  # the same during a long message, behind which the heartbeats queue up
-QUEUED_SILENT_S = 30.0  # the same during long messages on other connections of its route
+QUEUED_SILENT_S = 5.0  # the same during long messages on other connections of its route
 HEARTBEAT_BYTES_PER_S = 1024  # at most
 MIN_UNREAD_BYTES = 1024  # of a long message
 

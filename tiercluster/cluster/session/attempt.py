@@ -454,6 +454,8 @@ class Attempt:
     def _timeout_error(self, router: Router | None) -> TierclusterError:
         allowed_s = max(self._timeout_s + self._slack_s, 0)
         waited = f"waited {allowed_s:.3g} s" if allowed_s else "earlier steps used up the timeout"
+        if self.has_progressed:
+            waited += " since the link's last progress"
         if router is None:
             return DeadlineExceeded(f"no member responded in time ({waited})")
         if fenced := next((s.fenced_by for s in self.subcalls if s.fenced_by), None):
