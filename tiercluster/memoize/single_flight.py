@@ -99,7 +99,10 @@ class Loader(Protocol):
     """Reads and computes the value of one key, for `load_missing`."""
 
     api: Api
-    encoded_key: bytes
+
+    @property
+    def encoded_key(self) -> bytes:
+        """The key that names the lock."""
 
     def read(self) -> Procedure[Just | None]:
         """The cached value, if there is one by now."""

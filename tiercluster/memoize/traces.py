@@ -249,9 +249,9 @@ class Surroundings(NamedTuple):
 
 def _samples(buffers: Sequence[Buffer]) -> Iterator[bytes]:
     step = max(sum(map(len, buffers)) // SAMPLES, SAMPLE_BYTES)
-    for view in map(memoryview, buffers):
-        for start in range(0, len(view), step):
-            yield view[start : start + SAMPLE_BYTES].tobytes()
+    for buffer in buffers:
+        for start in range(0, len(buffer), step):
+            yield memoryview(buffer)[start : start + SAMPLE_BYTES].tobytes()
 
 
 def settings_digest(settings: dict[str, str]) -> bytes:
