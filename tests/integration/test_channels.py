@@ -22,7 +22,7 @@ from tests.harness.cluster import ClusterUnderTest, wait_until, with_keys
 from tests.harness.process import WAIT_TIMEOUT_S, python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.large import channels, transfer
-from tiercluster.large.channels import Channel, NotOpened, Patience, connect
+from tiercluster.large.channels import Channel, NotOpened, Timeouts, connect
 from tiercluster.large.tickets import MAGIC, ChannelTicket, read_ticket
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS
 from tiercluster.node.store.parts.service import TICKET_S
@@ -109,7 +109,7 @@ def unused_ticket(cache: Client) -> tuple[str, ChannelTicket]:
 
 
 def opens(address: str, ticket: ChannelTicket) -> bool:
-    with suppress(NotOpened), connect(address, ticket, Patience(WAIT_TIMEOUT_S)):
+    with suppress(NotOpened), connect(address, ticket, Timeouts(WAIT_TIMEOUT_S)):
         return True
     return False
 

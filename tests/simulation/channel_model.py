@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any, TypeVar, cast
 
-from tiercluster.large.channels import Channel, NotOpened, Patience
+from tiercluster.large.channels import Channel, NotOpened, Timeouts
 from tiercluster.large.tickets import MAGIC, ChannelTicket
 from tiercluster.large.transfer import Job
 
@@ -71,7 +71,7 @@ class End:
 
 
 def connect(
-    network: Network, host: Host, address: str, ticket: ChannelTicket, patience: Patience
+    network: Network, host: Host, address: str, ticket: ChannelTicket, patience: Timeouts
 ) -> Thread[End]:
     """The caller's end of an open channel, or `NotOpened`."""
     server: Any = network.servers[address]

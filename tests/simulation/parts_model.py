@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING
 
-from tiercluster.large.channels import NotOpened, Patience
+from tiercluster.large.channels import NotOpened, Timeouts
 from tiercluster.large.part_files import file_bytes
 from tiercluster.large.parts import Part, bytes_of, pieces, read_part
 from tiercluster.large.tickets import MAGIC, read_ticket
@@ -180,7 +180,7 @@ class PartsModel:
     def _open_channel(self, order: ColdMovePart) -> Thread[End]:
         ticket = read_ticket(order.ticket)
         if order.to:
-            opening = connect(self._network, self._host, order.to, ticket, Patience(IDLE_S))
+            opening = connect(self._network, self._host, order.to, ticket, Timeouts(IDLE_S))
             return self.sockets.setdefault(order.token, (yield from opening))
         end = self.sockets.get(order.token)
         if end is None or (yield from end.receive(IDLE_S)) != ticket.secret:

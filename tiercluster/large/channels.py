@@ -41,7 +41,7 @@ class NotOpened(OSError):
     """The direct port cannot be reached, or whatever listens there has not accepted the ticket."""
 
 
-class Patience(NamedTuple):
+class Timeouts(NamedTuple):
     """How long the other side may be silent: ``idle_s``, or as long as the channel has been moving
     bytes, up to ``longest_s``. A link that is so slow also stalls now and then. ``slack_s`` is
     added to all; see `RoundTrip`."""
@@ -61,7 +61,7 @@ class Channel:
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self.moved_bytes = 0
-        self._patience = Patience(0.0)
+        self._timeouts = Timeouts(0.0)
         self._opened_at = self._moved_at = monotonic()
         self._notice_at = math.inf
 
@@ -102,8 +102,8 @@ class Channel:
                 return count
 
     def _is_patient(self) -> bool:
-        moved_s = min(self._moved_at - self._opened_at, self._patience.longest_s)
-        return monotonic() < self._moved_at + moved_s + self._patience.slack_s
+        moved_s = min(self._moved_at - self._opened_at, self._timeouts.longest_s)
+        return monotonic() < self._moved_at + moved_s + self._timeouts.slack_s
 
     def _has_notices(self) -> bool:
         """Read those that have come. Nothing else can come while bytes are still to be sent."""
@@ -140,7 +140,7 @@ class Channel:
         self.send(MAGIC)
         self._notice_at = monotonic() + RECEIVING_S
 
-    def present(self, ticket: ChannelTicket, patience: Patience) -> None:
+    def present(self, ticket: ChannelTicket, timeouts: Timeouts) -> None:
         """Open the caller's end."""
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.send(MAGIC + ticket.number)
@@ -152,8 +152,8 @@ class Channel:
             check_pinned(secure, ticket.fingerprint)
         self.send(ticket.secret)
         self.expect()
-        self._socket.settimeout(patience.idle_s + patience.slack_s)
-        self._patience, self._opened_at = patience, monotonic()
+        self._socket.settimeout(timeouts.idle_s + timeouts.slack_s)
+        self._timeouts, self._opened_at = timeouts, monotonic()
         self.moved_bytes = 0
 
     def interrupt(self) -> None:
@@ -173,14 +173,14 @@ class Channel:
 
 
 @contextmanager
-def connect(address: str, ticket: ChannelTicket, patience: Patience) -> Iterator[Channel]:
+def connect(address: str, ticket: ChannelTicket, timeouts: Timeouts) -> Iterator[Channel]:
     """A channel to the member with this client address, or `NotOpened`."""
     channel = None
     try:
         try:
             where = split(address)[0], ticket.port
-            channel = Channel(socket.create_connection(where, patience.opening_s))
-            channel.present(ticket, patience)
+            channel = Channel(socket.create_connection(where, timeouts.opening_s))
+            channel.present(ticket, timeouts)
         except (OSError, UnicodeError) as error:  # the latter for a host name that cannot exist
             raise NotOpened(str(error)) from error
         yield channel

@@ -42,7 +42,7 @@ from tiercluster.common.threads import process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.tiermap import TierMap
 
-from .channels import Channel, NotOpened, Patience, connect
+from .channels import Channel, NotOpened, Timeouts, connect
 from .part_files import PartFile
 from .parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from .placement import Placement
@@ -155,14 +155,14 @@ class Job:
     node: str
     address: str
     ticket: ChannelTicket
-    patience: Patience
+    timeouts: Timeouts
     work: Callable[[Channel], None]
     error: BaseException | None = None
     moved_bytes: int = 0
 
     def run(self) -> None:
         try:
-            with connect(self.address, self.ticket, self.patience) as channel:
+            with connect(self.address, self.ticket, self.timeouts) as channel:
                 try:
                     self.work(channel)
                 finally:
@@ -329,8 +329,8 @@ class Transfer:
         member = self.placement.map.member(node)
         if ticket and member is not None:
             path = self._paths[node]
-            patience = Patience(self._patience_s(node), self._access.timeout, path.slack_s)
-            return Job(node, path.endpoint or member.address, read_ticket(ticket), patience, work)
+            timeouts = Timeouts(self._patience_s(node), self._access.timeout, path.slack_s)
+            return Job(node, path.endpoint or member.address, read_ticket(ticket), timeouts, work)
         self._access.detours.note(node, monotonic(), was_opened=False)
         return None
 
@@ -343,7 +343,7 @@ class Transfer:
             running = yield ChannelWork(partial(_wait_for, running))
         for job in jobs:
             was_opened = not isinstance(job.error, NotOpened)
-            later_s = DETOUR_SLACKS * job.patience.slack_s
+            later_s = DETOUR_SLACKS * job.timeouts.slack_s
             self._access.detours.note(job.node, monotonic() + later_s, was_opened=was_opened)
             if not isinstance(job.error, OSError | None):
                 raise job.error

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 
 from tiercluster.common.files import sync_directory
 from tiercluster.errors import ProtocolError
-from tiercluster.large.channels import Channel, NotOpened, Patience, connect
+from tiercluster.large.channels import Channel, NotOpened, Timeouts, connect
 from tiercluster.large.part_files import DamagedFile, PartFile
 from tiercluster.large.parts import RELAYED_PIECES, SUFFIX, bytes_of, pieces, read_part
 from tiercluster.large.tickets import MAGIC, read_ticket
@@ -263,7 +263,7 @@ class _Transfer:
     def _open_channel(self, stack: ExitStack) -> None:
         order = self._order
         if order.to:
-            channel = connect(order.to, read_ticket(order.ticket), Patience(IDLE_S))
+            channel = connect(order.to, read_ticket(order.ticket), Timeouts(IDLE_S))
             self._channel = stack.enter_context(channel)
         elif self._channel is not None:
             tls = _server_context(order.identity) if order.identity else None

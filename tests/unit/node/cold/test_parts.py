@@ -21,7 +21,7 @@ import pytest
 
 from tests.harness.small_parts import small_parts
 from tiercluster.large import channels
-from tiercluster.large.channels import Channel, NotOpened, Patience, connect
+from tiercluster.large.channels import Channel, NotOpened, Timeouts, connect
 from tiercluster.large.parts import Part
 from tiercluster.large.tickets import MAGIC, PREAMBLE_BYTES, ChannelTicket
 from tiercluster.node.cold import disk as disk_module
@@ -92,7 +92,7 @@ class Disk:
     def channel(self, order: ColdMovePart, **forged: Any) -> Iterator[Channel]:
         with ThreadPoolExecutor(1) as pool:
             accepted = pool.submit(self.accept, order)
-            with connect(ADDRESS, self.ticket._replace(**forged), Patience(WAIT_S)) as channel:
+            with connect(ADDRESS, self.ticket._replace(**forged), Timeouts(WAIT_S)) as channel:
                 accepted.result()
                 yield channel
 
