@@ -224,12 +224,15 @@ class Api:
                 sealed = _take_sealed(operation)
         return (yield from self._restore(operation, sealed)) if sealed else {}
 
-    def traces(self, encoded_keys: Sequence[bytes]) -> Procedure[dict[int, bytes]]:
-        """By index, the trace of each value that is there; empty if it has none."""
-        yield (read := GetOp(encoded_keys))
-        valid = yield from self.tags.valid(_take_sealed(read), read.until)
-        plain = {index: b"" for index, data in enumerate(read.datas) if data is not None}
-        return plain | {index: one.metadata.trace for index, one in valid.items()}
+    def valid_entries(self, read: GetOp, until: float) -> Procedure[dict[int, Envelope]]:
+        """By index, the entries of an answered read that are no claims and have no invalid tag.
+        Their traces are not checked, and large values are not downloaded."""
+        datas = {at: data for at, data in enumerate(read.datas) if data is not None}
+        sealed = {at: data for at, data in datas.items() if read.flags[at] == ENVELOPE}
+        plain = {
+            at: Envelope(NO_METADATA, datas[at], read.flags[at]) for at in datas.keys() - sealed
+        }
+        return plain | (yield from self.tags.valid(sealed, until))
 
     def end_of_call(self) -> float:
         """The deadline for a multi-operation call that starts now."""

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Final
 
 from tiercluster.calls.api import Api
+from tiercluster.cluster.session.operations import GetOp
 from tiercluster.cluster.session.steps import FileWork, Procedure
 
 from .default_keys import Call, DefaultKeys
@@ -23,17 +24,18 @@ def chosen(api: Api, default: DefaultKeys, call: Call) -> Procedure[Call]:
     that of an earlier one from this place, or a free one, or else one that the place decides, so
     that the results of hosts that are gone do not stay for ever."""
     calls = [default.in_slot(call, slot) for slot in range(SLOTS)]
-    traces = yield from api.traces(api.space.encode_keys([one.key for one in calls]))
+    yield (read := GetOp(api.space.encode_keys([one.key for one in calls])))
+    entries = yield from api.valid_entries(read, read.until)
     surroundings = default.surroundings
     place = surroundings.place()
     own = []
-    for slot, data in sorted(traces.items()):
-        if not data:
+    for slot in sorted(entries):
+        if not (data := entries[slot].metadata.trace):
             return calls[slot]
         if (trace := unpacked(data)) is None:
             continue
         if not (yield FileWork(partial(surroundings.changed, trace.inputs))):
             return calls[slot]
         own += [slot] if trace.place == place else []
-    free = [slot for slot in range(SLOTS) if slot not in traces]
+    free = [slot for slot in range(SLOTS) if slot not in entries]
     return calls[(*own, *free, place[0] % SLOTS)[0]]

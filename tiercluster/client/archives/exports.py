@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from math import inf
 from typing import NamedTuple
 
 from tiercluster.calls import cluster, scans
@@ -36,9 +37,7 @@ from tiercluster.values.serialization import (
     COST,
     COST_SHIFT,
     COSTS_S,
-    ENVELOPE,
     MANIFEST,
-    NO_METADATA,
     SIGNED,
     Envelope,
 )
@@ -190,14 +189,6 @@ def _read_some(left: deque[bytes]) -> Procedure[_Read]:
     return read
 
 
-def _valid(api: Api, read: _Read) -> Procedure[dict[int, Envelope]]:
-    """The entries that a read would return, by index: no claims, and none with an invalid tag."""
-    datas = {at: data for at, data in enumerate(read.datas) if data is not None}
-    sealed = {at: data for at, data in datas.items() if read.flags[at] == ENVELOPE}
-    plain = {at: Envelope(NO_METADATA, datas[at], read.flags[at]) for at in datas.keys() - sealed}
-    return plain | (yield from api.tags.valid(sealed, float("inf")))
-
-
 class _Export:
     def __init__(self, api: Api, run: RunProcedure, writer: Writer, progress: Progress) -> None:
         self._api, self._run, self._writer, self._progress = api, run, writer, progress
@@ -247,7 +238,7 @@ class _Export:
         left = deque(contents.keys)
         while left:
             read = self._run(_read_some(left))
-            valid = self._run(_valid(contents.api, read))
+            valid = self._run(contents.api.valid_entries(read, inf))
             self._keys_done += len(read.keys) - len(read.left_out) - len(valid)
             for at, envelope in valid.items():
                 self._copy_latest(contents, read, at, envelope)
@@ -260,7 +251,7 @@ class _Export:
             with suppress(PartGone):
                 return self._copy(contents, read, at, envelope)
             read = self._run(_read_some(deque([read.keys[at]])))
-            latest = self._run(_valid(contents.api, read)).get(0)
+            latest = self._run(contents.api.valid_entries(read, inf)).get(0)
             if latest is None or latest == envelope:
                 return None
             at, envelope = 0, latest
