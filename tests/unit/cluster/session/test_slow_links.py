@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import pytest
 
-from tiercluster.cluster.net.window import MIN_BYTES
+from tiercluster.cluster.net.window import MAX_BYTES, MIN_BYTES, Window
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import (
     NO_BODY,
@@ -151,6 +151,13 @@ def test_small_writes_to_a_far_member_wait_in_the_client_while_earlier_ones_are_
     assert [(write.is_done, write.error) for write in writes] == [(True, None)] * 20
     assert len(world.asked) == 21
     assert world.link.window.size_bytes == MIN_BYTES
+
+
+def test_quick_answers_widen_the_window_up_to_its_limit() -> None:
+    window = Window()
+    for _ in range(1000):
+        window.note_answer(2**15, queued_s=0.0)
+    assert window.size_bytes == MAX_BYTES
 
 
 def test_a_small_write_that_is_always_late_is_given_up() -> None:
