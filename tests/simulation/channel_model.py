@@ -71,7 +71,7 @@ class End:
 
 
 def connect(
-    network: Network, host: Host, address: str, ticket: ChannelTicket, patience: Timeouts
+    network: Network, host: Host, address: str, ticket: ChannelTicket, timeouts: Timeouts
 ) -> Thread[End]:
     """The caller's end of an open channel, or `NotOpened`."""
     server: Any = network.servers[address]
@@ -84,7 +84,7 @@ def connect(
         server.shard.channel_arrived(ticket.number, theirs)
     try:
         ours.send(ticket.secret)
-        yield from ours.receive(patience.opening_s)
+        yield from ours.receive(timeouts.opening_s)
     except OSError as error:
         ours.close()
         raise NotOpened(str(error)) from error
@@ -123,14 +123,14 @@ class _ClientChannel:
 def run_job(network: Network, client: Host, job: Job) -> Thread[None]:
     """As `Job.run`."""
     try:
-        end = yield from connect(network, client, job.address, job.ticket, job.patience)
+        end = yield from connect(network, client, job.address, job.ticket, job.timeouts)
     except NotOpened as error:
         job.error = error
         return
     channel = _ClientChannel(end)
     try:
         while _blocks(job, channel):
-            channel.received += yield from end.receive(job.patience.idle_s + job.patience.slack_s)
+            channel.received += yield from end.receive(job.timeouts.idle_s + job.timeouts.slack_s)
     except OSError as error:
         job.error = error.with_traceback(None)
     job.moved_bytes = channel.moved_bytes
