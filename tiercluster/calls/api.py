@@ -19,6 +19,7 @@ from tiercluster.cluster.options import Options
 from tiercluster.cluster.protocol.messages import UNSTORED, Incr, Mode, Place, Use
 from tiercluster.cluster.protocol.routing import Router, slot_of
 from tiercluster.cluster.session.operations import (
+    Attachment,
     DeleteOp,
     Fetched,
     GetOp,
@@ -84,7 +85,7 @@ from .results import Item
 from .unconfirmed import Unconfirmed
 
 T = TypeVar("T")
-
+Fetch = Callable[[GetOp], Procedure[dict[int, Metadata]]]
 
 QUIET_S = 10.0  # a burst of errors ends after this long without one
 PERSIST_FROM_S = 1.0  # of computing; beside that, the fsync for a change of the value is cheap
@@ -654,16 +655,17 @@ class Api:
         flags: int,
         ttl: TTL | Default,
         expected: int = 0,
+        attachment: Attachment | None = None,
     ) -> Procedure[int]:
-        """`store_once` for a value that is prepared already."""
+        """`store_once` for a value that is prepared already. ``attachment``: only for a CAS."""
         ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
         if isinstance(data, Large):
-            return (
-                yield from self.store_large_once(mode, encoded_key, data, flags, ttl_s, expected)
+            return self.store_large_once(
+                mode, encoded_key, data, flags, ttl_s, expected, attachment
             )
         if mode is Mode.ADD:
-            return (yield from self.add_entry(encoded_key, ttl_s, flags, data))
-        return (yield from _store_if(mode, encoded_key, ttl_s, expected, flags, data))
+            return self.add_entry(encoded_key, ttl_s, flags, data)
+        return _store_if(mode, encoded_key, ttl_s, expected, flags, data, attachment)
 
     def add(
         self,
@@ -734,6 +736,7 @@ class Api:
         flags: int,
         ttl_s: float | None,
         expected: int = 0,
+        attachment: Attachment | None = None,
     ) -> Procedure[int]:
         """`store_once` for a large value. Nothing is uploaded if the present entry already fails
         the condition. An ADD takes the place of an entry that reads as absent, as in
@@ -754,7 +757,9 @@ class Api:
                     Mode.CAS, encoded_key, ttl_s, found.version, flags, manifest
                 )
             return version or (
-                yield from _store_if(mode, encoded_key, ttl_s, expected, flags, manifest)
+                yield from _store_if(
+                    mode, encoded_key, ttl_s, expected, flags, manifest, attachment
+                )
             )
 
         return (yield from upload.store(self.access, encoded_key, value, commit))
@@ -828,13 +833,14 @@ class Api:
 
     # --- built from the others ------------------------------------------------------------------
 
-    def lookup(self, encoded_key: bytes) -> Procedure[Just | None]:
-        """The value, wrapped because it may be None; None on a miss."""
+    def lookup(self, encoded_key: bytes, fetch: Fetch | None = None) -> Procedure[Just | None]:
+        """The value, wrapped because it may be None; None on a miss. ``fetch``: performs the read,
+        in place of `Api.fetch`."""
         near = ABSENT if self.near is None else self.near.find_encoded(encoded_key)
         if near is not ABSENT:
             return Just(near)
         operation = self.new_read((encoded_key,))
-        yield from self.fetch(operation)
+        yield from (fetch or self.fetch)(operation)
         data = operation.datas[0]
         return (
             None
@@ -842,9 +848,9 @@ class Api:
             else Just(self.values.decode(data, operation.flags[0], encoded_key))
         )
 
-    def cached(self, encoded_key: bytes) -> Procedure[Just | None]:
+    def cached(self, encoded_key: bytes, fetch: Fetch | None = None) -> Procedure[Just | None]:
         """`lookup` for a value that can be recomputed."""
-        return self.or_recompute(self.lookup(encoded_key))
+        return self.or_recompute(self.lookup(encoded_key, fetch))
 
     def fill(self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata) -> Procedure[bool]:
         """Cache a value that was computed after a miss; True if it was stored."""
@@ -910,8 +916,10 @@ def _store_if(
     expected: int,
     flags: int,
     data: bytes,
+    attachment: Attachment | None = None,
 ) -> Procedure[int]:
     operation = OnceStoreOp(mode, (encoded_key,), (data,), bytes((flags,)), ttl_s, expected)
+    operation.attachments = (attachment,) if attachment else ()
     yield operation
     if operation.versions[0] == UNSTORED:
         raise Unavailable(NO_ROOM)

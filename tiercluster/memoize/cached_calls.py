@@ -3,7 +3,7 @@
     hit, fresh ------------> return the result
     hit, due for renewal --> ask for the lock --granted--> recompute, store, return the new result
                                     '--another caller holds it--> return the cached result
-    miss ------------------> claim the key, compute, store if the claim is intact (`results`)
+    miss ------------------> the read has claimed the key; compute, store if the claim is intact
 
 With ``lock``, a miss first goes through `single_flight`, so that only one caller computes.
 """
@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from tiercluster.calls import scans
-from tiercluster.calls.api import Api
+from tiercluster.calls.api import Api, Fetch
 from tiercluster.cluster.near_cache.copies import FOREVER
 from tiercluster.cluster.session.operations import GetOp
 from tiercluster.cluster.session.steps import Compute, Just, Procedure, with_one_timeout
@@ -271,28 +271,35 @@ class CachedCalls:
     def _cached(self, call: Call) -> Procedure[Any]:
         api, fresh = self._api, self._caching.fresh
         encoded_key, deadline = api.space.encode_key(call.key), first_read_deadline(api)
+        claim = Claim(api, call.key)
+        # With a lock another caller may compute, and after imports the key may be another.
+        fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
         if not fresh.renews:
-            found = yield from api.cached(encoded_key)
+            found = yield from api.cached(encoded_key, fetch)
             if found is not None:
                 self._hits.note(self._catalog.start, call.key)
                 return found.value
         else:
-            aged = yield from api.or_recompute(self._read_with_age(encoded_key))
+            aged = yield from api.or_recompute(self._read_with_age(encoded_key, fetch))
             if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - chance.random()):
                 loader = self._loader(call)
                 return self._counted(loader, (yield from self._renew(aged, loader)))
             if aged is not None:
                 self._hits.note(self._catalog.start, call.key)
                 return aged.value
+        return (yield from claim.withdrawn_on_error(self._missed(call, claim, deadline)))
+
+    def _missed(self, call: Call, claim: Claim, deadline: float) -> Procedure[Any]:
         if not call.slot:
             fuller = yield from self._if_checkable(self._with_imports(call))
             if fuller is not None and fuller.key != call.key:
                 note_files(fuller.keyed_paths)
                 return (yield from self._cached(fuller))
             if (other := (yield from _in_chosen_slot(self._parts, call))).slot:
+                yield from claim.withdraw()
                 return (yield from self._cached(other))
         yield from self._log_miss(call)
-        loader = self._loader(call)
+        loader = self._loader(call, claim if claim.is_own else None)
         return self._counted(loader, (yield from load_missing(loader, self._lock, deadline)))
 
     def _with_imports(self, call: Call) -> Procedure[Call]:
@@ -310,11 +317,11 @@ class CachedCalls:
             self._hits.note(self._catalog.start, loader.call.key)
         return outcome.value
 
-    def _read_with_age(self, encoded_key: bytes) -> Procedure[AgedResult | None]:
+    def _read_with_age(self, encoded_key: bytes, fetch: Fetch) -> Procedure[AgedResult | None]:
         """Read a result with the remaining TTL and the cost that decide about its renewal; None on
         a miss. This bypasses the near cache, which provides neither."""
         read = GetOp((encoded_key,), meta=True)
-        metadata = yield from self._api.fetch(read)
+        metadata = yield from fetch(read)
         found = read.found(0)
         if found is None:
             return None
@@ -335,7 +342,8 @@ class CachedCalls:
             asked = hold.acquire(lock.ttl_s)
             if not (yield from self._api.best_effort(asked, 0, "the cached value was returned")):
                 return Outcome(aged.value, Fate.FOUND)
-            now = yield from self._api.or_recompute(self._read_with_age(encoded_key))
+            again = self._read_with_age(encoded_key, self._api.fetch)
+            now = yield from self._api.or_recompute(again)
             if now is not None and now.left_s > aged.left_s:
                 outcome = Outcome(now.value, Fate.FOUND)
             else:
@@ -356,9 +364,9 @@ class CachedCalls:
             hold.give_up()
             raise
 
-    def _loader(self, call: Call) -> CallLoader:
+    def _loader(self, call: Call, claim: Claim | None = None) -> CallLoader:
         ttl_s = self._caching.fresh.lifetime_s(self._ttl_s, chance.random())
-        return CallLoader(self._parts, call, ttl_s)
+        return CallLoader(self._parts, call, ttl_s, claim)
 
     def _recompute(self, call: Call) -> Procedure[Any]:
         call = (yield from self._if_checkable(self._with_imports(call))) or call
@@ -458,13 +466,15 @@ class Parts(NamedTuple):
 class CallLoader:
     """The `Loader` for one call. It runs the function, and has the result stored if the key still
     describes what the function has read. Otherwise later calls would get a result of other inputs.
-    """
 
-    def __init__(self, parts: Parts, call: Call, ttl_s: float | None) -> None:
+    ``claim``: the one that the read has made, if any."""
+
+    def __init__(self, parts: Parts, call: Call, ttl_s: float | None, claim: Claim | None) -> None:
         self.api = parts.api
         self.call = call
         self._parts = parts
         self._ttl_s = ttl_s
+        self._claim = claim
 
     @property
     def encoded_key(self) -> bytes:
@@ -481,7 +491,7 @@ class CallLoader:
         has_moved = turn.hold is not None and (yield from self._follow_key())
         if has_moved and (found := (yield from self.read())) is not None:
             return Outcome(found.value, Fate.FOUND)
-        claim = Claim(self.api, self.call.key, is_exclusive=turn.is_exclusive)
+        claim = self._claim or Claim(self.api, self.call.key, is_exclusive=turn.is_exclusive)
         compute = partial(self._compute, turn)
         return (yield from self._parts.results.load(self.call, claim, turn, self._ttl_s, compute))
 

@@ -31,7 +31,9 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS, Incr, Mode, Reply, Use
+from tiercluster.cluster.protocol.routing import slot_of, tag_in_slot
 from tiercluster.cluster.session.operations import (
+    Attachment,
     DeleteOp,
     GetOp,
     IncrOp,
@@ -54,6 +56,7 @@ from tiercluster.values.keys import (
     Space,
     decode_text,
     encode_key,
+    namespaced_key,
     scope_of,
     scope_prefix,
 )
@@ -88,8 +91,8 @@ T = TypeVar("T")
 
 MAX_MARKED: Final = 10_000  # results that `Catalog.clear` marks as invalidated
 MAX_CHECKED: Final = 50  # functions in a limited listing; each takes a few round trips
-MAX_WRITE_S: Final = 2.0  # that a caller waits for its record, however long its timeout is
-REWRITE_S: Final = 60.0  # between two tries to add the same version for cheap results
+MAX_WRITE_S: Final = 2.0  # that a caller waits for a write here, however long its timeout is
+REWRITE_S: Final = 60.0  # between two tries to add the same version
 CHECKED_PARTS: Final = 4  # of a large result, for a listing
 BATCH: Final = 1000  # keys that are asked for at once
 
@@ -144,21 +147,27 @@ class Catalog:
         self._added = "", 0.0  # the last version, and until when not to add it again
         self._uncached = "", 0.0  # the same for `note_uncached`
 
-    def add(self, record: Record, symbols: Mapping[str, bytes], flags: int) -> Procedure[None]:
-        """``flags``: those of the result's entry, with which the record lasts as long."""
-        is_costly = record.cost_s >= COSTLY_S
-        kind = bytes((RAW | flags & ~ENCODING,))
+    def attachment(self, record: Record) -> Attachment:
+        """The entry of a record, which is stored by the same request as its result."""
         ttl_s = _extended(record.ttl_s, record.kept_s)
-        key, now = _record_key(self.start, record.key), monotonic()
-        writes = [StoreOp(Mode.SET, (key,), (packed(record),), kind, ttl_s)]
-        if symbols and (is_costly or self._added[0] != record.version or now > self._added[1]):
-            self._added = record.version, now + REWRITE_S
-            key, data = self._version_key(record.version), packed(Symbols(shortened(symbols)))
-            writes.append(OnceStoreOp(Mode.ADD, (key,), (data,), kind, _extended(ttl_s, REWRITE_S)))
+        return Attachment(_record_key(self.start, record.key), packed(record), ttl_s)
+
+    def add_version(
+        self, record: Record, symbols: Mapping[str, bytes], flags: int
+    ) -> Procedure[None]:
+        """Store the `Symbols` of a result's version, unless that was tried within REWRITE_S.
+        ``flags``: those of the result's entry, with which they last as long."""
+        now = monotonic()
+        if not symbols or (self._added[0] == record.version and now <= self._added[1]):
+            return
+        self._added = record.version, now + REWRITE_S
+        key, data = self._version_key(record.version), packed(Symbols(shortened(symbols)))
+        kind = bytes((RAW | flags & ~ENCODING,))
+        ttl_s = _extended(record.ttl_s, record.kept_s + REWRITE_S)
+        write = OnceStoreOp(Mode.ADD, (key,), (data,), kind, ttl_s)
+        write.until = now + MAX_WRITE_S
         with suppress(TierclusterError):
-            for write in writes:
-                write.until = now + MAX_WRITE_S
-                yield write
+            yield write
 
     def add_imports(
         self, call: str, modules: Sequence[str], ttl_s: float | None
@@ -428,9 +437,13 @@ def _start(namespace: bytes, prefix: str) -> str:
 
 
 def _record_key(start: str, key: Key) -> bytes:
-    """The record of a default key has the same ``{tag}``, and so the same owner."""
+    """It is in the slot of the result. The record of a default key has the same ``{tag}``."""
+    namespace = bytes.fromhex(start.partition(":")[0])
+    slot = slot_of(namespaced_key(namespace, encode_key(key)))
     found = _DEFAULT_KEY.search(text := decode_text(encode_key(key)))
-    return _SPACE.encode_key(f"{start}r{found[0]}" if found else f"{start}r{{{_hashed(text)}}}")
+    if found and slot_of(own := _SPACE.encode_key(f"{start}r{found[0]}")) == slot:
+        return own
+    return _SPACE.encode_key(f"{start}r{{{tag_in_slot(_hashed(text), slot)}}}")
 
 
 def _uncached_key(start: str) -> bytes:

@@ -12,38 +12,48 @@ With a claim, step 2 deletes the placeholder and step 3 fails, as it does if the
 in any other way. Callers that miss at the same time share one claim. Claims are the leases of
 R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
 
-    NONE --take--> ASKED --our placeholder was stored--> OWN ----store, withdraw--> NONE
-                     |----the key has an entry---------> SHARED --store-----------> NONE
-                     '----the cluster has failed-------> NONE
+    NONE --fetch, take--> ASKED --our placeholder was stored--> OWN ----store, withdraw--> NONE
+                            |----`take` finds an entry--------> SHARED --store-----------> NONE
+                            '----anything else----------------> NONE
 
+Usually the read that misses makes the claim (`Claim.fetch`), and `Claim.take` has nothing to do.
 Nodes pin a placeholder against eviction, and also the entry that makes its ADD fail.
 """
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from enum import Enum, auto
-from typing import Final
+from typing import Final, TypeVar
 
 from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.messages import UNSTORED, Mode
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, OnceStoreOp, PeekOp
-from tiercluster.cluster.session.steps import Procedure, with_one_timeout
+from tiercluster.cluster.session.operations import (
+    Attachment,
+    DeleteOp,
+    GetOp,
+    OnceStoreOp,
+    Operation,
+    PeekOp,
+)
+from tiercluster.cluster.session.steps import Procedure, with_deadline, with_one_timeout
+from tiercluster.common.chance import chance
+from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.values.keys import Key
+from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (
     ENVELOPE,
-    TOKEN_BYTES,
     Large,
+    Metadata,
     claim_placeholder,
     is_claim,
     is_manifest,
 )
 
-from .single_flight import MAX_SINGLE_FLIGHT_LOCK_S
+T = TypeVar("T")
 
-CLAIM_S: Final = MAX_SINGLE_FLIGHT_LOCK_S  # a claim's TTL; a result that takes longer is not stored
+INTERRUPTED_S: Final = 0.25  # that an interrupted read may take to remove its claim
 CLAIM_TRIES: Final = 3  # to claim a key while others delete it
 
 _FLAGS = bytes((ENVELOPE,))
@@ -67,7 +77,7 @@ class Claim:
         self._api = api
         self._is_exclusive = is_exclusive
         self._is_in_bulk = is_in_bulk
-        self._placeholder = claim_placeholder(os.urandom(TOKEN_BYTES))
+        self._token = chance.getrandbits(63) or 1
         self._state = _State.NONE
         self._version = 0  # of the claimed entry
         self.cluster = ("", "")  # the identity of the one that has given that version
@@ -80,11 +90,33 @@ class Claim:
     def is_own(self) -> bool:
         return self._state is _State.OWN
 
+    @property
+    def _placeholder(self) -> bytes:
+        return claim_placeholder(self._token)
+
     # --- taking it --------------------------------------------------------------------------------
+
+    def fetch(self, read: GetOp) -> Procedure[dict[int, Metadata]]:
+        """`Api.fetch` for a read of the key, which its node is asked to claim if it is absent."""
+        read.claim = self._token
+        self._state = _State.ASKED
+        try:
+            return (yield from self._api.fetch(read))
+        except (GeneratorExit, TierclusterError):  # a further request would fail, too
+            raise
+        except BaseException:
+            # Only briefly: the caller may have given up because the cluster does not answer.
+            yield from with_deadline(monotonic() + INTERRUPTED_S, self.withdraw())
+            raise
+        finally:
+            self._state = _State.NONE
+            self._note_answer(read, read.claimed)
 
     def take(self) -> Procedure[bool]:
         """Claim the key, so that any later invalidation makes `store` fail. False if the cluster
         fails, no tier can store a placeholder, or the key keeps changing between two requests."""
+        if self.is_own:
+            return True
         self._state = _State.ASKED
         is_taken = yield from self._api.best_effort(with_one_timeout(self._take()), False)
         if not is_taken:
@@ -111,11 +143,16 @@ class Claim:
             mode, (self.encoded_key,), (self._placeholder,), _FLAGS, CLAIM_S, expected
         )
         yield put
-        if put.router is not None:
-            self.cluster = put.router.tier_map.identity
-        if put.versions[0] not in (0, UNSTORED):
-            self._state = _State.OWN
+        self._note_answer(put, put.versions[0])
         return put.versions[0]
+
+    def _note_answer(self, operation: Operation, version: int) -> None:
+        """``version``: that of our placeholder, as `_put` returns it."""
+        if operation.router is not None:
+            self.cluster = operation.router.tier_map.identity
+        if version not in (0, UNSTORED):
+            self._version = version
+            self._state = _State.OWN
 
     def _entry(self) -> Procedure[int]:
         """The version of the key's existing entry, which then serves as the claim, even if the
@@ -151,20 +188,33 @@ class Claim:
         The new claim is made before the old one is checked, so no invalidation falls between."""
         old = DeleteOp((self.encoded_key,), self._version)
         self.key = key
+        self._state = _State.NONE
         is_taken = yield from self.take()
         yield old
         return is_taken and old.found[0]
 
     # --- ending it --------------------------------------------------------------------------------
 
-    def store(self, data: bytes | Large, flags: int, ttl_s: float | None) -> Procedure[bool]:
-        """Replace the claimed entry; False if the key has changed. After an error this may be
-        repeated, because it cannot overwrite a newer value."""
+    def store(
+        self, data: bytes | Large, flags: int, ttl_s: float | None, record: Attachment
+    ) -> Procedure[bool]:
+        """Replace the claimed entry, and store the record with it; False if the key has changed.
+        After an error this may be repeated, because it cannot overwrite a newer value."""
         version = yield from self._api.store_encoded_once(
-            Mode.CAS, self.encoded_key, data, flags, ttl_s, self._version
+            Mode.CAS, self.encoded_key, data, flags, ttl_s, self._version, record
         )
         self._state = _State.NONE
         return bool(version)
+
+    def withdrawn_on_error(self, procedure: Procedure[T]) -> Procedure[T]:
+        """Run a procedure, and `withdraw` if it raises."""
+        try:
+            return (yield from procedure)
+        except GeneratorExit:  # no further steps will be run
+            raise
+        except BaseException:
+            yield from self.withdraw()
+            raise
 
     def withdraw(self) -> Procedure[None]:
         """Remove our placeholder if no result has replaced it; otherwise it would stay for CLAIM_S.
@@ -176,10 +226,10 @@ class Claim:
     def _withdraw(self) -> Procedure[None]:
         """The removal names a version, so a result that another caller has stored stays."""
         keys = (self.encoded_key,)
-        if self._state is _State.ASKED:  # `take` was interrupted
-            yield (read := GetOp(keys, meta=True))
-            if (found := read.found(0)) is not None and found.data == self._placeholder:
-                self._version = found.version
+        if self._state is _State.ASKED:  # the request was interrupted
+            yield (peek := PeekOp(keys, with_heads=True))
+            if peek.heads[0] == self._placeholder:
+                self._version = peek.versions[0]
                 self._state = _State.OWN
         if self.is_own and self._is_in_bulk:
             # Make it expire at once. Deletes cannot be merged, as a request names only one version,

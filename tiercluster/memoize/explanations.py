@@ -12,7 +12,7 @@ from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
-from tiercluster.cluster.session.operations import GetOp
+from tiercluster.cluster.session.operations import Attachment, GetOp
 from tiercluster.cluster.session.steps import FileWork, Procedure
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
@@ -82,8 +82,11 @@ class Explainer:
         """Only in this process: a record would cost a write at each call of such a function."""
         self._unstored.put(call.key, why)
 
-    def recorder(self, stored: Stored, arguments: str) -> Callable[[], Procedure[None]]:
-        """What to run once the result is stored. It does not keep the call's arguments alive."""
+    def record_of(
+        self, stored: Stored, arguments: str
+    ) -> tuple[Attachment, Callable[[], Procedure[None]]]:
+        """The record of a result, and what to run once both are stored. Neither keeps the call's
+        arguments alive."""
         call, metadata = stored.call, stored.metadata
         record = Record(
             namespace=self._api.space.name,
@@ -98,14 +101,15 @@ class Explainer:
             tokens=in_envelope(b"", RAW, metadata._replace(trace=b"")),
             inputs=shortened(call.inputs),
         )
-        return partial(self._add, call.key, record, self._symbols(call), stored.flags)
+        then = partial(self._note_stored, call.key, record, self._symbols(call), stored.flags)
+        return self.catalog.attachment(record), then
 
-    def _add(
+    def _note_stored(
         self, key: Key, record: Record, symbols: dict[str, bytes], flags: int
     ) -> Procedure[None]:
         self._recent.append(record)
         self._unstored.put(key, "")
-        return self.catalog.add(record, symbols, flags)
+        return self.catalog.add_version(record, symbols, flags)
 
     def _outdated(self, entry: Envelope | None) -> Procedure[list[str]]:
         """The inputs that have changed since this result was stored."""

@@ -1,6 +1,6 @@
 """Storing one result of a cached function, whether a call or a batch computes it.
 
-    claim the key --> read the tags' tokens --> compute --> store --> tell the catalog
+    claim the key --> read the tags' tokens --> compute --> store, with its record
                                                               '--not stored--> withdraw the claim
 
 A failure of the cluster, at any of these steps, only leaves the result uncached. But if an outage
@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import NOT_CACHED, Api
 from tiercluster.calls.gate import FAILURES, Kept
+from tiercluster.cluster.session.operations import Attachment
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
@@ -68,15 +69,14 @@ class Results:
         """Take the claim, compute the result, and store it if the claim is intact."""
         # This comes first, because the function may change its arguments.
         arguments = "" if self._hashed is None else preview(call, self._hashed)
-        try:
+
+        def compute_and_store() -> Procedure[Outcome]:
             result = yield from compute((yield from self._prepare(call, claim, turn)))
-            if isinstance(result, Computed):
-                result = yield from self._try_to_store(result, claim, turn, ttl_s, arguments)
-        except GeneratorExit:  # no further steps will be run
-            raise
-        except BaseException:
-            yield from claim.withdraw()
-            raise
+            if isinstance(result, Outcome):
+                return result
+            return (yield from self._try_to_store(result, claim, turn, ttl_s, arguments))
+
+        result = yield from claim.withdrawn_on_error(compute_and_store())
         if result.fate is not Fate.KEPT:
             yield from claim.withdraw()
         if result.fate in (Fate.UNPREPARED, Fate.UNSTORED):
@@ -86,13 +86,7 @@ class Results:
     def can_prepare(self, call: Call) -> Procedure[bool]:
         """Whether the key can be claimed, and the tags read, now."""
         claim = Claim(self._api, call.key)  # an exclusive one would replace a newer result
-        try:
-            metadata = yield from self._prepare(call, claim, Turn())
-        except GeneratorExit:  # no further steps will be run
-            raise
-        except BaseException:
-            yield from claim.withdraw()
-            raise
+        metadata = yield from claim.withdrawn_on_error(self._prepare(call, claim, Turn()))
         yield from claim.withdraw()
         return metadata is not None
 
@@ -136,10 +130,9 @@ class Results:
             trace = default.surroundings.tied(metadata.trace, strings_in(value), buffers)
             metadata = metadata._replace(trace=trace)
         data, flags = api.entry(data, flags, metadata)
-        record = self._explainer.recorder(
-            Stored(call, size_bytes, flags, metadata, ttl_s, began_at), arguments
-        )
-        write = _Write(api, claim, data, flags, metadata, ttl_s, record)
+        stored = Stored(call, size_bytes, flags, metadata, ttl_s, began_at)
+        record, note_stored = self._explainer.record_of(stored, arguments)
+        write = _Write(api, claim, data, flags, metadata, ttl_s, record, note_stored)
         try:
             is_stored = yield from turn.retrying(api, lambda _: write.now(), metadata.cost_s)
         except FAILURES:
@@ -158,14 +151,15 @@ class _Write(NamedTuple):
     flags: int
     metadata: Metadata
     ttl_s: float | None
-    record: Callable[[], Procedure[None]]
+    record: Attachment
+    note_stored: Callable[[], Procedure[None]]
 
     def now(self) -> Procedure[bool]:
         """False if the claim is no longer intact."""
         yield from self.api.persist_tokens(self.flags, self.metadata)
-        if not (yield from self.claim.store(self.data, self.flags, self.ttl_s)):
+        if not (yield from self.claim.store(self.data, self.flags, self.ttl_s, self.record)):
             return False
-        yield from self.record()
+        yield from self.note_stored()
         return True
 
     def keep(self, size_bytes: int, end: Callable[[], None]) -> bool:

@@ -45,6 +45,7 @@ from tiercluster.errors import (
     Unavailable,
 )
 from tiercluster.values.keys import Key
+from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (
     RAW_FLAGS,
     TTL,
@@ -61,7 +62,7 @@ FAILED_MARK = b"f"  # prefix of the names of failure markers
 FAILED_S = 5.0  # lifetime of a failure marker; waiting callers poll every MAX_PAUSE_S
 SINGLE_FLIGHT_LOCK_S = 10.0  # with ``lock=True``, the lock ends this long after its last renewal
 MIN_SINGLE_FLIGHT_LOCK_S = 0.05  # a lock shorter than a round trip would be requested forever
-MAX_SINGLE_FLIGHT_LOCK_S = 86_400.0  # no lock is held longer, renewed or not
+MAX_SINGLE_FLIGHT_LOCK_S = CLAIM_S  # no lock is held longer, renewed or not
 RETRY_TIMEOUT_S = 10.0  # how long a caller retries while the cluster fails; longer than a failover
 PATIENCE = 10.0  # a waiting caller retries for at most so many times as long as it has waited
 PAUSE_S = 0.02  # between a waiting caller's polls, at first; it grows to MAX_PAUSE_S

@@ -620,9 +620,9 @@ def head_of(data: bytes, flags: int) -> bytes:
     return data[: min(end + _SIZE.size + size_bytes, MAX_HEAD_BYTES)]
 
 
-def claim_placeholder(token: bytes) -> bytes:
-    """The envelope with which a cached function claims an absent key."""
-    return _CLAIM_HEAD + token
+def claim_placeholder(token: int) -> bytes:
+    """The envelope with which a cached function claims an absent key. ``token``: of 64 bits."""
+    return _CLAIM_HEAD + token.to_bytes(TOKEN_BYTES, signed=True)
 
 
 def is_claim(data: bytes, flags: int) -> bool:

@@ -272,15 +272,17 @@ class Result:
 @message
 class Values(Result):
     """``sizes``: of the values in the body, in the order of the keys. MISS: absent; LEFT_OUT:
-    not read, for lack of room or time; ask again. The last three fields are empty unless
-    ``meta`` was requested, and only then do ``flags`` include the bits PERSISTENT and COST. ttl
-    None: never expires."""
+    not read, for lack of room or time; ask again. ``versions``, ``ttls`` and ``places`` are empty
+    unless ``meta`` was requested, and only then do ``flags`` include the bits PERSISTENT and COST.
+    ttl None: never expires. ``claimed``: empty, or for each key the version of the placeholder that
+    this read has stored, 0 if none."""
 
     sizes: Int32s
     flags: bytes
     versions: Int64s = ()
     ttls: Ttls = ()
     places: bytes = b""
+    claimed: Int64s = ()
 
 
 @message
@@ -538,18 +540,30 @@ def _add_up(sizes: tuple[int, ...], body_bytes: int) -> bool:
 
 @message
 class Get(Fields):
-    """``at_once``: answer from memory only, leaving out values that would need a wait."""
+    """``at_once``: answer from memory only, leaving out values that would need a wait.
+
+    ``claims``: empty, or a token for each key. A key that misses, and whose token is not 0, gets a
+    `claim_placeholder` if the sender could write it now. The request still counts as a read: a
+    placeholder reads as a miss, so a repeated or late one changes nothing that a read can see."""
 
     keys: Keys
     meta: bool = False
     at_once: bool = False
+    claims: Int64s = ()
+
+    def check(self, body_bytes: int) -> None:
+        if self.claims and len(self.claims) != len(self.keys):
+            raise WireError("a get whose lists differ in length")
 
 
 @message
 class Store(Fields):
     """The values are in the body. ``ttls`` has one element for all keys, or one per key; None:
     never expires. ``versions`` is only for CAS. ``is_at``: ``ttls`` are Unix times, by the wall
-    clock of the keys' owner."""
+    clock of the keys' owner.
+
+    A CAS may have an *attachment* for each key: an entry of raw bytes in the same slot, which is
+    stored if that key is, with the same cost and persistence. The answer says nothing about it."""
 
     mode: Annotated[int, Range(0, len(Mode) - 1)]
     keys: Keys
@@ -558,6 +572,9 @@ class Store(Fields):
     ttls: Ttls
     versions: Int64s = ()
     is_at: bool = False
+    attached_keys: Keys = ()
+    attached_values: Annotated[tuple[bytes, ...], Size(MAX_REQUEST_KEYS)] = ()
+    attached_ttls: Ttls = ()
 
     def check(self, body_bytes: int) -> None:
         count, ttls = len(self.keys), len(self.ttls)
@@ -569,6 +586,10 @@ class Store(Fields):
             raise WireError(f"a store has at most {MAX_VALUE_BYTES} bytes of values")
         if len(self.versions) != (count if self.mode == _CAS else 0):
             raise WireError("a store has a version for each key if it is a CAS, else none")
+        if self.attached_keys:
+            lengths = map(len, (self.attached_keys, self.attached_values, self.attached_ttls))
+            if self.mode != _CAS or set(lengths) != {count}:
+                raise WireError("only a CAS has attachments, and then one for each key")
 
 
 @message

@@ -20,8 +20,8 @@ from binascii import crc_hqx
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
-from itertools import chain, islice, repeat
+from functools import cache, lru_cache
+from itertools import chain, islice, product, repeat
 from math import ceil, log
 from types import MappingProxyType
 
@@ -52,6 +52,7 @@ SPARE = 1.05  # maximum load of a node, as a multiple of its fair share
 CACHED = 64  # tables: if members keep leaving and returning, the same few are needed again
 CACHED_RINGS = 4  # each with the order of all slots; 8 MiB with 1,000 nodes
 _BRACE = ord("{")  # searching bytes for an int is five times as fast as for a bytes object
+_ENDING_CHARS = 3  # the fewest with which `_endings` reaches all slots
 _FIRST_KEYS = 4  # usually enough to detect that a batch has several owners
 
 Choices = tuple[tuple[str, ...], ...]  # for every slot some nodes, best first
@@ -88,6 +89,21 @@ def slots_with(prefix: bytes) -> range:
     if _BRACE not in prefix or _tag_of(prefix) == prefix:
         return range(SLOTS)
     return range(slot := slot_of(prefix), slot + 1)
+
+
+def tag_in_slot(start: str, slot: int) -> str:
+    """A text for a key's ``{tag}`` that begins with ``start``, and puts the key in this slot.
+
+    A CRC is linear, so an ending changes the slot of every text by the same bits."""
+    with_zeros = crc_hqx(start.encode() + bytes(_ENDING_CHARS), 0) >> NEIGHBOURS & SLOT_MASK
+    return start + _endings()[with_zeros ^ slot]
+
+
+@cache
+def _endings() -> dict[int, str]:
+    """For each slot a tag of _ENDING_CHARS characters."""
+    endings = map("".join, product("0123456789abcdef", repeat=_ENDING_CHARS))
+    return {crc_hqx(one.encode(), 0) >> NEIGHBOURS & SLOT_MASK: one for one in endings}
 
 
 def _tag_of(key: bytes) -> bytes:

@@ -412,7 +412,9 @@ class MergedRead(Operation):
         self.calls = 0
 
     def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
-        return Get(tuple([self.keys[i] for i in subset]), at_once=True), b""
+        keys = tuple([self.keys[i] for i in subset])
+        claims = tuple([self.reads[i].claim for i in subset])
+        return Get(keys, at_once=True, claims=claims if any(claims) else ()), b""
 
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields
@@ -426,6 +428,8 @@ class MergedRead(Operation):
                 read.answered_by, read.router = self.answered_by, self.router
                 self.answered[i] = True
                 self.calls += 1
+        for i, version in zip(subset, fields.claimed, strict=False):
+            self.reads[i].claimed = version
         return ()
 
     def hits_and_misses(self) -> tuple[int, int]:

@@ -18,6 +18,7 @@ from .steps import Pause, Procedure, Step
 
 BARRIER: Final = Pause(0.0)  # a procedure that yields this waits for the next `Lockstep.advance`
 MAX_MERGED: Final = 512  # operations in one, which has to end within one timeout
+MAX_ATTACHED_BYTES: Final = 2**18  # no more are added beyond this, as they travel in the header
 
 
 class Lockstep:
@@ -55,12 +56,14 @@ class Lockstep:
         ready = {one: step for one, step in self._next.items() if isinstance(step, Operation)}
         kinds = {one: kind for one, step in ready.items() if (kind := _kind_of(step))}
         order = sorted(kinds, key=lambda one: ready[one].until)
-        alike, size_bytes = dict[Procedure[Any], Operation](), 0
+        alike = dict[Procedure[Any], Operation]()
+        size_bytes = attached_bytes = 0
         for procedure in order:
-            has_room = len(alike) < MAX_MERGED and size_bytes < MAX_VALUE_BYTES
-            if has_room and kinds[procedure] == kinds[order[0]]:
-                alike[procedure] = ready[procedure]
-                size_bytes += ready[procedure].total_size()
+            is_small = size_bytes < MAX_VALUE_BYTES and attached_bytes < MAX_ATTACHED_BYTES
+            if is_small and len(alike) < MAX_MERGED and kinds[procedure] == kinds[order[0]]:
+                alike[procedure] = operation = ready[procedure]
+                size_bytes += operation.total_size()
+                attached_bytes += _attached_bytes(operation)
         return alike
 
     def _merged(self, alike: dict[Procedure[Any], Any]) -> Procedure[None]:
@@ -92,12 +95,17 @@ class Lockstep:
         return failure
 
 
+def _attached_bytes(operation: Operation) -> int:
+    attachments = operation.attachments if isinstance(operation, StoreOp) else ()
+    return sum([len(one.value) for one in attachments])
+
+
 def _kind_of(operation: Operation) -> object:
     """The same for operations that can be merged; None for one that cannot."""
     if len(operation.keys) != 1 or operation.is_transfer:
         return None
     if type(operation) is StoreOp or type(operation) is OnceStoreOp:
-        return type(operation), operation.mode, operation.ttl
+        return type(operation), operation.mode, operation.ttl, len(operation.attachments)
     if type(operation) is GetOp:
         return GetOp, operation.meta
     return (PeekOp, operation.with_heads) if type(operation) is PeekOp else None
@@ -112,6 +120,7 @@ def _merge(operations: list[Any]) -> Operation:
     datas, flags = [one.datas[0] for one in operations], b"".join(one.flags for one in operations)
     bulk: StoreOp = type(first)(first.mode, keys, datas, flags, first.ttl)
     bulk.each_expected = [one.expected for one in operations]
+    bulk.attachments = [attachment for one in operations for attachment in one.attachments]
     return bulk
 
 

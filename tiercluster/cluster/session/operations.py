@@ -165,9 +165,14 @@ class Fetched(NamedTuple):
 
 
 class GetOp(Operation):
-    """``datas``: the value of each key, or None; ``flags``: the flags of each value."""
+    """``datas``: the value of each key, or None; ``flags``: the flags of each value.
+
+    A read of one key may have a ``claim``: see `Get`. ``claimed`` is then the version of its
+    placeholder, or 0 if none was stored."""
 
     kind = Kind.GET
+    claim = 0
+    claimed = 0
 
     def __init__(self, keys: Sequence[bytes], meta: bool = False) -> None:
         self.keys = keys
@@ -203,17 +208,21 @@ class GetOp(Operation):
     def hide(self, index: int) -> None:
         """Make a miss of what was found."""
         self.datas[index], self.flags[index] = None, 0
+        self.claimed = 0
 
     def hits_and_misses(self) -> tuple[int, int]:
         misses = 0 if all(self.datas) else self.datas.count(None)
         return len(self.datas) - misses, misses
 
     def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
-        return Get(picked(self.keys, subset), self.meta), b""
+        claims = (self.claim,) if self.claim else ()
+        return Get(picked(self.keys, subset), self.meta, False, claims), b""
 
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields
         assert type(fields) is Values
+        if fields.claimed:
+            self.claimed = fields.claimed[0]
         if len(self.keys) == len(fields.flags) == 1 and not self.meta:
             if fields.sizes == (len(reply.body),):
                 self.datas[0], self.flags[0] = reply.body, fields.flags[0]
@@ -288,14 +297,24 @@ class WatchOp(GetOp):
         return left
 
 
+class Attachment(NamedTuple):
+    """An entry that is stored together with another: see `Store`."""
+
+    key: bytes
+    value: bytes
+    ttl: float | None
+
+
 class StoreOp(Operation):
     """``versions``: the version now stored for each key, 0 if the value was not stored. ``ttls``
-    and ``each_expected``: one for each key, in place of ``ttl`` and ``expected``."""
+    and ``each_expected``: one for each key, in place of ``ttl`` and ``expected``.
+    ``attachments``: none, or one for each key."""
 
     kind = Kind.STORE
     is_repeatable = True
     ttls: Sequence[float | None] = ()
     each_expected: Sequence[int] = ()
+    attachments: Sequence[Attachment] = ()
 
     def __init__(
         self,
@@ -329,7 +348,8 @@ class StoreOp(Operation):
         )
         ttls = picked(self.ttls, subset) if self.ttls else (self.ttl,)
         sizes, is_at = tuple(map(len, datas)), type(self.ttl) is UnixTime
-        fields = Store(self.mode, keys, sizes, flags, ttls, expected, is_at)
+        attached = zip(*picked(self.attachments, subset), strict=True) if self.attachments else ()
+        fields = Store(self.mode, keys, sizes, flags, ttls, expected, is_at, *attached)
         return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:

@@ -22,6 +22,7 @@ from tiercluster.cluster.protocol.messages import (
     DeletePrefix,
     Fields,
     FindParts,
+    Get,
     Kind,
     MovePart,
     Propose,
@@ -72,6 +73,7 @@ def _need_to_move(move: MovePart) -> Need:
 NEEDS: dict[Kind, Callable[[Any], Need]] = {
     **dict.fromkeys((*kinds_for(Route.READ), Kind.WATCH_GET), lambda read: (_READ, read.keys)),
     **dict.fromkeys(kinds_for(Route.WRITE), lambda write: (_WRITE, write.keys)),
+    Kind.STORE: lambda store: (_WRITE, store.keys + store.attached_keys),
     Kind.SCAN: lambda scan: (_WRITE if scan.to_delete else _READ, (scan.prefix,)),
     Kind.DELETE_PREFIX: lambda delete: (_WRITE, (delete.prefix,)),
     Kind.FIND_PARTS: _need_to_find,
@@ -150,12 +152,8 @@ class AccessCheck:
                 needed, keys = NEEDS[kind](fields)
             except SerializationError as error:
                 return Status.BAD_REQUEST, Refusal(str(error))
-            rights = sender.rights
             for key in keys:
-                if (
-                    rights.to_prefix(key[: 1 + key[0]]) < needed
-                    and rights.to(scope_of(key)) < needed
-                ):
+                if not _has_right(sender.rights, needed, key):
                     return self._deny(sender, kind, needed, scope_of(key))
         if kind in _AUDITED:
             self._record(sender, fields)
@@ -192,6 +190,10 @@ class AccessCheck:
                 )
 
 
+def _has_right(rights: Rights, needed: Right, key: bytes) -> bool:
+    return rights.to_prefix(key[: 1 + key[0]]) >= needed or rights.to(scope_of(key)) >= needed
+
+
 def _label(scope: bytes | None) -> str:
     return "(all)" if scope is None else label_of(scope)
 
@@ -219,6 +221,18 @@ def bind(sender: Credential, request: Request) -> Request:
     r, client = request, _own_id(sender, request.client)  # `replace` takes five times as long
     head = r.kind, r.rid, r.map_version, r.deadline_ms, client, r.retry
     return Request(*head, fields, r.body, r.prior, r.began_ms, r.slow, r.words, sender.as_sender)
+
+
+def without_denied_claims(sender: Credential, request: Request) -> Request:
+    """A read claims only the keys that its sender may write. It still gets the others' values."""
+    get = request.fields
+    if type(get) is not Get or not get.claims:
+        return request
+    claims = tuple(
+        token if _has_right(sender.rights, _WRITE, key) else 0
+        for key, token in zip(get.keys, get.claims, strict=True)
+    )
+    return request if claims == get.claims else replace(request, fields=replace(get, claims=claims))
 
 
 def _own_id(sender: Credential, client: bytes) -> bytes:

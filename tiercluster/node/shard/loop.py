@@ -32,7 +32,14 @@ from tiercluster.cluster.protocol.messages import (
     WireError,
 )
 from tiercluster.node.access.backpressure import UnreadAnswers
-from tiercluster.node.access.check import ANYBODY, BOUND, AccessCheck, Credential, bind
+from tiercluster.node.access.check import (
+    ANYBODY,
+    BOUND,
+    AccessCheck,
+    Credential,
+    bind,
+    without_denied_claims,
+)
 from tiercluster.node.common.cold_messages import ColdAnswer
 from tiercluster.node.common.messages import ShardOrder
 
@@ -191,6 +198,8 @@ class ShardLoop:
                 return
             if kind in BOUND:
                 request = bind(sender, request)
+            else:
+                request = without_denied_claims(sender, request)
         is_late = now >= self._bulk_until or needs_unpacking(request)
         may_wait = is_late or self._unread.size_bytes or self._backlog.held
         if may_wait and has_room and self._defer(identity, request, is_late):

@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     MAX_KEPT_ANSWER_BYTES,
+    MISS,
     NO_BODY,
     REPEATABLE_WRITES,
     WRITES,
@@ -39,6 +40,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Stored,
     Transact,
+    Values,
     WatchGet,
     kinds_for,
 )
@@ -76,7 +78,6 @@ _ITSELF = b"\0itself"  # in place of a connection; compared by identity
 _NOT_KNOWN = "the keys have another owner"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
 _REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a duplicate of this request was refused"), b"")
-_GET = Kind.GET
 _MAY_ADD = Kind.STORE, Kind.INCR, Kind.TRANSACT
 _OVER_QUOTA = "the namespace is above its quota, and is written faster than it can be evicted"
 _SERVED = int(SlotState.SERVED)
@@ -191,9 +192,13 @@ class Requests:
                 request.sender.application,
             )
             origin.client = request.client
-        if type(request.fields) is Transact:
+        fields = request.fields
+        if type(fields) is Get:
+            origin.claims = fields.claims
+            answer = self._verbs.get(fields, slots, origin, now)
+        elif type(fields) is Transact:
             answer = self._engine.transactions.handle(request, slots, origin, now)
-        elif request.kind is not _GET and is_about_locks(request.fields):
+        elif is_about_locks(fields):
             answer = self._engine.locks.handle(request, slots, origin, now)
         else:
             answer = self._verbs.handle(request, slots, origin, now)
@@ -299,6 +304,8 @@ class Requests:
     def _answer(self, origin: Origin, answer: Answer, now: float) -> None:
         """Answer once the replicas have the data, so that the answer holds if this node dies, and
         once the ledger has it, so that it holds if all nodes do."""
+        if origin.claims:
+            answer = self._with_claims(origin, answer, now)
         if self._ledger.is_used and self._engine.ledger.holds(origin, answer, now):
             return
         status, fields, body = answer
@@ -312,6 +319,27 @@ class Requests:
             self._sender.hold(origin, (status, fields, body))
         else:
             self._finish(origin, status, fields, body, now)
+
+    def _with_claims(self, origin: Origin, answer: Answer, now: float) -> Answer:
+        """Claim the keys that a read has missed, and add the claims' versions to its answer."""
+        tokens, origin.claims = origin.claims, ()  # an answer that is held comes here again
+        status, values, body = answer
+        if type(values) is not Values or MISS not in values.sizes:
+            return answer
+        claimed = [
+            self._claim(key, token, origin.under, now) if token and size == MISS else 0
+            for key, token, size in zip(origin.keys, tokens, values.sizes, strict=True)
+        ]
+        return status, replace(values, claimed=tuple(claimed)), body
+
+    def _claim(self, key: bytes, token: int, under: int, now: float) -> int:
+        """0 if a write would be refused now. The gate is asked again: the read may have waited."""
+        slots = (slot_of(key),)
+        if not self._gate.still_serves(slots, under, now) or self._sender.is_full(slots):
+            return 0
+        if self._accounts and not self._engine.quotas.admits((key,), now):
+            return 0
+        return self._verbs.claim(key, slots[0], token, now)
 
     def complete(self, effect: InnerEffect, now: float) -> None:
         """Resume a deferred request, or record a replicated write for deduplication."""
@@ -483,6 +511,10 @@ class Gate:
     def is_passable(self, now: float) -> bool:
         """Whether a request for a served slot would pass."""
         return self.open and now < self._lease.held_until
+
+    def still_serves(self, slots: Sequence[int], version: int, now: float) -> bool:
+        """Whether a request that has passed under the map of that version would pass again."""
+        return self.is_passable(now) and self._check_slots(slots, version) is PASS
 
     def has_gained(self, slots: Sequence[int], version: int) -> bool:
         """True if this node gained one of these slots after the map of that version."""

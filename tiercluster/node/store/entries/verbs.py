@@ -44,7 +44,7 @@ from tiercluster.cluster.protocol.messages import (
     Touch,
     Values,
 )
-from tiercluster.cluster.protocol.routing import SLOTS, slots_with
+from tiercluster.cluster.protocol.routing import SLOTS, slots_of, slots_with
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.wall_clock import WallClock
@@ -55,11 +55,14 @@ from tiercluster.node.store.changes import (
     idempotency_key_of,
 )
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
+from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (
     ENCODING,
     ENVELOPE,
     PERSISTENT,
+    RAW,
     TO_ENCODINGS,
+    claim_placeholder,
     head_of,
     is_claim,
 )
@@ -95,6 +98,7 @@ _NOT_KEPT = Status.RETRY, Refusal("the counter cannot be stored now"), b""
 _NO_TIER = Status.SHED, Refusal("no tier is left to store the counter"), b""
 DISK_BEHIND = Status.RETRY, Refusal("a disk cannot keep up with the writes"), b""
 _NO_CURSOR = Status.BAD_REQUEST, Refusal("no such cursor"), b""
+_MISPLACED = Status.BAD_REQUEST, Refusal("an attachment is not in the slot of its key"), b""
 _MANY_MARKS = Status.RETRY, Refusal("too many prefix deletes are under way"), b""
 
 Change = Callable[[list[Found | None], float], Answer | None]
@@ -248,6 +252,18 @@ class Verbs:
         elif retention.note_hit(key, one) and self._tiering.promoted < max_promoted:
             self._tiering.promote(key, slot, one, now)
 
+    def claim(self, key: bytes, slot: int, token: int, now: float) -> int:
+        """Store a placeholder under a key that has just missed. Return its version; NOT_STORED if
+        no tier takes it, or if it would replace an entry that only cannot be read now."""
+        if self._store.place_of(key, slot, now) != GONE or self.is_disk_behind((slot,)):
+            return NOT_STORED
+        record = Record(
+            key, self._store.directory.next_version(), ENVELOPE, claim_placeholder(token)
+        )
+        place = self._put_one(record, slot, now + CLAIM_S, now)
+        self._tiering.make_room(now)
+        return NOT_STORED if place == GONE else record.version
+
     def peek(self, args: Peek, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             if LATER in outcomes:
@@ -332,6 +348,8 @@ class Verbs:
         if args.mode == _SET:
             batch = self._batch_of(args, slots, body, now)
             return self._write(batch, _stored, origin, now)
+        if args.attached_keys and slots_of(args.attached_keys) != list(slots):
+            return _MISPLACED
         claims = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
         moves_up = claims and len(slots) == 1  # the values of a whole batch might not fit in memory
 
@@ -383,7 +401,16 @@ class Verbs:
 
         if not allowed:
             return answer(())
+        for at in allowed if args.attached_keys else ():
+            self._attach(args, at, batch.slots[at], now)
         return self._write(batch.select(allowed), answer, origin, now)
+
+    def _attach(self, args: Store, at: int, slot: int, now: float) -> None:
+        """This precedes the write of the key, so the answer waits until the replicas have both."""
+        flags = RAW | args.flags[at] & ~ENCODING
+        version = self._store.directory.next_version()
+        record = Record(args.attached_keys[at], version, flags, args.attached_values[at])
+        self._put_one(record, slot, expires_at(args.attached_ttls[at], now), now)
 
     # --- what all writes share --------------------------------------------------------------------
 
@@ -422,6 +449,11 @@ class Verbs:
         if idempotency_key is not None:
             self._replication.put_all(batch, idempotency_key)
         return [place] * count
+
+    def _put_one(self, record: Record, slot: int, expires: float, now: float) -> int:
+        """`_put` for an entry by which no retry has to be recognized."""
+        idempotency_key = NO_IDEMPOTENCY_KEY if self._replication.is_on else None
+        return self._put(Batch.of(record, slot, expires), idempotency_key, now)[0]
 
     def _answer_after_disks(
         self, batch: Batch, places: list[int], answer: Stores, origin: Origin, now: float
@@ -551,7 +583,6 @@ class Verbs:
     ) -> Answer | None:
         """Store the entries again with the same versions, on which callers may have claims."""
         keys = list(zip(args.keys, slots, strict=True))
-        idempotency_key = NO_IDEMPOTENCY_KEY if self._replication.is_on else None
 
         def change(found: list[Found | None], now: float) -> Answer:
             retired = [False] * len(keys)
@@ -559,7 +590,7 @@ class Verbs:
                 if one and one.version == args.versions[at] and one.flags & PERSISTENT:
                     record = Record(key, one.version, one.flags & ENCODING, one.value)
                     expires = min(one.expires, expires_at(args.ttls[at], now))
-                    self._put(Batch.of(record, slot, expires), idempotency_key, now)
+                    self._put_one(record, slot, expires, now)
                     retired[at] = True
             self._tiering.make_room(now)
             return OK, Flags(tuple(retired)), b""

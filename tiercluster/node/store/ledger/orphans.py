@@ -32,13 +32,14 @@ from tiercluster.node.store.parts.collector import BUSY_PAUSE_S, BUSY_S, QUIET_P
 from tiercluster.node.store.parts.tasks import Steps, Task, ask
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.values.keys import CATALOG, namespaced_key, scope_of
+from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import PERSISTENT
 
 from .table import is_manifest_at
 
 PAGE_ROWS, PAGE_BYTES = 64, 256 * 2**10  # that are read in one round
 PAGE_CHECKS = 4096  # rows of the index that are looked at in one round
-MANIFEST_KEPT_S = 86_400.0  # as long as a claim lasts
+MANIFEST_KEPT_S = CLAIM_S  # a running function may use it as its claim
 
 _CATALOG = namespaced_key(CATALOG, b"")
 
