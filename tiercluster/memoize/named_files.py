@@ -29,6 +29,7 @@ MAX_SEARCHED: Final = 1000  # items of a value that may be names, and places tha
 MAX_NAME_CHARS: Final = 1024
 MAX_GUESSED: Final = 100  # matches of a helper's f-string; of more, the call's arguments choose
 
+_NAMELESS = (float, int, bool, type(None))
 _FRAMES = (".csv", ".tsv", ".parquet", ".arrow", ".feather", ".ipc", ".ndjson", ".jsonl", ".h5")
 _WEIGHTS = (".safetensors", ".onnx", ".ubj", ".model", ".gguf")
 # The files that count in a directory that is named as a whole, if one of these libraries is loaded.
@@ -70,9 +71,12 @@ def strings_in(value: Any) -> list[str]:
         return [str(value)]
     found = [value]
     for one in found:  # it grows
-        if type(one) is not str:
+        if len(found) >= MAX_SEARCHED:
+            break
+        if type(one) is not str and type(one) not in _NAMELESS:
             found += islice(_held_by(one), MAX_SEARCHED - len(found))
-    return [text for text in map(_text_of, found) if 0 < len(text) <= MAX_NAME_CHARS]
+    texts = [_text_of(one) for one in found if type(one) not in _NAMELESS]
+    return [text for text in texts if 0 < len(text) <= MAX_NAME_CHARS]
 
 
 def _held_by(value: Any) -> Iterable[Any]:

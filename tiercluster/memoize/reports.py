@@ -123,6 +123,8 @@ def cells(row: CachedResult | FunctionStats) -> tuple[str, ...]:
 
 def visible(text: str) -> str:
     """Without control characters: whoever can write to the cache has chosen the text."""
+    if text.isprintable():
+        return text
     return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text)
 
 
