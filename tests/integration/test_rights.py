@@ -23,6 +23,7 @@ from redis.cache import CacheConfig
 
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.process import WAIT_TIMEOUT_S
+from tests.harness.records import put_record
 from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.net.curve_keys import load_client_keys
@@ -221,8 +222,18 @@ def test_a_record_in_the_catalog_cannot_speak_for_another_namespace(cluster: Clu
         run = runner_of(ci)
         [listed], _ = run(catalog.functions(api_of(ci.namespaced("team"))))
         forged = replace(listed.stored[0], version="0" * 16, stored_at=2.0**39)
-        run(catalog.Catalog(api_of(ci), "f:").add(forged, {}, 0))
+        run(put_record(api_of(ci), "f", forged))
     assert cluster.cli("functions", "--prune", "--json").json == {"deleted": 0}
+
+
+def test_neither_a_claim_nor_an_attachment_writes_where_a_client_may_not(cluster: Cluster) -> None:
+    own, theirs = (Space(name).encode_key(f"{AT_N1}claimed") for name in (b"ci", b"team"))
+    claimed = cluster.ask("ci", wire.Get((own, theirs), claims=(1, 2))).fields.claimed
+    assert [version > 0 for version in claimed] == [True, False]
+    store = wire.Store(wire.Mode.CAS, (own,), (0,), b"\1", (None,), claimed[:1])
+    forged = replace(store, attached_keys=(theirs,), attached_values=(b"",), attached_ttls=(None,))
+    assert cluster.ask("ci", forged).status is Status.DENIED
+    assert cluster.ask("ci", wire.Peek((theirs,))).fields.versions == (0,)
 
 
 def test_a_name_that_was_chosen_to_collide_reaches_nothing(cluster: Cluster) -> None:

@@ -191,6 +191,7 @@ class Plan:
     largest_bytes: int = 900  # of the users' values
     disk_bytes_per_s: float = math.inf
     has_locks: bool = False  # clients take, extend and release locks (`lockers`)
+    has_claims: bool = False  # clients fill and invalidate keys as cached functions do (`claimers`)
     has_large_values: bool = False  # clients write and read values in parts (`large_users`)
     evicts_large_values: bool = False  # the disks are too small for them
     channels: tuple[str, ...] = ()  # one of CHANNELS for each node
@@ -523,6 +524,12 @@ def quotas_plan(plan: Plan) -> Plan:
         has_persistence=its.has_persistence or (kind < 4 and turn % 2 == 1),
         is_roomy=False,
     )
+
+
+def claims_plan(plan: Plan) -> Plan:
+    """Clients call cached functions, and do little else."""
+    rough = rough_plan(plan.seed)
+    return replace(rough, has_claims=True, replicas=plan.replicas, uses_wire=True, call_every_s=0.3)
 
 
 def locks_plan(plan: Plan) -> Plan:

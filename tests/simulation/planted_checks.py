@@ -12,10 +12,12 @@ from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.requests import PASS, Gate
+from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.store import NOBODYS, Directory, EntryStore
 from tiercluster.node.store.entries.verbs import Gathering, Verbs
 from tiercluster.tiermap import apply, decode_command
 
+from .claimers import NOT_UNDONE
 from .copies import AGREE, KEPT, OLDER
 from .planted_copies import NO_WAIT, OWNERS_GO
 from .planting import COPIES, GROW, LASTING, STALE, Bug, all_of, only, wrapped
@@ -53,6 +55,11 @@ def _taken_for_decided(original: Any) -> Any:
             self._actions.append(TellShard(UseMap(foreseen)))
 
     return propose
+
+
+def _also_if_absent(original: Any) -> Any:
+    """A result is stored although an invalidation has removed its claim."""
+    return lambda args, at, old: bool(args.attached_keys and not old) or original(args, at, old)
 
 
 def _hasty(original: Any) -> Any:
@@ -151,6 +158,12 @@ CHECK_BUGS: dict[str, Bug] = {
         spikes=0.0,
         clients=10,
         mute=COPIES,
+    ),
+    "a result needs no claim": Bug(
+        wrapped(verbs, "_is_allowed", _also_if_absent),
+        0,
+        only(NOT_UNDONE),
+        changes={"has_claims": True},
     ),
     "a batch in another order": Bug(
         wrapped(Gathering, "answer", _in_another_order), 6, only("another key's value")

@@ -13,6 +13,7 @@ from tiercluster.cluster.protocol.messages import Kind as RequestKind
 from .caps import CAPS
 from .plan import (
     Plan,
+    claims_plan,
     clocks_plan,
     crashes_plan,
     direct_plan,
@@ -80,6 +81,7 @@ KINDS: dict[str, tuple[Kind, str]] = {
     "mixed": (_varied(mixed_plan), "all kinds of calls, and of faults"),
     "idle": (idle_plan, "tiers fail while nobody calls"),
     "locks": (locks_plan, "clients take and extend locks"),
+    "claims": (_persistent(claims_plan), "cached functions and their invalidation"),
     "clocks": (_persistent(clocks_plan), "wall clocks jump, machines reboot"),
     "large": (large_plan, "values in parts"),
     "returns": (_varied(returns_plan), "nodes return with their disks"),

@@ -26,7 +26,7 @@ class Traced(Swallowed):
         super().__init__()
         self._loop = loop
 
-    def note(self, error: TierclusterError, consequence: str = "") -> None:
+    def note(self, error: TierclusterError, consequence: str = "", subject: str = "") -> None:
         self._loop.note("-", f"{consequence}: {error}")
 
 
@@ -75,7 +75,7 @@ class Scripts:
             return
         step.until = min(step.until, self._loop.now + CALL_S)
         name = b"-%d" % next(self._steps)  # the other checkers must not compare two of them
-        call = Call(client.name, f"step of a large value {step.kind.name}", name)
+        call = Call(client.name, f"step of a script {step.kind.name}", name)
 
         def ended(call: Call) -> None:
             self._loop.after(0.0, self._go_on, client, procedure, call.error)

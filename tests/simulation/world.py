@@ -18,6 +18,7 @@ import tiercluster.node.peers.replication.replica_state
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.operations import GetOp, StoreOp
+from tiercluster.memoize import claims
 from tiercluster.node.control import disk_placement
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.failover import recovery
@@ -32,6 +33,7 @@ from tiercluster.tiermap import NodeState, TierState, growth
 from .busy_host import HELD_UP_S
 from .caps import small_caps
 from .checkers import Call, Checkers, Violation
+from .claimers import Claimers
 from .client_model import SimClient
 from .clock_steps import ClockSteps
 from .consensus_model import USUAL_LAGS, Consensus, Etcd
@@ -194,7 +196,7 @@ class World:
             users = self._users()
             rota = Rota(self.loop, self.plan, self.nodes, operators, self.checkers.excuses)
             lockers, large_users = self._lockers(), self._large_users()
-            transactors = self._transactors()
+            transactors, claimers = self._transactors(), self._claimers()
             if self.plan.has_clock_steps:
                 ClockSteps(self.loop, self.plan, self.nodes, self.checkers.promises)
             quotas = Quotas(self, operators) if self.plan.limited else None
@@ -212,7 +214,7 @@ class World:
             if directories is not None:
                 directories.finish()
             workload.stop()
-            for callers in filter(None, (users, large_users, transactors, quotas)):
+            for callers in filter(None, (users, large_users, transactors, claimers, quotas)):
                 callers.stop()
             self._get_well(operators)
             if ordeals is not None:
@@ -268,6 +270,7 @@ class World:
                 stack.enter_context(patch.object(backfill, "PORTION", 2))
             for module in (second_copies, intake) if self.plan.begins_full else ():
                 stack.enter_context(patch.object(module, "SHORT_OUTAGE_S", SHORT_OUTAGE_S))
+            stack.enter_context(patch.object(claims, "chance", self.loop.random))
             if self.plan.has_locks:
                 stack.enter_context(short_leases(self.loop))
             if self.plan.has_parts:
@@ -289,6 +292,9 @@ class World:
     def _lockers(self) -> Lockers | None:
         has_locks = self.plan.has_locks
         return Lockers(self.loop, self.plan, self.clients, self.nodes) if has_locks else None
+
+    def _claimers(self) -> Claimers | None:
+        return Claimers(self.network, self.plan, self.clients) if self.plan.has_claims else None
 
     def _large_users(self) -> LargeUsers | None:
         if not self.plan.has_large_values:

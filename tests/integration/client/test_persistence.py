@@ -86,10 +86,11 @@ def test_a_file_and_its_token_follow_the_same_rule(triple: ServedCluster, caller
 def written(cluster: ServedCluster) -> set[tuple[bytes, bool]]:
     """The key of each persistent write, and whether that was a claim."""
     return {
-        (one.fields.keys[0], is_claim(one.body, one.fields.flags[0]))
+        (key, is_claim(one.body, one.fields.flags[0]))
         for node in cluster.nodes.values()
         for one in node.asked(Kind.STORE)
         if one.fields.flags[0] & PERSISTENT
+        for key in (one.fields.keys[0], *one.fields.attached_keys)
     }
 
 

@@ -6,6 +6,7 @@ import asyncio
 import math
 import random
 from collections.abc import Callable
+from dataclasses import replace
 from functools import wraps
 from typing import Any
 
@@ -19,10 +20,10 @@ from tiercluster.cluster.session.operations import GetOp, LockOp, OnceStoreOp, S
 from tiercluster.cluster.session.steps import Compute
 from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
-from tiercluster.memoize.claims import CLAIM_S
 from tiercluster.memoize.function_keys import FunctionKeys
 from tiercluster.memoize.single_flight import SINGLE_FLIGHT_LOCK_S, get_or_set
 from tiercluster.values.keys import encode_key
+from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import COST, COSTLY_S, ENCODING, ENVELOPE
 
 TTL_S = 60.0
@@ -336,7 +337,7 @@ def test_the_claim_of_a_caller_that_died_ends(memory: Memory) -> None:
     assert [entry.ends for entry in memory.entries.values()] == [100.0 + CLAIM_S]
 
 
-@pytest.mark.parametrize("steps", [2, 3], ids=["claiming", "computing"])
+@pytest.mark.parametrize("steps", [1, 2], ids=["claiming", "computing"])
 def test_an_interrupted_call_leaves_no_claim(memory: Memory, steps: int) -> None:
     procedure = Report(memory, Freshness()).calls.call((), {})
     for _ in range(steps):
@@ -354,7 +355,8 @@ def test_a_result_that_is_not_cached_leaves_no_claim(memory: Memory) -> None:
 
 
 def test_without_a_claim_the_result_is_returned_and_not_stored(memory: Memory) -> None:
-    memory.fails[OnceStoreOp] = Unavailable("the owner is away")
+    memory.api.options = replace(memory.api.options, on_error=OnError.MISS)
+    memory.fails = dict.fromkeys((GetOp, OnceStoreOp), Unavailable("the owner is away"))
     assert Report(memory, Freshness())() == 1
     assert not memory.entries
 

@@ -18,6 +18,7 @@ import pytest
 
 from tests.harness.cluster import wait_until
 from tests.harness.projects import Project
+from tests.harness.records import put_record
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, cached_off
 from tiercluster.client import background
@@ -309,7 +310,7 @@ def forge(cache: Client, **changes: Any) -> None:
     run, api = runner_of(cache), api_of(cache)
     (listed,), _ = run(catalog.functions(api))
     forged = replace(listed.stored[0], **changes)
-    run(catalog.Catalog(api, f"{forged.function}:").add(forged, {}, 0))
+    run(put_record(api, forged.function, forged))
 
 
 @pytest.mark.parametrize(

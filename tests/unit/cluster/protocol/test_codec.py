@@ -95,6 +95,11 @@ def stores(draw: st.DrawFn) -> tuple[Store, bytes]:
         tuple(draw(st.lists(TTLS, min_size=1, max_size=1))),
         tuple(range(n)) if mode is Mode.CAS else (),
     )
+    if mode is Mode.CAS and draw(st.booleans()):
+        ttls = store.ttls * n
+        store = replace(
+            store, attached_keys=store.keys, attached_values=(*values,), attached_ttls=ttls
+        )
     return store, b"".join(values)
 
 
@@ -116,6 +121,13 @@ def replicates(draw: st.DrawFn) -> tuple[Replicate, bytes]:
         kept_spans=(5, 0, 2**63 - 1, len(plain.kept)) if plain.kept else (),
     )
     return replicate, b"".join(values)
+
+
+@st.composite
+def gets(draw: st.DrawFn) -> tuple[wire.Get, bytes]:
+    plain = draw(messages(wire.Get))
+    claims = st.tuples(*[ONE[int]] * len(plain.keys))
+    return replace(plain, claims=draw(st.just(()) | claims)), draw(st.binary(max_size=9))
 
 
 @st.composite
@@ -141,6 +153,7 @@ def transactions(draw: st.DrawFn) -> tuple[wire.Transact, bytes]:
 def requests(draw: st.DrawFn) -> Request:
     kind = draw(st.sampled_from(list(KINDS)))
     whole = {Kind.STORE: stores(), Kind.REPLICATE: replicates(), Kind.TOUCH: touches()}
+    whole[Kind.GET] = gets()
     whole[Kind.RETIRE] = retirements()
     whole |= dict.fromkeys((Kind.TRANSACT, Kind.TRANSACT_READ), transactions())
     others = st.tuples(messages(KINDS[kind].request), st.binary(max_size=9))

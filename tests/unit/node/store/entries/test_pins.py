@@ -23,7 +23,7 @@ from tiercluster.values.serialization import (
     in_envelope,
 )
 
-CLAIM = claim_placeholder(bytes(TOKEN_BYTES))
+CLAIM = claim_placeholder(1)
 A_MANIFEST = in_envelope(bytes(30), MANIFEST, NO_METADATA)
 PINNED = {
     "claim": (key("claim"), ENVELOPE, CLAIM),

@@ -8,16 +8,18 @@ import pytest
 
 from tests.harness.memory_cluster import failed
 from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, make, three, value
+from tests.harness.records import put_record
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Retire
-from tiercluster.cluster.session.operations import PeekOp
+from tiercluster.cluster.session.operations import Attachment, PeekOp
 from tiercluster.large.parts import ID_BYTES, Manifest
 from tiercluster.memoize import catalog
-from tiercluster.memoize.claims import CLAIM_S, Claim
+from tiercluster.memoize.claims import Claim
 from tiercluster.memoize.records import Record
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.ledger import orphans
 from tiercluster.values.keys import CATALOG, Space
+from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,
@@ -45,7 +47,7 @@ def store_result(nodes: Nodes, name: str, data: bytes, namespace: bytes = b"") -
     assert nodes.run(nodes.api.set(name, data, None, (), None, True))
     tokens = in_envelope(b"", RAW, Metadata())
     record = Record(namespace, "f", name.encode(), "", name, len(data), 0.0, 1.0, None, tokens, ())
-    nodes.run(catalog.Catalog(nodes.api, "f:").add(record, {}, PERSISTENT))
+    nodes.run(put_record(nodes.api, "f", record, PERSISTENT))
 
 
 def listed(nodes: Nodes) -> list[str]:
@@ -67,7 +69,8 @@ def load(nodes: Nodes, meanwhile: Callable[[], object]) -> bool:
     claim = Claim(nodes.api, "k")
     assert nodes.run(claim.take())
     meanwhile()
-    return bool(nodes.run(claim.store(*nodes.api.values.encode(SMALL), None)))
+    record = Attachment(b"\0{k}record", b"", 0.0)
+    return bool(nodes.run(claim.store(*nodes.api.values.encode(SMALL), None, record)))
 
 
 def test_evicted_results_leave_the_listing_and_the_ledger(make: Make) -> None:

@@ -1,0 +1,14 @@
+"""Writes a record of the catalog without its result, as any client of the cluster could."""
+
+from __future__ import annotations
+
+from tiercluster.calls.api import Api
+from tiercluster.cluster.session.steps import Procedure
+from tiercluster.memoize.catalog import Catalog
+from tiercluster.memoize.records import Record
+from tiercluster.values.serialization import RAW
+
+
+def put_record(api: Api, function: str, record: Record, flags: int = 0) -> Procedure[int]:
+    key, value, ttl_s = Catalog(api, f"{function}:").attachment(record)
+    return api.put_entry(key, ttl_s, RAW | flags, value)

@@ -1,0 +1,116 @@
+"""A miss of a cached function is two requests: a read that claims, and a write with its record."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tests.harness.memory_cluster import MemoryCluster, failed, joined
+from tests.harness.memory_node import Going, Memory
+from tiercluster.cluster.protocol.messages import MISS, Get, Kind, Mode, Status, Store
+from tiercluster.cluster.protocol.round_trip import Path
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of, tag_in_slot
+from tiercluster.cluster.session.event_loop import MergedRead
+from tiercluster.cluster.session.lockstep import MAX_ATTACHED_BYTES, Lockstep
+from tiercluster.cluster.session.operations import Attachment, GetOp, Operation
+from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
+from tiercluster.memoize.results import MAX_ENTRY_BYTES
+from tiercluster.values.serialization import RAW, RAW_FLAGS
+
+KEY, RECORD = b"\0{k}", b"\0{k}record"
+
+
+def zeros(count: int) -> bytes:
+    return bytes(count)
+
+
+def cached(memory: Memory, key: Any = None, stale_s: float = 0.0) -> CachedCalls:
+    caching = Caching(60, key, True, None, Freshness(stale_s=stale_s), (), None)
+    return CachedCalls(memory.api, zeros, caching)
+
+
+def requests_of(memory: Memory, calls: CachedCalls, count: int) -> list[Kind]:
+    memory.steps.clear()
+    assert memory.run(calls.call((count,), {})) == bytes(count)
+    return [step.kind for step in memory.steps if isinstance(step, Operation)]
+
+
+@pytest.mark.parametrize("key", [None, "zeros:{count}", "zeros:{{all}}:{count}"])
+@pytest.mark.parametrize("stale_s", [0, 10])
+def test_a_miss_takes_two_requests_and_is_listed(memory: Memory, key: Any, stale_s: int) -> None:
+    calls = cached(memory, key, stale_s)
+    requests_of(memory, calls, 1)  # the first also describes the code
+    assert requests_of(memory, calls, 2) == [Kind.GET, Kind.STORE]
+    assert requests_of(memory, calls, 2) == [Kind.GET]
+    assert sorted(one.size_bytes for one in memory.run(calls.results())) == [1, 2]
+
+
+def test_an_invalidation_after_the_read_keeps_out_the_result_and_its_record(memory: Memory) -> None:
+    calls = cached(memory)
+    caller = Going(memory, calls.call((1,), {}))
+    caller.step()
+    assert memory.run(calls.invalidate((1,), {}))
+    while not caller.is_done:
+        caller.step()
+    assert memory.run(calls.explain((1,), {})).reason == "invalidated"
+
+
+@pytest.mark.parametrize(
+    ("more", "slack_s", "is_file"), [(0, 0.0, False), (1, 0.0, True), (1, 0.1, False)]
+)
+def test_a_large_result_is_a_file_unless_the_cluster_is_far(
+    memory: Memory, monkeypatch: pytest.MonkeyPatch, more: int, slack_s: float, is_file: bool
+) -> None:
+    monkeypatch.setattr(Operation, "path", Path("", slack_s))
+    calls = cached(memory, "zeros:{count}")
+    assert (Kind.MOVE_PART in requests_of(memory, calls, MAX_ENTRY_BYTES + more)) == is_file
+
+
+def test_merged_reads_claim_only_the_absent_keys_that_ask_for_it(memory: Memory) -> None:
+    memory.run(memory.api.set("there", 1, None))
+    reads = [GetOp((key,)) for key in (b"\0there", b"\0plain", KEY)]
+    reads[0].claim = reads[2].claim = 7
+    memory.carry_out(MergedRead(reads))
+    assert [read.datas[0] for read in reads] == [b"1", None, None]
+    assert [read.claimed for read in reads] == [0, 0, memory.entries[KEY].version]
+    assert b"\0plain" not in memory.entries
+
+
+def test_a_read_does_not_claim_a_key_whose_tier_is_out(memory: Memory) -> None:
+    memory.run(memory.api.set("{k}", 1, None))
+    memory.cluster.commit(failed("n1/hot"))
+    answer = memory.cluster["n1"].ask(Get((KEY,), claims=(7,))).fields
+    assert (answer.sizes, answer.claimed) == ((MISS,), (0,))
+
+
+def with_record(version: int, record: bytes = RECORD) -> Store:
+    return Store(
+        Mode.CAS, (KEY,), (0,), RAW_FLAGS, (None,), (version,), False, (record,), (b"r",), (None,)
+    )
+
+
+def test_a_claim_and_a_record_outlast_their_owner() -> None:
+    cluster = MemoryCluster([replace(joined(f"n{n}"), replicas=3) for n in (1, 2, 3, 4, 5)])
+    (version,) = cluster[cluster.owner("{k}")].ask(Get((KEY,), claims=(7,))).fields.claimed
+    cluster.down(cluster.owner("{k}"))
+    assert cluster[cluster.owner("{k}")].ask(with_record(version)).fields.versions[0] > version
+    cluster.down(cluster.owner("{k}"))
+    assert cluster[cluster.owner("{k}")].ask(Get((RECORD,))).body == b"r"
+
+
+def test_a_record_in_another_slot_is_refused(memory: Memory) -> None:
+    assert memory.cluster["n1"].ask(with_record(1, b"\0other")).status is Status.BAD_REQUEST
+
+
+def test_a_tag_can_be_put_in_any_slot() -> None:
+    keys = [f"\0{{{tag_in_slot(str(slot), slot)}}}".encode() for slot in range(SLOTS)]
+    assert [*map(slot_of, keys)] == [*range(SLOTS)]
+
+
+def test_the_long_records_of_a_batch_take_several_requests(memory: Memory) -> None:
+    record = Attachment(RECORD, bytes(MAX_ATTACHED_BYTES // 2), None)
+    store = memory.api.store_encoded_once
+    memory.run(Lockstep(store(Mode.CAS, KEY, b"", RAW, None, 1, record) for _ in "abc").advance())
+    assert [len(step.attachments) for step in memory.steps] == [2, 1]
