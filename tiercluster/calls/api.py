@@ -48,7 +48,7 @@ from tiercluster.errors import (
 )
 from tiercluster.large import upload
 from tiercluster.large.download import Download, PartGone, out_of_memory
-from tiercluster.large.parts import read_manifest
+from tiercluster.large.parts import bytes_of, read_manifest
 from tiercluster.large.transfer import Access, Transfer
 from tiercluster.large.upload import NotKept
 from tiercluster.values.keys import Key, Space
@@ -92,6 +92,7 @@ PERSIST_FROM_S = 1.0  # of computing; beside that, the fsync for a change of the
 TAG_TRIES = 4  # to read or create an entry's tokens while others invalidate them
 ADD_TRIES = 3  # to add a key while others write and delete it
 READ_TRIES = 4  # to read a large value while others overwrite it
+UNCHECKED_PIECES = 2  # see `Api.store_large_once`
 NOT_CACHED = "the value was returned but not cached"
 NOT_PERSISTENT = "the value may not survive a crash"
 NO_ROOM = "no tier could store the value: they are full, failing or too small"
@@ -739,16 +740,18 @@ class Api:
         attachment: Attachment | None = None,
     ) -> Procedure[int]:
         """`store_once` for a large value. Nothing is uploaded if the present entry already fails
-        the condition. An ADD takes the place of an entry that reads as absent, as in
-        `add_entry`."""
-        read = GetOp((encoded_key,), meta=True)
-        read.is_transfer = True
-        is_there = (yield from self.head(read, is_for_add=mode is Mode.ADD)) is not None
-        found = read.found(0)
-        if found is not None and (
-            (mode is Mode.ADD and is_there) or (mode is Mode.CAS and found.version != expected)
-        ):
-            return 0
+        the condition, unless it is a CAS whose upload takes hardly longer than that check. An ADD
+        takes the place of an entry that reads as absent, as in `add_entry`."""
+        found = None
+        if mode is not Mode.CAS or value.size_bytes > bytes_of(UNCHECKED_PIECES):
+            read = GetOp((encoded_key,), meta=True)
+            read.is_transfer = True
+            is_there = (yield from self.head(read, is_for_add=mode is Mode.ADD)) is not None
+            found = read.found(0)
+            if found is not None and (
+                (mode is Mode.ADD and is_there) or (mode is Mode.CAS and found.version != expected)
+            ):
+                return 0
 
         def commit(manifest: bytes) -> Procedure[int]:
             version = 0

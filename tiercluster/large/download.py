@@ -90,7 +90,7 @@ class Download:
 
     @cached_property
     def _transfer(self) -> Transfer:
-        """A read that maps a file needs none."""
+        """The read of a local file needs none."""
         return Transfer(self._access, self._router)
 
     def check(self) -> Procedure[None]:
@@ -112,8 +112,8 @@ class Download:
 
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
         """The value, in one buffer: as bytes, or one on which arrays can be built."""
-        if is_writable and (mapped := (yield from self._map())):
-            return mapped
+        if content := (yield from self._from_file(is_writable)):
+            return content
         yield from self.check()
         buffer = _buffer(self.manifest.size_bytes, is_writable)
         if isinstance(buffer, BytesIO):
@@ -122,10 +122,10 @@ class Download:
         yield from self.read(0, memoryview(buffer))
         return memoryview(buffer)
 
-    def _map(self) -> Procedure[memoryview | None]:
-        """Map a local node's file without asking the node, which has counted the hit with the read
+    def _from_file(self, is_writable: bool) -> Procedure[Buffer | None]:
+        """Use a local node's file without asking the node, which has counted the hit with the read
         of the manifest. A file with the right checksums is the value, even if it was evicted just
-        now. None if it cannot be mapped, or the map says that its disk is not to be relied on."""
+        now. None if it cannot be read, or the map says that its disk is not to be relied on."""
         if (local := self._access.local) is None or len(self.manifest.numbers) > 1:
             return None
         assert self._router is not None
@@ -133,7 +133,8 @@ class Download:
         if any(disk.suspect or not disk.is_usable for disk in disks):
             return None
         part = self.manifest.part(self.encoded_key, 0)
-        found = yield FileWork(partial(try_file, local, part, os.O_RDONLY, lambda it: it.map(True)))
+        read = partial(_content, part, is_writable)
+        found = yield FileWork(partial(try_file, local, part, os.O_RDONLY, read))
         return found.value if found else None
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
@@ -197,6 +198,18 @@ class Download:
         elif answer.state not in (PartState.BUSY, PartState.FAILED):
             wanted.lacking.add(node)
         return answer.state
+
+
+def _content(part: Part, is_writable: bool, file: PartFile) -> Buffer:
+    """A file of one piece is copied. That is as quick, and a process has only 65,530 mappings."""
+    if is_writable and part.size_bytes > bytes_of(1):
+        return file.map(True)
+    if is_writable:
+        file.read(0, piece := memoryview(bytearray(part.size_bytes)))
+        return piece
+    buffer = BytesIO(bytes(part.size_bytes))
+    _Range(part, 0, buffer.getbuffer()).read(file)
+    return buffer.getvalue()
 
 
 def out_of_memory(size_bytes: int) -> SerializationError:

@@ -171,6 +171,7 @@ class Upload:
         self._disks: _Disks | None = None  # from the first message on
         self.size_bytes = self._part_bytes = 0
         self._is_far = False
+        self._is_just_stored = False  # the last answer has said that all of the value is there
 
     def expect(self, size_bytes: int) -> Procedure[None]:
         """Take the lease, and check that the cluster's disks could hold this many bytes."""
@@ -226,7 +227,8 @@ class Upload:
         yield from self._disks.require(size_bytes)
 
     def _confirm(self, manifest: Manifest) -> Procedure[None]:
-        if not (yield from self._transfer.is_whole(self._key, manifest, Use.NONE)):
+        is_known = self._is_just_stored
+        if not (is_known or (yield from self._transfer.is_whole(self._key, manifest, Use.NONE))):
             raise NotKept(LOST)
         # The lease must have lasted until now, and must outlast the call that stores the manifest:
         # 1. This process is paused, and its lease expires. A node finds no manifest either.
@@ -254,6 +256,7 @@ class Upload:
             yield from self._spread(parts, 1)
             yield from self._await_copies(parts, monotonic() - began)
         yield from self._spread(parts, MAX_CHANNELS)
+        self._is_just_stored = is_all and self._access.local is not None
 
     def _spread(self, parts: list[_Outgoing], max_copies: int) -> Procedure[None]:
         """Send each part to the members that lack it, or with ``max_copies`` 1 to one of them."""

@@ -81,6 +81,7 @@ class Claim:
         self._state = _State.NONE
         self._version = 0  # of the claimed entry
         self.cluster = ("", "")  # the identity of the one that has given that version
+        self.is_far = False  # whether it has answered over a slow link
 
     @property
     def encoded_key(self) -> bytes:
@@ -148,6 +149,7 @@ class Claim:
 
     def _note_answer(self, operation: Operation, version: int) -> None:
         """``version``: that of our placeholder, as `_put` returns it."""
+        self.is_far = operation.path.slack_s > 0
         if operation.router is not None:
             self.cluster = operation.router.tier_map.identity
         if version not in (0, UNSTORED):
@@ -219,6 +221,8 @@ class Claim:
     def withdraw(self) -> Procedure[None]:
         """Remove our placeholder if no result has replaced it; otherwise it would stay for CLAIM_S.
         Cluster errors are ignored, so that they cannot hide the function's result or exception."""
+        if self._state is _State.NONE:
+            return
         with suppress(TierclusterError):  # the claim will expire
             yield from with_one_timeout(self._withdraw())
         self._state = _State.NONE
