@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from functools import lru_cache
+from itertools import repeat
+from operator import contains
 from types import BuiltinFunctionType, MemberDescriptorType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
@@ -172,6 +174,15 @@ def attributes(item: Any) -> dict[str, Any]:
         except AttributeError:  # never set
             continue
     return found
+
+
+def attributes_of_each(kind: type, items: list[Any]) -> list[dict[str, Any]]:
+    """The `attributes` of objects of one class. Do not change the dicts: they may be their own."""
+    if kind.__dictoffset__ and not _slots(kind):
+        own = list(map(vars, items))
+        if set(map(type, own)) == {dict} and not any(map(contains, own, repeat(ALIAS))):
+            return own
+    return list(map(attributes, items))
 
 
 def check_no_added_attributes(item: Any, is_own: Callable[[str], bool], advice: str) -> None:

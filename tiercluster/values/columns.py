@@ -7,8 +7,10 @@ A column is an ordinary value: the rules of `shapes` hold for it, and it may be 
 
 from __future__ import annotations
 
+import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from datetime import UTC, date, datetime
 from itertools import accumulate, chain, pairwise, repeat
 from operator import setitem
@@ -18,6 +20,8 @@ from .allowed import are_leaves, are_texts, checked_text, exactly
 
 MAX_GROUP_CELLS: Final = 32  # of lists or sets that are joined; longer ones gain nothing
 MAX_LABEL_CHARS: Final = 100  # of a key that is stored once, and printed with each of the dicts
+
+_FORMATS: dict[type, str] = {int: "BHiq", float: "d"}  # of `struct`
 
 
 class Columns(NamedTuple):
@@ -84,6 +88,24 @@ def _join_groups(kind: type, sizes: Any, cells: Any) -> Iterable[Any]:
 def _split_times(times: list[datetime]) -> list[Any] | None:
     is_plain = all((one.tzinfo is None or one.tzinfo is UTC) and not one.fold for one in times)
     return [list(map(datetime.isoformat, times))] if is_plain else None
+
+
+def packed_numbers(numbers: list[Any]) -> tuple[str, bytes] | None:
+    """Integers, or floats, in the narrowest format that holds them all; None if none does."""
+    for code in _FORMATS[type(numbers[0])]:
+        with suppress(struct.error):
+            return code, struct.Struct(f"<{len(numbers)}{code}").pack(*numbers)
+    return None
+
+
+def unpacked_numbers(code: Any, data: Any) -> list[Any]:
+    """The reverse of `packed_numbers`; ValueError for anything that it does not return."""
+    if exactly(str, code) not in chain.from_iterable(_FORMATS.values()):
+        raise ValueError("some numbers have an unknown format")
+    count, rest = divmod(len(exactly(bytes, data)), struct.calcsize(f"<{code}"))
+    if rest:
+        raise ValueError("some numbers are cut off")
+    return list(struct.unpack(f"<{count}{code}", data))
 
 
 COLUMNS: Final[dict[type, Columns]] = {

@@ -59,6 +59,7 @@ from .classes import (
     SCRIPT,
     WouldBeLost,
     attributes,
+    attributes_of_each,
     class_named,
     current_scope,
     definitions,
@@ -68,7 +69,7 @@ from .classes import (
     native_base,
     with_attributes,
 )
-from .columns import COLUMNS, Columns
+from .columns import COLUMNS, Columns, packed_numbers, unpacked_numbers
 from .sections import Section
 
 T = TypeVar("T")
@@ -77,6 +78,7 @@ MAX_DEPTH: Final = 200  # writing some thousands of levels overflows the stack o
 MAX_CONTAINERS: Final = 2 * MAX_DEPTH + 1  # a tag and a list for each level, and a big integer
 MAX_FLAG_VALUES: Final = 10_000  # of one `Flag` class that is not an `IntFlag`
 MIN_ROWS: Final = 32  # a shorter list is quicker item by item
+MIN_NUMBERS: Final = 1000  # the same for integers or floats, which cbor2 handles by itself
 MAX_COLUMNS_DEPTH: Final = 12  # or a long list that contains itself would be split at each level
 ROW_BYTES: Final = 2  # of padding; or columns within columns would make many objects of each byte
 NAMED: Final = 27  # http://cbor.schmorp.de/generic-object
@@ -89,6 +91,7 @@ LIBRARIES: Final = {
 }
 _SECTION = "section"  # the name of what stands in the CBOR for the next section
 _COLUMNS = "columns"  # and of a list that is stored as `columns`
+_NUMBERS = "numbers"  # or as `packed_numbers`
 _JSON_LEAVES = LEAVES - {bytes}
 _IN_CBOR: frozenset[type] = frozenset((date, Fraction, complex, UUID))
 _WITHOUT_COLUMNS = _IN_CBOR - COLUMNS.keys()
@@ -144,6 +147,9 @@ def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:
 
 def _long_list(items: list[Any], levels: int, sections: list[Section]) -> Any:
     kinds: set[type] = set(map(type, items))
+    are_numbers = len(items) >= MIN_NUMBERS and kinds in ({int}, {float})
+    if are_numbers and (packed := packed_numbers(items)):
+        return cbor2.CBORTag(NAMED, [_NUMBERS, *packed])
     if kinds <= LEAVES:
         return items
     kind = kinds.pop()
@@ -207,6 +213,8 @@ def read_named(item: Any) -> Any:
         raise ValueError("a named value without a name")
     if item[0] == _COLUMNS:
         return _of_columns(*item[1:])
+    if item[0] == _NUMBERS:
+        return unpacked_numbers(*item[1:])
     kind = _stored_class(item[0])
     return _shape(kind).make(kind, *item[1:])
 
@@ -680,6 +688,7 @@ def _with_fields(kind: type, names: list[str]) -> Shape:
     declared, listed = set(names), " ".join(names)
     words = set(listed.split())  # a field of a pydantic model may have a space in its name
     check = attribute_check(kind, names)
+    is_model = derives_from(kind, MODEL)
 
     def components(item: Any) -> list[Any]:
         check(values := attributes(item))
@@ -702,12 +711,13 @@ def _with_fields(kind: type, names: list[str]) -> Shape:
     def checked(states: list[Any]) -> list[Any]:
         if set(map(type, states)) != {dict} or not are_texts(chain.from_iterable(states)):
             raise ValueError("the name of an attribute is not a string")
-        for values in states:
+        # Of any other class only the names are checked, so one check covers all objects.
+        for values in states if is_model else [dict.fromkeys(set().union(*states))]:
             check(values)
         return states
 
     def split(items: list[Any]) -> list[Any]:
-        return [listed, checked(list(map(attributes, items)))]
+        return [listed, checked(attributes_of_each(kind, items))]
 
     def join(kind: type, written: Any, states: Any) -> Iterator[Any]:
         if set(exactly(str, written).split()) != words:

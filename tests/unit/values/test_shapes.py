@@ -23,7 +23,7 @@ from pydantic import create_model
 from tiercluster import register_type
 from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.values.serialization import Encoding, ValueCodec
-from tiercluster.values.shapes import MAX_DEPTH, MIN_ROWS, NAMED
+from tiercluster.values.shapes import MAX_DEPTH, MIN_NUMBERS, MIN_ROWS, NAMED
 
 Point = namedtuple("Point", "x y")
 columns: dict[str, Any] = {"first name": (str, ...)}
@@ -209,6 +209,20 @@ def test_a_long_list_of_like_items_is_not_walked_in_python(row: Callable[[int], 
     walks = [one for one in profile.getstats() if "shapes" in one.code.co_filename]
     assert found == rows
     assert sum(one.callcount for one in walks) < 100
+
+
+@pytest.mark.parametrize("last", [0, 255, 256, 2**16, -1, 2**31, -(2**63), 2**63, True, 1.0, None])
+def test_many_numbers_keep_their_values_and_types(last: Any) -> None:
+    for numbers in ([7] * MIN_NUMBERS + [last], [-0.0, float("nan")] * MIN_NUMBERS + [last]):
+        assert repr(there_and_back(numbers)) == repr(numbers)
+
+
+@pytest.mark.parametrize(
+    "parts", [("s", b"ab"), ("BH", b"abc"), ("", b""), ("H", b"a"), ("B", [1])]
+)
+def test_forged_numbers_are_refused(parts: tuple[Any, ...]) -> None:
+    with pytest.raises(SerializationError):
+        CBOR.decode(cbor2.dumps(cbor2.CBORTag(NAMED, ["numbers", *parts])), Encoding.CBOR)
 
 
 def as_columns(name: str, count: int, *parts: Any) -> Any:

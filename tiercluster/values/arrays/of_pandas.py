@@ -89,8 +89,10 @@ def _frame_components(frame: Any) -> list[Any]:
 
 
 def _runs(frame: Any) -> Iterator[Any]:
-    dtypes, has_rows = list(frame.dtypes), len(frame) > 0
-    kinds = [one.str if has_rows and _is_plain(one) else at for at, one in enumerate(dtypes)]
+    dtypes, has_rows = frame.dtypes.tolist(), len(frame) > 0
+    distinct = {id(one): one for one in dtypes} if has_rows else {}  # `str` takes long to make
+    names = {key: one.str for key, one in distinct.items() if _is_plain(one)}
+    kinds = [names.get(id(one), at) for at, one in enumerate(dtypes)]
     for _, run in groupby(range(len(kinds)), kinds.__getitem__):
         first, *others = run
         if others:
