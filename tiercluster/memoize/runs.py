@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import pickle
 import sys
@@ -12,6 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from tiercluster.cluster.session.steps import FileWork, Procedure
+from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 
 from . import environment
@@ -34,6 +36,8 @@ _TOO_MANY = Caveat(
     f"uses more than {MAX_WATCHED:,} files, and will not notice changes of the rest",
     remedy="List their directory in untracked=, and a file that changes with them in depends_on=",
 )
+
+_numpy_states = Recent[bytes, bytes](1)
 
 
 class Run:
@@ -211,6 +215,24 @@ def _drawn_from(before: dict[str, Any]) -> Iterator[str]:
             yield name
 
 
+def _state_in_numpy(known: dict[str, Any]) -> bytes:
+    """`get_state` would take a sixth of a small miss. The usual generator has all of its state
+    within two objects, so it is asked again only if a byte of those has changed."""
+    get_state, bits = known["get_state"], known["get_bit_generator"]()
+    owner = getattr(get_state, "__self__", None)
+    if type(owner) is not known["RandomState"] or type(bits) is not known["MT19937"]:
+        return pickle.dumps(get_state(legacy=False))
+    fields = _native_fields(owner) + _native_fields(bits)
+    if (state := _numpy_states.get(fields)) is None:
+        _numpy_states.put(fields, state := pickle.dumps(get_state(legacy=False)))
+    return state
+
+
+def _native_fields(item: object) -> bytes:
+    """The memory of an object, without its reference count and its type."""
+    return ctypes.string_at(id(item), type(item).__basicsize__)[object.__basicsize__ :]
+
+
 def _is_fresh_in_torch(known: dict[str, Any]) -> bool:
     fresh = known["Generator"]().manual_seed(known["initial_seed"]())
     return bool(known["equal"](fresh.get_state(), known["get_rng_state"]()))
@@ -220,7 +242,7 @@ def _is_fresh_in_torch(known: dict[str, Any]) -> bool:
 _GENERATORS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], bool]]] = {
     "random": (lambda known: known["getstate"](), lambda known: True),
     "numpy.random": (
-        lambda known: pickle.dumps(known["get_state"](legacy=False)),
+        _state_in_numpy,
         lambda known: known["get_state"](legacy=False)["state"].get("pos") == _FRESH_POSITION,
     ),
     "torch": (lambda known: known["get_rng_state"]().tolist(), _is_fresh_in_torch),
