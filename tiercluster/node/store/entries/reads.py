@@ -8,16 +8,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from itertools import compress
 
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS, Usage
 from tiercluster.values.keys import is_internal, namespace_of
 
+MAX_GATHERED = 256  # reads; fewer are counted at the next tick
 QUIET_S = 600.0  # a namespace that was not read for this long gives way to others
 MAX_RETIRED = 4096  # namespaces that have given way, and whose counts go on if they return
 
 WINDOW_S = 30.0  # a key's rate is that of this window and the one before
-DENSE_READS = 2048  # in a window; after each so many, the mean gap between two samples grows by 1
+DENSE_READS = 512  # in a window; after each so many, the mean gap between two samples grows by 1
 MAX_GAP = 64  # reads, on average
 MAX_SAMPLED = 512  # keys in a window; then the less read half is forgotten
 
@@ -38,26 +40,33 @@ class ReadCounts:
         self._totals: dict[bytes, int] = {}  # when it was last seen who is quiet
         self._look_at = 0.0
         self._is_crowded = False
+        self._keys: list[bytes] = []  # of the reads that are not counted yet
+        self._sizes: list[int] = []
         self._hot = HotKeys()
         self.recent = RecentReads()
 
     def note(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
-        """Count the answer to a GET; ``sizes`` are those of `Values`."""
-        if len(keys) == 1:
-            key, size = keys[0], sizes[0]
-            if size != LEFT_OUT:
-                prefix = key[: 1 + key[0]]
-                (self._counts.get(prefix) or self._admit(prefix))[size == MISS] += 1
-        elif keys:
-            self._note_many(keys, sizes)
+        """Count the answer to a GET; ``sizes`` are those of `Values`. Reads are gathered first,
+        because counting a hundred at once takes little longer than counting one."""
+        self._keys += keys
+        self._sizes += sizes
+        if len(self._keys) >= MAX_GATHERED:
+            self._count_gathered()
+
+    def _count_gathered(self) -> None:
+        keys, self._keys = self._keys, []
+        sizes, self._sizes = self._sizes, []
+        if not keys:
+            return
+        self._count_by_namespace(keys, sizes)
         if self.recent.room > 0:
-            self.recent.sample(keys)
+            self.recent.sample([*compress(keys, map(MISS.__ne__, sizes))])
         hot = self._hot
         hot.skip -= len(keys)
         if hot.skip < 0:
             hot.sample(keys, sizes)
 
-    def _note_many(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
+    def _count_by_namespace(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
         first = min(keys)
         prefix = first[: 1 + first[0]]
         if max(keys).startswith(prefix):  # then so do all between them
@@ -80,6 +89,7 @@ class ReadCounts:
         return counts
 
     def tick(self, now: float) -> None:
+        self._count_gathered()
         self._hot.tick(now)
         if now >= self._look_at:
             if self._is_crowded:
@@ -95,6 +105,7 @@ class ReadCounts:
             del self._retired[prefix]
 
     def usages(self, now: float) -> tuple[Usage, ...]:
+        self._count_gathered()
         hottest: dict[bytes | None, float] = {}
         for key, rate in self._hot.rates(now):
             prefix = key[: 1 + key[0]]
@@ -106,6 +117,7 @@ class ReadCounts:
         )
 
     def hot_keys(self, now: float) -> tuple[tuple[bytes, float], ...]:
+        self._count_gathered()
         return tuple(self._hot.rates(now)[:MAX_REPORTED_KEYS])
 
 

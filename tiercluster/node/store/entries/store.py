@@ -186,14 +186,16 @@ class EntryStore:
         is left to `find`: one that is not visible in hot, or any while a fault is injected."""
         hot = self.hot
         freq, all_flags, all_values = hot.policy.freq, hot.flags, hot.values
-        sizes, flags, values = [], [], []
         rows = [0] * len(keys) if hot.faults.is_on else self.visible_rows(keys, slots, now)
+        flags, values = [], []
         for row in rows:
             if freq[row] < MAX_FREQ and row:
                 freq[row] += 1
-            values.append(value := all_values[row])
+            values.append(all_values[row])
             flags.append(all_flags[row])
-            sizes.append(len(value) if row else MISS)
+        sizes = [*map(len, values)]
+        if 0 in rows:
+            sizes = [size if row else MISS for row, size in zip(rows, sizes, strict=True)]
         if any(rows):
             self._hot_breaker.record_success(now)
         return sizes, flags, values

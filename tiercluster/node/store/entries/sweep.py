@@ -25,6 +25,7 @@ SWEPT_KEYS = 2000  # of one slot at a time
 LATEST_S = 0.25  # a late tick catches up on no more than this
 ROWS_PER_S = 125_000  # of the index; about 2 % of the time
 LEAF_ROWS, DEAD_ROWS = 25, 10  # the cost of looking at a leaf and of removing a row, in rows
+TIDY_S = 0.1  # between two looks at the sizes of all slots
 REST_STEPS = 10  # between two rounds of the index
 
 STEP_ROWS = 2000  # released in one turn
@@ -40,13 +41,15 @@ class ExpirySweep:
         self._store = store
         self._slot, self._unswept = -1, list[bytes]()
         self._due = self._index_due = self._now = 0.0
+        self._tidy_at = 0.0
         self._pruning = self._prune()
         self.swept = 0
 
     def tick(self, now: float) -> None:
         """Sweep the slots of hot, and the leaves of the index, that are due."""
         self._due, self._now = max(self._due, now - LATEST_S), now
-        if now >= self._due:
+        if now >= self._tidy_at:
+            self._tidy_at = now + TIDY_S
             tidy_crowded(self._store.directory.rows, self._store.hashes.word_of, now)
         while now >= self._due:
             self._due += max(MIN_PAUSE_S, self.sweep_slot(now) * PAUSE_AN_ENTRY_S)

@@ -142,11 +142,11 @@ class Verbs:
     ) -> Answer | None:
         """``slots``: those of the request's keys."""
         args = request.fields
-        if type(args) is Get:  # the two most frequent come first, as a class pattern is slow
-            return self.get(args, slots, origin, now)
-        if type(args) is Store:
+        if type(args) is Store:  # it comes first, as a class pattern is slow
             return self.store(args, slots, request.body, origin, now)
         match args:
+            case Get():
+                return self.get(args, slots, origin, now)
             case Delete():
                 return self.delete(args, slots, origin, now)
             case Incr():
@@ -187,14 +187,14 @@ class Verbs:
             sizes, flags, values = self._store.read_hot(args.keys, slots, now)
             misses = sizes.count(MISS)
             self.hits[HOT] += count - misses
-            if self._store.shares_files and ENVELOPE in bytes(flags).translate(TO_ENCODINGS):
+            encodings = bytes(flags).translate(TO_ENCODINGS)
+            if ENVELOPE in encodings and self._store.shares_files:
                 for entry in zip(args.keys, flags, values, strict=True):
                     self._store.parts.note_entry_read(*entry, now)
             # A miss counts as -1 in the sum.
             if (not misses or self._store.is_all_in_hot) and sum(sizes) + misses <= MAX_READ_BYTES:
                 self.misses += misses
                 self.reads.note(args.keys, sizes)
-                encodings = bytes(flags).translate(TO_ENCODINGS)
                 return OK, Values(tuple(sizes), encodings), b"".join(values)
             # Keys of one slot are read at one moment, so all are looked up again after a wait:
             # 1. We find {t}x = 1 in hot, and wait for the disk because of {t}y.
