@@ -1,13 +1,15 @@
 """Counts the bytecode instructions of a call: `./dev python -m tests.harness.bytecodes [--record]`.
 
-A real `Client` calls three real `ShardWorker` threads over real sockets; this program takes the
-place of their control workers. Three things make the counts independent of the machine's load:
+A real `Client` calls three real `ShardWorker` threads over real sockets, with TLS; this program
+takes the place of their control workers. Three things make the counts independent of the load:
 
 - The package's clock stands still during a counted call, so no timer fires and no time slice ends.
 - The counts are read while all shards wait for input, so they cover whole turns.
-- The cheapest of several calls is taken, because ZeroMQ sometimes wakes a shard for nothing.
+- The cheapest of several runs is taken, because ZeroMQ sometimes wakes a shard for nothing. A run
+  of reads is long enough to include the work that is done only for some of them.
 
-Work inside C functions and the kernel is not counted: `benchmarks/peers.py --before` shows that.
+Only the package's own code is counted, not libraries or the kernel:
+`benchmarks/peers.py --before` shows those.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ import threading
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import redirect_stdout
 from dataclasses import replace
 from itertools import count, islice
@@ -33,10 +35,14 @@ from types import FrameType
 from typing import Any
 from unittest.mock import patch
 
+import tiercluster
 from tiercluster import Client
+from tiercluster.cli.run.keygen import keygen
 from tiercluster.common.clock import monotonic
+from tiercluster.node.access.security import load_node_keys
 from tiercluster.node.common.messages import ConsensusReport, UseMap, Withhold
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.store.entries.reads import MAX_GATHERED
 from tiercluster.node.workers.shard import ShardWorker
 
 from .memory_cluster import MemoryCluster, joined
@@ -44,10 +50,11 @@ from .ports import free_ports
 
 RECORDED = Path(__file__).with_suffix(".json")
 PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
-SAMPLES = 30
+RUNS, SHORT_RUNS = 2, 20
+COUNTED = str(Path(tiercluster.__file__).parent), "<string>"  # which dataclasses generate
 BULK = 100
 VALUE = bytes(100)  # so that the reply to a bulk get arrives in one piece
-WARM_UP_CALLS = 1500  # bulk gets, after which a node samples hot keys at its lowest rate
+WARM_UP_CALLS = 100
 WARM_UP_S = 3.0  # of the clock, for the backfills and probes of a new cluster
 STEP_S = 0.01
 STALL_S = 0.05
@@ -82,7 +89,7 @@ class Clock:
 
 
 class Tracer:
-    """Counts the instructions of one or more threads, except those of this module."""
+    """Counts the instructions of one or more threads."""
 
     def __init__(self) -> None:
         self.counts = Counts()
@@ -90,7 +97,7 @@ class Tracer:
     def __call__(self, frame: FrameType, event: str, _: object) -> Tracer | None:
         if event == "opcode":
             self.counts[frame.f_code.co_qualname] += 1
-        elif frame.f_code.co_filename == __file__:
+        elif not frame.f_code.co_filename.startswith(COUNTED):
             return None
         elif event == "call":
             self.attach(frame)
@@ -142,8 +149,10 @@ def start_shards(directory: Path) -> MemoryCluster:
     cluster, workers = MemoryCluster(joins), []
     for member in cluster.map.members:
         settings = NodeSettings(id=member.id, listen=member.address, data=directory / member.id)
+        settings = replace(settings, credentials=directory / "keys")
+        keys = load_node_keys(directory / "keys", member.id)
         with patch("select.epoll", return_value=Epoll(select.epoll())):
-            workers.append(ShardWorker(settings, member.process, lambda report: True))
+            workers.append(ShardWorker(settings, member.process, lambda report: True, keys))
         workers[-1].bind()
     for worker in workers:
         worker.orders.tell(Withhold(frozenset(), True))
@@ -156,6 +165,7 @@ def start_shards(directory: Path) -> MemoryCluster:
 
 def samples_of(call: Callable[[], object]) -> Iterator[tuple[Counts, Counts]]:
     """The counts in the client and in the nodes, for each call that used the direct connection."""
+    until = clock.now + TIMEOUT_S
     while True:
         sys.settrace(in_client)
         call()
@@ -166,29 +176,47 @@ def samples_of(call: Callable[[], object]) -> Iterator[tuple[Counts, Counts]]:
         if nodes["DirectPort.reply"]:
             yield client, nodes
         else:
+            assert clock.now < until, "the client has opened no direct connection"
             clock.now += STEP_S
 
 
+def cheapest_mean(samples: Sequence[Counts], calls: int) -> Counts:
+    """The counts for one call, in the cheapest run of so many."""
+    runs = (sum(samples[at : at + calls], Counts()) for at in range(0, len(samples), calls))
+    return Counts({name: n / calls for name, n in min(runs, key=Counter.total).items()})
+
+
+def report(number: int) -> dict[str, int]:
+    return {"number": number}
+
+
 def measure(directory: Path) -> Iterator[tuple[str, Counts]]:
+    keygen([f"--out={directory / 'keys'}"], standalone_mode=False)
     clock.install()
     cluster = start_shards(directory)
     keys = list(islice((k for n in count() if cluster.owner(k := f"key{n}") == "n1"), BULK))
-    with Client(cluster.member("n1").address, timeout=TIMEOUT_S) as client:
+    address, credentials = cluster.member("n1").address, directory / "keys"
+    with Client(address, timeout=TIMEOUT_S, credentials=credentials) as client:
         client.set_many(dict.fromkeys(keys, VALUE))
         for _ in range(WARM_UP_CALLS):
             assert len(client.get_many(keys)) == BULK
             clock.calls += 1
             clock.now += WARM_UP_S / WARM_UP_CALLS
+        cached = client.cached(report)
+        numbers = [n for n in range(30 * SHORT_RUNS) if cluster.owner(cached.key_for(n)) == "n1"]
+        cached(known := numbers.pop())
         is_counting.set()
-        for name, call in (
-            ("get", lambda: client.get(keys[0])),
-            ("get_many", lambda: client.get_many(keys)),
-            ("replicated set", lambda: client.set(keys[0], VALUE)),
+        for name, call, runs, calls in (
+            ("get", lambda: client.get(keys[0]), RUNS, MAX_GATHERED),
+            ("get_many", lambda: client.get_many(keys), RUNS, 12),
+            ("replicated set", lambda: client.set(keys[0], VALUE), SHORT_RUNS, 1),
+            ("replicated miss", lambda: cached(numbers.pop()), SHORT_RUNS, 1),
+            ("hit", lambda: cached(known), SHORT_RUNS, 1),
         ):
-            in_clients, in_shards = zip(*islice(samples_of(call), SAMPLES), strict=True)
+            in_clients, in_shards = zip(*islice(samples_of(call), runs * calls), strict=True)
             assert all(one["ShardWorker.send_peer"] for one in in_shards if "replicated" in name)
-            yield f"{name}, client", min(in_clients, key=Counter.total)
-            yield f"{name}, nodes", min(in_shards, key=Counter.total)
+            yield f"{name}, client", cheapest_mean(in_clients, calls)
+            yield f"{name}, nodes", cheapest_mean(in_shards, calls)
 
 
 def main() -> None:
@@ -205,7 +233,7 @@ def main() -> None:
     ):
         counted = dict(measure(Path(directory)))
         turn_lock.acquire()  # stops the shards
-    totals = {name: counts.total() for name, counts in counted.items()}
+    totals = {name: round(counts.total()) for name, counts in counted.items()}
     if asked.record:
         recorded = json.loads(RECORDED.read_text()) | {PYTHON: totals}
         RECORDED.write_text(json.dumps(recorded, indent=2) + "\n")

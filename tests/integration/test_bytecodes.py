@@ -11,12 +11,11 @@ from tests import ROOT
 from tests.harness import bytecodes
 from tests.harness.process import python_output
 
-TOLERANCE = 0.05
+TOLERANCE = 0.01
 RECORD = f"./dev python -m {bytecodes.__name__} --record"
 
 
-@pytest.mark.slow
-def test_gets_and_sets_run_the_recorded_number_of_instructions() -> None:
+def test_the_frequent_calls_run_the_recorded_number_of_instructions() -> None:
     """A count far below its record fails too, because that record would hide the next increase."""
     recorded = json.loads(bytecodes.RECORDED.read_text()).get(bytecodes.PYTHON)
     if recorded is None or not hasattr(select, "epoll"):
