@@ -13,6 +13,7 @@ With `pip install libcachesim`, and without ``--ttl``, its policies are played t
 from __future__ import annotations
 
 import argparse
+import gzip
 import heapq
 import math
 import time
@@ -24,7 +25,6 @@ from pathlib import Path
 from zlib import crc32
 
 from bulk_load import cluster
-from policies import read_trace
 from tiers import MiB, noise
 
 from tiercluster import Client
@@ -49,6 +49,11 @@ class Play:
 
     def ttl_of(self, key: bytes) -> float | None:
         return self.ttl if crc32(key) % 2 else None
+
+
+def read_trace(path: Path) -> list[bytes]:
+    with gzip.open(path, "rb") as lines:
+        return [line.strip() for line in lines]
 
 
 def of_ranks(play: Play, ranks: Sequence[int]) -> float:

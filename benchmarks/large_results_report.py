@@ -239,9 +239,11 @@ def chart(setup: Setup, figures: Sequence[Figure]) -> str:
     return svg(title, list(panels(figures)), footer)
 
 
-def svg(title: str, shown: Sequence[Panel], footer: str) -> str:
-    """An SVG document. Each panel has a linear scale of its own, which starts at zero."""
-    shapes, y = [], MARGIN + ROW
+def svg(title: str, shown: Sequence[Panel], footer: str, above: Sequence[list[str]] = ()) -> str:
+    """An SVG document. Each panel has a linear scale of its own, which starts at zero.
+    ``above``: the shapes of the lines that precede the panels."""
+    shapes = [shape for line in above for shape in line]
+    y = MARGIN + ROW + (ROW * len(above) + GAP if above else 0)
     for panel in shown:
         shapes += drawn(panel, y)
         y += ROW * (1 + len(panel.bars)) + GAP

@@ -1,8 +1,10 @@
 """Results beside diskcache, joblib, Ray and Redis: `python benchmarks/mapped_results.py`.
 
 Prints Markdown tables; `--save` also puts them into docs/benchmarks.md, and redraws the README's
-chart. The first has milliseconds, each with its ratio to diskcache's time. The stores take turns,
-in another order in each round, and a ratio is the median of the rounds' ratios.
+chart. The first has misses and first hits of a cached function, for the results of `everyday.py`.
+
+The second has plain calls with large values: milliseconds, each with its ratio to diskcache's time.
+The stores take turns, in another order in each round, and a ratio is the median of the rounds'.
 
     store       under a new key, as after a miss. Nobody waits for an fsync
     first read  of that value. For `disk_cache` it includes the download
@@ -14,7 +16,7 @@ in another order in each round, and a ratio is the median of the rounds' ratios.
     Ray         its object store, which is in memory and read-only; left out if it is not installed
     Redis       with pickle, without TLS, replica or persistence; left out if it is not installed
 
-The second has the time spent on computing results again, when a store has room for a tenth of
+The third has the time spent on computing results again, when a store has room for a tenth of
 them. The keys are a real trace. Sizes (1 to 10 MB) and costs (0.05 s to 10 min) are invented, and
 are added up instead of waited for. Only tiercluster can be told a cost. Ray evicts nothing.
 
@@ -43,10 +45,12 @@ from statistics import median
 from typing import Any, NamedTuple
 
 import diskcache
+import everyday
 import joblib
 import numpy
 import pandas
 import redis
+from everyday import Medians, array
 from large_results_report import PAGE, ROOT, Bar, Panel, svg, table
 from servers import free_port, server
 
@@ -130,15 +134,8 @@ def open_stores(stack: ExitStack, root: Path) -> dict[str, Store]:
     return stores | ({"Ray": in_ray(stack)} if importlib.util.find_spec("ray") else {})
 
 
-def array(size_bytes: int) -> Any:
-    return numpy.random.default_rng(0).random(size_bytes // 8)
-
-
 def frame(size_bytes: int) -> Any:
-    rows = numpy.arange(size_bytes // ROW_BYTES)
-    cities = pandas.Series(rows * 7919 % 500).map("city number {}".format)
-    times = pandas.date_range("2026-01-01", periods=len(rows), freq="s")
-    return pandas.DataFrame({"x": array(8 * len(rows)), "id": rows, "time": times, "city": cities})
+    return everyday.frame(size_bytes // ROW_BYTES)
 
 
 def touch(value: Any) -> float:
@@ -240,14 +237,17 @@ def cell(seconds: list[float], of_diskcache: list[float]) -> str:
     return f"{median(seconds) * 1000:,.1f} ({ratio:.2f})"
 
 
-def markdown(rows: dict[str, dict[str, list[float]]], spent: dict[str, float]) -> str:
+def markdown(
+    usual: Medians, rows: dict[str, dict[str, list[float]]], spent: dict[str, float]
+) -> str:
     timed = [
         {"ms (ratio)": title} | {name: cell(its, times["diskcache"]) for name, its in times.items()}
         for title, times in rows.items()
     ]
     again = {name: f"{s / 60:,.0f} ({s / (spent[LRU] or 1):.2f})" for name, s in spent.items()}
     full = table([{"Room for a tenth": "Minutes of recomputing (ratio)"} | again])
-    return f"Measured on {date.today()}, on {os.cpu_count()} cores.\n\n{table(timed)}\n\n{full}"
+    setup = f"Measured on {date.today()}, on {os.cpu_count()} cores."
+    return "\n\n".join((setup, everyday.markdown(usual), table(timed), full))
 
 
 def panel(title: str, figures: dict[str, float], form: str) -> Panel:
@@ -256,30 +256,36 @@ def panel(title: str, figures: dict[str, float], form: str) -> Panel:
     return Panel(title, "lower", bars)
 
 
-def save(rows: dict[str, dict[str, list[float]]], spent: dict[str, float], mb: list[int]) -> None:
+def save(
+    usual: Medians, rows: dict[str, dict[str, list[float]]], spent: dict[str, float], mb: list[int]
+) -> None:
     before, _, after = re.split(f"{BEGIN}|{END}", PAGE.read_text(encoding="utf-8"))
-    PAGE.write_text(f"{before}{BEGIN}\n\n{markdown(rows, spent)}\n\n{END}{after}", encoding="utf-8")
+    tables = markdown(usual, rows, spent)
+    PAGE.write_text(f"{before}{BEGIN}\n\n{tables}\n\n{END}{after}", encoding="utf-8")
     panels = []
-    for size, operation in ((max(mb), "hit"), (min(mb), "hit"), (max(mb), "store")):
-        title = f"array of {size} MB, {operation}"
+    for operation in ("first read", "store"):
+        title = f"array of {max(mb)} MB, {operation}"
         ms = {name: 1000 * median(its) for name, its in rows[title].items()}
         panels.append(panel(f"An {title}", ms, "{:,.1f} ms"))
     minutes = {name: seconds / 60 for name, seconds in spent.items()}
     panels.append(panel("Recomputing, when full (invented costs)", minutes, "{:,.0f} min"))
     title = "tiercluster compared with diskcache, joblib, Redis and Ray"
     footer = f"One machine, {os.cpu_count()} cores. Ray and mapped joblib give read-only arrays."
-    CHART.write_text(svg(title, panels, footer), encoding="utf-8")
+    above = list(everyday.chart_rows(usual))
+    CHART.write_text(svg(title, panels, footer, above), encoding="utf-8")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--mb", type=int, nargs="+", default=[4, 20, 200], help="sizes of values")
+    parser.add_argument("--mb", type=int, nargs="+", default=[20, 200], help="sizes of values")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--requests", type=int, default=3000, help="to a full disk")
     parser.add_argument("--seed", type=int, default=0, help="of their sizes and costs")
     parser.add_argument("--directory", default="/var/tmp")
     parser.add_argument("--save", action="store_true")
     chosen, rows = parser.parse_args(), {}
+    with tempfile.TemporaryDirectory(dir=chosen.directory) as root:
+        usual = everyday.measure(Path(root), chosen.rounds)
     with tempfile.TemporaryDirectory(dir=chosen.directory) as root, ExitStack() as stack:
         stores = open_stores(stack, Path(root))
         for make, mb in [(make, mb) for make in (array, frame) for mb in chosen.mb]:
@@ -287,9 +293,9 @@ def main() -> None:
                 rows[f"{make.__name__} of {mb} MB, {operation}"] = {n: times[n] for n in stores}
         stack.close()
         spent = recomputing(stack, Path(root), invented(chosen.requests, chosen.seed))
-    print(markdown(rows, spent))
+    print(markdown(usual, rows, spent))
     if chosen.save:
-        save(rows, spent, chosen.mb)
+        save(usual, rows, spent, chosen.mb)
 
 
 if __name__ == "__main__":

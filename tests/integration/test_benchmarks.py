@@ -21,55 +21,42 @@ TRACES = ROOT / "tiercluster" / "cli" / "lab" / "demo" / "traces"
 LOST_POINTS = 1.5
 SHORT: dict[str, tuple[str, ...]] = {
     "batches": ("--rounds", "1", "--items", "100"),
-    "busy_host": ("--busy", "0", "--seconds", "9"),
     "cpu_cost": ("--rounds", "1"),
     "failover_picture": (),
-    "floor": (),
-    "heaps": ("--minutes", "0.05"),
     "heartbeats": ("3", "12"),
     "idle": ("--seconds", "1"),
     # With less memory, memcached has no room to read a batch of values back from its disk.
     "large_results": ("--rounds", "2", "--memory-mib", "32", "--large-mib", "16"),
     "cached_keys": (),
     "local_scripts": ("--rounds", "1", "--writes", "100", "--entries", "100", "--files", "10"),
-    "map_changes": ("3",),
     "mapped_results": ("--rounds", "1", "--mb", "10", "--requests", "150"),
-    "file_threshold": ("--rounds", "1"),
-    "transfers": ("--rounds", "1", "--mb", "20"),
+    "file_threshold": ("--rounds", "1", "--kb", "1", "3000"),
     "near_cache": ("--rounds", "1", "--writes", "20", "--seconds", "0.5"),
     "node_death": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
     "peers": ("--rounds", "1", "--seconds", "0.05"),
     "placement": (),
-    "policies": (str(TRACES),),
-    "raft_commit": ("--commits", "20", "--failovers", "1"),
     "recovery": ("kill", "--rounds", "1"),
     "slow_link": ("--ms", "40", "--sizes", "10", "1MiB"),
     "returning_node": ("--node", "10MB"),
     "rights": ("--rounds", "2"),
     "scripts": (),
     "shards": ("--rounds", "1", "--requests", "200"),
-    "sick_stores": ("--only", "our log", "eio"),
     "size_shifts": ("small-large", "--hot", "8", "--warm", "4", "--settle", "1"),
     "speed": ("--rounds", "2"),
-    "stores": ("--mib", "8"),
-    "switch_interval": (),
     "usage": ("--entries", "20000"),
     "bulk_load": ("--mb", "2"),
     "hierarchy": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
     "tiers": ("--entries", "5000", "--small", "5000"),
 }
 NEEDS = {
-    "floor": ("memcached redis-server", "pymemcache redis"),
     "large_results": ("openssl", ""),
     "slow_link": ("redis-server", "redis"),
     "speed": ("memcached redis-server", "pymemcache redis"),
-    "sick_stores": ("gcc", "rocksdict"),
-    "stores": ("gcc", "rocksdict"),
 }
 
 
 def test_every_benchmark_has_arguments_for_a_short_run() -> None:
-    libraries = {"servers", "large_results_report"}
+    libraries = {"servers", "large_results_report", "everyday"}
     assert {path.stem for path in BENCHMARKS.glob("*.py")} - libraries == set(SHORT)
 
 

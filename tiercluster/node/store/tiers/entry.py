@@ -8,7 +8,7 @@ from tiercluster.cluster.protocol.messages import Place
 from tiercluster.node.common.blocks import Record
 
 # Memory that an entry takes in addition to its key and value, as tracemalloc measures it over 200 k
-# entries (`benchmarks/policies.py --memory`), and the allocator's rounding.
+# entries, and the allocator's rounding.
 OVERHEAD_BYTES = 270
 NEVER = float("inf")
 UNCHECKED = -NEVER  # in place of the expiry of an entry that may have changed during a gap
