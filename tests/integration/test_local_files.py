@@ -75,6 +75,16 @@ def test_a_hit_is_a_private_writable_mapping_that_holds_no_descriptor(
     assert path.name not in Path("/proc/self/maps").read_text()
 
 
+def test_a_small_file_is_copied_and_takes_no_mapping(cache: Client, home: Path) -> None:
+    before = files(home)
+    assert cache.set("copied", value := array(0.2))
+    (path,) = files(home) - before
+    hit = cache.get("copied")
+    hit += 1
+    assert (hit == value + 1).all()
+    assert path.name not in Path("/proc/self/maps").read_text()
+
+
 def test_a_hit_asks_about_its_file_only_if_the_disk_is_out(
     cache: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -577,6 +577,15 @@ def test_each_process_repeats_the_warning_of_a_result_once(
         assert len(app.RUNS) == runs
 
 
+def test_the_draw_of_a_normal_that_numpy_has_kept_is_noticed(project: Project, caplog: Log) -> None:
+    """NumPy makes them in pairs, so this one takes nothing from the bit generator."""
+    app = defined(project, "return numpy.random.standard_normal()")
+    app.numpy.random.seed(0)
+    app.numpy.random.standard_normal()
+    app.f()
+    assert "of numpy.random:" in caplog.text
+
+
 def test_untracked_silences_the_warning_of_a_stored_result(project: Project, caplog: Log) -> None:
     before = defined(project, "return random.random()").f()
     caplog.clear()
