@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import time
 from collections import defaultdict
@@ -97,6 +98,8 @@ def result(kind: str, number: int) -> Any:
 
 def timed(function: Callable[[str, int], Any], kind: str, number: int, call: str) -> float:
     computed = made(kind)
+    if KINDS[kind].calls == 1:  # or one cache pays for a collection that the others have made due
+        gc.collect()
     began = time.perf_counter()
     found = function(kind, number)
     if isinstance(found, numpy.ndarray):

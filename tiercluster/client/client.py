@@ -75,7 +75,7 @@ class Client(Handle[Pool]):
             is confirmed.
         near_cache: The number of values to keep in this process; 0 turns the near cache off. Nodes
             notify the client when these values change.
-        disk_cache: A directory on a local disk, in which to keep copies of the values above 8 MiB
+        disk_cache: A directory on a local disk, in which to keep copies of the large values
             that are read. Later reads ask the cluster only whether the copy is current, and map it.
             All processes of a user can share the directory. If it fails, reads go to the cluster.
         disk_cache_size: The most that those copies may take, in bytes or as a string.
