@@ -61,7 +61,7 @@ class Origin:
     has_awaited_ledger: bool = False  # so later changes of its keys do not hold it up again
     kept_until: float = 0.0  # of a write: until when it is remembered for its retries
     withheld: Result | None = None  # its result, if that could not wait for the ledger
-    claims: Sequence[int] = ()  # those of a `Get`, until its misses are known
+    claims: Sequence[int] = ()  # those of a `Get`
 
 
 @dataclass(slots=True)

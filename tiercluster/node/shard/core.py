@@ -270,7 +270,8 @@ class ShardCore:
         # left to do at the end of the turn.
         is_simple = kind is _GET or (kind is _STORE and not self._sender.is_on)
         is_answered = len(self._outbox) == 1 and type(self._outbox[0]) is ToClient
-        if not (is_simple and is_answered) or self.engine.tiering.was_full:
+        may_have_claimed = origin.claims and self._sender.is_busy
+        if not (is_simple and is_answered) or may_have_claimed or self.engine.tiering.was_full:
             self.has_work = True
 
     def _serve_other(self, origin: Origin, request: Request, now: float, has_room: bool) -> None:

@@ -304,8 +304,6 @@ class Requests:
     def _answer(self, origin: Origin, answer: Answer, now: float) -> None:
         """Answer once the replicas have the data, so that the answer holds if this node dies, and
         once the ledger has it, so that it holds if all nodes do."""
-        if origin.claims:
-            answer = self._with_claims(origin, answer, now)
         if self._ledger.is_used and self._engine.ledger.holds(origin, answer, now):
             return
         status, fields, body = answer
@@ -317,20 +315,21 @@ class Requests:
         # 3. This node dies before the change arrives. The replica takes over, and B reads x = 1.
         if self._sender.must_wait(origin):
             self._sender.hold(origin, (status, fields, body))
-        else:
-            self._finish(origin, status, fields, body, now)
+            return
+        if origin.claims and type(fields) is Values and MISS in fields.sizes:
+            fields = self._with_claims(origin, fields, now)
+        self._finish(origin, status, fields, body, now)
 
-    def _with_claims(self, origin: Origin, answer: Answer, now: float) -> Answer:
-        """Claim the keys that a read has missed, and add the claims' versions to its answer."""
-        tokens, origin.claims = origin.claims, ()  # an answer that is held comes here again
-        status, values, body = answer
-        if type(values) is not Values or MISS not in values.sizes:
-            return answer
+    def _with_claims(self, origin: Origin, values: Values, now: float) -> Values:
+        """Claim the keys that a read has missed, and add the claims' versions to its answer.
+
+        That answer may have hits, so it does not wait for the replicas. If this node dies before
+        they have a claim, its result is refused: no later owner gives out the same version."""
         claimed = [
             self._claim(key, token, origin.under, now) if token and size == MISS else 0
-            for key, token, size in zip(origin.keys, tokens, values.sizes, strict=True)
+            for key, token, size in zip(origin.keys, origin.claims, values.sizes, strict=True)
         ]
-        return status, replace(values, claimed=tuple(claimed)), body
+        return replace(values, claimed=tuple(claimed))
 
     def _claim(self, key: bytes, token: int, under: int, now: float) -> int:
         """0 if a write would be refused now. The gate is asked again: the read may have waited."""
