@@ -179,7 +179,7 @@ def attributes(item: Any) -> dict[str, Any]:
 def attributes_of_each(kind: type, items: list[Any]) -> list[dict[str, Any]]:
     """The `attributes` of objects of one class. Do not change the dicts: they may be their own."""
     if kind.__dictoffset__ and not _slots(kind):
-        own = list(map(vars, items))
+        own: list[Any] = list(map(vars, items))
         if set(map(type, own)) == {dict} and not any(map(contains, own, repeat(ALIAS))):
             return own
     return list(map(attributes, items))

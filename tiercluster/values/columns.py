@@ -21,7 +21,7 @@ from .allowed import are_leaves, are_texts, checked_text, exactly
 MAX_GROUP_CELLS: Final = 32  # of lists or sets that are joined; longer ones gain nothing
 MAX_LABEL_CHARS: Final = 100  # of a key that is stored once, and printed with each of the dicts
 
-_FORMATS: dict[type, str] = {int: "BHiq", float: "d"}  # of `struct`
+_FORMATS: dict[type, str] = {int: "BbHhiq", float: "d"}  # of `struct`
 
 
 class Columns(NamedTuple):
