@@ -29,8 +29,8 @@ from servers import cluster_of, make_keys, server
 
 import tiercluster
 from tiercluster.client.setup import api_of
-from tiercluster.memoize import results
-from tiercluster.memoize.results import MAX_ENTRY_BYTES
+from tiercluster.large import thresholds
+from tiercluster.large.thresholds import CLUSTER_FILE_BYTES, LOCAL_FILE_BYTES
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
 SIZES_KB = (1, 30, 60, 125, 250, 500, 1000, 2000, 4000, 8000, 16_000, 100_000)
@@ -83,7 +83,7 @@ def displace(client: tiercluster.Client) -> None:
 def curve(where: str, connect: Callable[[], tiercluster.Client], chosen: Any) -> str:
     rows = {kb: {where: f"{kb:,} KB"} for kb in chosen.kb}
     with connect() as entries, connect() as files:
-        threshold = min(api_of(entries).values.max_entry_bytes, MAX_ENTRY_BYTES)
+        threshold = LOCAL_FILE_BYTES if api_of(entries).access.local else CLUSTER_FILE_BYTES
         functions = {
             "entry": cached_with_limit(entries, MAX_VALUE_BYTES, chosen.cheap),
             "file": cached_with_limit(files, 0, chosen.cheap),
@@ -104,7 +104,8 @@ def main() -> None:
     parser.add_argument("--cheap", action="store_true", help="results as of a quick function")
     parser.add_argument("--directory", default="/var/tmp")
     chosen = parser.parse_args()
-    results.MAX_ENTRY_BYTES = MAX_VALUE_BYTES  # so that only each client's limit decides
+    # From here on, only each client's limit decides.
+    thresholds.LOCAL_FILE_BYTES = thresholds.CLUSTER_FILE_BYTES = MAX_VALUE_BYTES
     flags = [f"--{tier}={size}" for tier, size in TIERS.items()]
     with tempfile.TemporaryDirectory(dir=chosen.directory) as root:
         print(curve("`local()`", partial(tiercluster.local, root, linger=0, **TIERS), chosen))

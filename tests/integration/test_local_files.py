@@ -85,6 +85,26 @@ def test_a_small_file_is_copied_and_takes_no_mapping(cache: Client, home: Path) 
     assert path.name not in Path("/proc/self/maps").read_text()
 
 
+def test_bulk_writes_and_volatile_values_make_no_small_files(cache: Client, home: Path) -> None:
+    before = files(home)
+    assert cache.set("volatile", array(0.2), persist=False)
+    assert not cache.set_many({"bulk": array(0.2)})
+    cache.batched(lambda numbers: [array(0.2, n) for n in numbers])([1, 2])
+    assert files(home) <= before
+
+
+def test_a_small_value_is_an_entry_if_the_disk_is_busy(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def busy(self: transfer.PartOp, *_: object) -> tuple[()]:
+        self.result = transfer.PartMoved(transfer.PartState.BUSY)
+        return ()
+
+    monkeypatch.setattr(transfer.PartOp, "read_reply", busy)
+    assert cache.set("busy", array(0.2))
+    assert cache.get("busy")[1] == 1
+
+
 def test_a_hit_asks_about_its_file_only_if_the_disk_is_out(
     cache: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

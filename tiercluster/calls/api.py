@@ -49,6 +49,7 @@ from tiercluster.errors import (
 from tiercluster.large import upload
 from tiercluster.large.download import Download, PartGone, out_of_memory
 from tiercluster.large.parts import bytes_of, read_manifest
+from tiercluster.large.thresholds import as_file_if_quicker
 from tiercluster.large.transfer import Access, Transfer
 from tiercluster.large.upload import NotKept
 from tiercluster.values.keys import Key, Space
@@ -185,6 +186,14 @@ class Api:
     ) -> Procedure[Metadata | None]:
         """``given`` with the tokens of these tags, as in `Tags.metadata`."""
         return self.tags.metadata(tags, given, self.persists(given.persist, given.cost_s))
+
+    def quickest_form(
+        self, data: bytes | Large, flags: int, metadata: Metadata
+    ) -> tuple[bytes | Large, int]:
+        """`as_file_if_quicker`, unless a near cache or ``persist=False`` asks for memory."""
+        if self.near is not None or not self.persists(metadata.persist, is_large=True):
+            return data, flags
+        return as_file_if_quicker(self.access, data, flags)
 
     def entry(
         self, data: bytes | Large, flags: int, metadata: Metadata
@@ -509,6 +518,8 @@ class Api:
         invalidate."""
         encoded_key = self.space.encode_key(key)
         data, flags = self.values.encode(value, encoded_key)
+        if self.access.local:  # the Redis port of a cluster could not read a file
+            data, flags = self.quickest_form(data, flags, metadata)
         if metadata is NO_METADATA and flags != ENVELOPE:
             flags |= self._plain_flags
         else:

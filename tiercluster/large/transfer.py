@@ -116,11 +116,13 @@ class UploadQueue:
 @dataclass(frozen=True, slots=True)
 class Access:
     """How a client reaches parts. ``local``: the directory of its node, if that is a local one.
-    ``is_proxied``: it opens no channels, because they would only share the proxy's connection."""
+    ``is_proxied``: it opens no channels, because they would only share the proxy's connection.
+    ``queues``: it waits longer than ``timeout`` for a member that is busy."""
 
     timeout: float
     local: LocalDirectory | None = None
     is_proxied: bool = False
+    queues: bool = True
     detours: Detours = field(default_factory=Detours)
     disk_sizes: DiskSizes = field(default_factory=DiskSizes)
     uploads: UploadQueue = field(default_factory=UploadQueue)
@@ -316,7 +318,7 @@ class Transfer:
         assert isinstance(answer, PartMoved)
         if body:
             self._note_relayed(ask.path, len(body), monotonic() - began)
-        if answer.state == PartState.BUSY:
+        if answer.state == PartState.BUSY and self._access.queues:
             self._note_queued()
         elif answer.state == PartState.FAILED:
             self.note_failure(node, Unavailable(f"the disk of {node} is failing or overloaded"))

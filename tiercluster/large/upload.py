@@ -17,7 +17,7 @@ from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate, chain, islice
 from math import inf
@@ -63,6 +63,7 @@ from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, Transfer
 
 LEASE_S = 30.0  # after which the parts of a writer that has crashed are removed
 RENEW_S = 10.0
+SMALL_FILE_S = 0.25  # that a local value of one piece waits for the disk
 MAX_UNCOPIED_S = 2.0  # that a far writer waits while the holders copy none of its parts
 COPIED_POLL_S = 0.1
 DISK_SHARE = 0.8  # of the disks, the most that one value may take
@@ -89,15 +90,29 @@ def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> P
 
 
 def _store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
+    is_small = access.local is not None and value.size_bytes <= bytes_of(1)
+    if is_small:
+        access = replace(access, timeout=min(access.timeout, SMALL_FILE_S), queues=False)
     upload = Upload(access, encoded_key, value.metadata)
     try:
-        yield from upload.send(value.buffers, is_all=True)
+        yield from (
+            _send_small(upload, value) if is_small else upload.send(value.buffers, is_all=True)
+        )
         return (yield from upload.finish(value.flags, commit))
     except (NotKept, ValueTooLarge):
-        # A local client makes files of values that memory could hold, too.
+        # Clients make files of values that memory could hold, too.
         if (entry := in_one_entry(value)) is None:
             raise
     return (yield from commit(entry))
+
+
+def _send_small(upload: Upload, value: Large) -> Procedure[None]:
+    """`NotKept` if the node answers, but its disk is slow: the value does as well in an entry."""
+    yield from upload.expect(value.size_bytes)
+    try:
+        yield from upload.send(value.buffers, is_all=True)
+    except (Unavailable, DeadlineExceeded) as error:
+        raise NotKept(str(error)) from error
 
 
 class _Content:

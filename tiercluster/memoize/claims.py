@@ -76,7 +76,7 @@ class Claim:
         self.key = key
         self._api = api
         self._is_exclusive = is_exclusive
-        self._is_in_bulk = is_in_bulk
+        self.is_in_bulk = is_in_bulk
         self._token = chance.getrandbits(63) or 1
         self._state = _State.NONE
         self._version = 0  # of the claimed entry
@@ -235,7 +235,7 @@ class Claim:
             if peek.heads[0] == self._placeholder:
                 self._version = peek.versions[0]
                 self._state = _State.OWN
-        if self.is_own and self._is_in_bulk:
+        if self.is_own and self.is_in_bulk:
             # Make it expire at once. Deletes cannot be merged, as a request names only one version,
             # so a cancelled call would wait a round trip for each item.
             yield OnceStoreOp(Mode.CAS, keys, (self._placeholder,), _FLAGS, 0.0, self._version)

@@ -20,7 +20,7 @@ from tiercluster.cluster.session.operations import Attachment
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
-from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metadata, as_entry
+from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metadata
 
 from .claims import Claim
 from .default_keys import Call, ChangedArgument
@@ -29,9 +29,6 @@ from .function_keys import FunctionKeys
 from .named_files import strings_in
 from .single_flight import Fate, Outcome, Turn
 
-# A larger result is quicker as a file (benchmarks/file_threshold.py), except over a slow link,
-# where the round trips of a file's upload take longer than all that it saves.
-MAX_ENTRY_BYTES: Final = 2 * 2**20
 SEE_THE_LOG: Final = "it ran, but its result could not be stored; see the logger tiercluster"
 
 
@@ -128,8 +125,8 @@ class Results:
         began_at = time.time()
         data, flags = api.values.encode(value, claim.encoded_key)
         size_bytes = data.size_bytes if isinstance(data, Large) else len(data)
-        if size_bytes > MAX_ENTRY_BYTES and not (isinstance(data, Large) or claim.is_far):
-            data, flags = as_entry((data,), flags, MAX_ENTRY_BYTES)
+        if not (claim.is_far or claim.is_in_bulk):  # each file takes round trips of its own
+            data, flags = api.quickest_form(data, flags, metadata)
         if (default := self._keys.default) is not None:
             buffers = data.buffers if isinstance(data, Large) else [data]
             trace = default.surroundings.tied(metadata.trace, strings_in(value), buffers)

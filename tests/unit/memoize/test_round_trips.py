@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from random import Random
 from typing import Any
 
 import pytest
@@ -15,29 +16,29 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of, tag_in_slot
 from tiercluster.cluster.session.event_loop import MergedRead
 from tiercluster.cluster.session.lockstep import MAX_ATTACHED_BYTES, Lockstep
 from tiercluster.cluster.session.operations import Attachment, GetOp, Operation
+from tiercluster.large.thresholds import CLUSTER_FILE_BYTES, as_file_if_quicker
 from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
-from tiercluster.memoize.results import MAX_ENTRY_BYTES
 from tiercluster.values.serialization import RAW, RAW_FLAGS
 
 KEY, RECORD = b"\0{k}", b"\0{k}record"
 
 
-def zeros(count: int) -> bytes:
-    return bytes(count)
+def noise(count: int) -> bytes:
+    return Random(0).randbytes(count)
 
 
 def cached(memory: Memory, key: Any = None, stale_s: float = 0.0) -> CachedCalls:
     caching = Caching(60, key, True, None, Freshness(stale_s=stale_s), (), None)
-    return CachedCalls(memory.api, zeros, caching)
+    return CachedCalls(memory.api, noise, caching)
 
 
 def requests_of(memory: Memory, calls: CachedCalls, count: int) -> list[Kind]:
     memory.steps.clear()
-    assert memory.run(calls.call((count,), {})) == bytes(count)
+    assert memory.run(calls.call((count,), {})) == noise(count)
     return [step.kind for step in memory.steps if isinstance(step, Operation)]
 
 
-@pytest.mark.parametrize("key", [None, "zeros:{count}", "zeros:{{all}}:{count}"])
+@pytest.mark.parametrize("key", [None, "noise:{count}", "noise:{{all}}:{count}"])
 @pytest.mark.parametrize("stale_s", [0, 10])
 def test_a_miss_takes_two_requests_and_is_listed(memory: Memory, key: Any, stale_s: int) -> None:
     calls = cached(memory, key, stale_s)
@@ -64,15 +65,32 @@ def test_a_large_result_is_a_file_unless_the_cluster_is_far(
     memory: Memory, monkeypatch: pytest.MonkeyPatch, more: int, slack_s: float, is_file: bool
 ) -> None:
     monkeypatch.setattr(Operation, "path", Path("", slack_s))
-    calls = cached(memory, "zeros:{count}")
-    assert (Kind.MOVE_PART in requests_of(memory, calls, MAX_ENTRY_BYTES + more)) == is_file
+    calls = cached(memory, "noise:{count}")
+    assert (Kind.MOVE_PART in requests_of(memory, calls, CLUSTER_FILE_BYTES + more)) == is_file
+
+
+def test_text_that_compresses_well_stays_an_entry(memory: Memory) -> None:
+    encoded = memory.api.values.encode("word " * (CLUSTER_FILE_BYTES // 4))
+    assert as_file_if_quicker(memory.api.access, *encoded) == encoded
+
+
+def test_a_read_that_claims_waits_for_no_replica() -> None:
+    cluster = MemoryCluster([replace(joined(f"n{n}"), replicas=2) for n in (1, 2, 3)], lambda: 1.0)
+    cluster.turn()
+    owner = cluster[cluster.owner("{k}")]
+    for node in cluster.nodes.values():
+        node.is_running = node is owner
+    assert owner.ask(Get((KEY,), claims=(7,))).fields.claimed[0]
 
 
 def test_merged_reads_claim_only_the_absent_keys_that_ask_for_it(memory: Memory) -> None:
     memory.run(memory.api.set("there", 1, None))
     reads = [GetOp((key,)) for key in (b"\0there", b"\0plain", KEY)]
     reads[0].claim = reads[2].claim = 7
-    memory.carry_out(MergedRead(reads))
+    merged = MergedRead(reads)
+    merged.path = Path("far", 0.1)
+    memory.carry_out(merged)
+    assert reads[2].path == merged.path
     assert [read.datas[0] for read in reads] == [b"1", None, None]
     assert [read.claimed for read in reads] == [0, 0, memory.entries[KEY].version]
     assert b"\0plain" not in memory.entries

@@ -26,7 +26,7 @@ from .node import LINGER_S, LocalNode, Size, sleep
 from .secret import LocalSecret
 
 TIMEOUT_S = 10.0  # a call may have to start the node, on a machine that is busy computing
-MAX_ENTRY_BYTES = 2**17  # a larger value is read faster from a file: benchmarks/file_threshold.py
+MAX_ENTRY_BYTES = 2**20  # a larger value is always a file; for smaller ones see `large.thresholds`
 
 _NO_KEY = b"0" * KEY_CHARACTERS
 

@@ -426,6 +426,7 @@ class MergedRead(Operation):
             if size != LEFT_OUT:
                 read.datas[0], read.flags[0] = data, flags
                 read.answered_by, read.router = self.answered_by, self.router
+                read.path = self.path
                 self.answered[i] = True
                 self.calls += 1
         for i, version in zip(subset, fields.claimed, strict=False):
