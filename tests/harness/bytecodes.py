@@ -58,6 +58,7 @@ WARM_UP_CALLS = 100
 WARM_UP_S = 3.0  # of the clock, for the backfills and probes of a new cluster
 STEP_S = 0.01
 STALL_S = 0.05
+COUNTED_STALL_S = 2.0  # on a busy machine, a traced call takes longer than STALL_S
 TIMEOUT_S = 60
 
 Counts = Counter[str]  # instructions by function
@@ -83,7 +84,7 @@ class Clock:
     def _advance_in_stalls(self) -> None:
         while True:
             before = self.calls
-            time.sleep(STALL_S)
+            time.sleep(COUNTED_STALL_S if is_counting.is_set() else STALL_S)
             if self.calls == before:
                 self.now += STEP_S
 
