@@ -95,9 +95,10 @@ def _store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> 
         access = replace(access, timeout=min(access.timeout, SMALL_FILE_S), queues=False)
     upload = Upload(access, encoded_key, value.metadata)
     try:
-        yield from (
-            _send_small(upload, value) if is_small else upload.send(value.buffers, is_all=True)
-        )
+        if is_small:
+            yield from _send_small(upload, value)
+        else:
+            yield from upload.send(value.buffers, is_all=True)
         return (yield from upload.finish(value.flags, commit))
     except (NotKept, ValueTooLarge):
         # Clients make files of values that memory could hold, too.

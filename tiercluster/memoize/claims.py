@@ -53,7 +53,7 @@ from tiercluster.values.serialization import (
 
 T = TypeVar("T")
 
-INTERRUPTED_S: Final = 0.25  # that an interrupted read may take to remove its claim
+INTERRUPTED_S: Final = 0.05  # that an interrupted read may take to remove its claim
 CLAIM_TRIES: Final = 3  # to claim a key while others delete it
 
 _FLAGS = bytes((ENVELOPE,))
