@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import pickle
+import shutil
 import signal
 import sys
 from collections.abc import Iterator
@@ -94,15 +95,30 @@ def test_bulk_writes_and_volatile_values_make_no_small_files(cache: Client, home
 
 
 def test_a_small_value_is_an_entry_if_the_disk_is_busy(
-    cache: Client, monkeypatch: pytest.MonkeyPatch
+    cache: Client, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def busy(self: transfer.PartOp, *_: object) -> tuple[()]:
         self.result = transfer.PartMoved(transfer.PartState.BUSY)
         return ()
 
     monkeypatch.setattr(transfer.PartOp, "read_reply", busy)
-    assert cache.set("busy", array(0.2))
+    with local(home, cold="64MiB") as writer:
+        assert writer.set("busy", array(0.2))
+        monkeypatch.setattr(transfer, "PartOp", None)  # the next write does not try the disk
+        assert writer.set("next", array(0.2))
     assert cache.get("busy")[1] == 1
+
+
+@slow
+def test_a_small_value_is_an_entry_if_the_file_system_is_too_small(place: Path) -> None:
+    with local(place, cold=2 * shutil.disk_usage(place).total) as cache:
+
+        def makes_no_file() -> bool:
+            before = files(place)
+            return cache.set("short", array(0.2)) and files(place) <= before
+
+        wait_until(makes_no_file)  # once the node knows its free space
+        assert cache.get("short")[1] == 1
 
 
 def test_a_hit_asks_about_its_file_only_if_the_disk_is_out(

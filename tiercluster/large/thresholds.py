@@ -24,11 +24,11 @@ def as_file_if_quicker(
     """Takes and returns what `ValueCodec.encode` does. Files are not compressed, so text and
     records stay entries if a disk holds at least twice as many of those."""
     least_bytes = LOCAL_FILE_BYTES if access.local else CLUSTER_FILE_BYTES
-    if isinstance(data, Large) or len(data) <= least_bytes:
+    if isinstance(data, Large) or len(data) <= least_bytes or access.uploads.has_stalled:
         return data, flags
     if flags not in IN_SECTIONS and _compresses_well(data):
         return data, flags
-    return Large((data,), flags), ENVELOPE
+    return Large((data,), flags, may_be_entry=True), ENVELOPE
 
 
 def _compresses_well(data: bytes) -> bool:

@@ -58,6 +58,7 @@ PLACE_PAUSE_S, MAX_PLACE_PAUSE_S = 0.002, 0.25  # of a waiting upload: for each 
 PATIENCE_SHARE, MAX_PATIENCE_S = 3, 2.0
 MIN_PAUSE_S, MAX_PAUSE_S = 0.001, 0.05  # after a round without progress
 MAX_QUEUED_S = 30.0  # without progress, while a member says that it is busy
+STALLED_S = 10.0  # after a disk was too slow, values stay entries for so long if they can
 RELAY_S = 2.0  # for one message to a far member; after each the link idles for a round trip
 DETOUR_SLACKS = 10  # a detour around a far member's direct port lasts longer: each try costs more
 SLICE_S = 1.0  # the longest that a call waits for its channels without doing anything else
@@ -94,6 +95,15 @@ class UploadQueue:
     def __init__(self) -> None:
         self._lines: dict[tuple[int, int], list[object]] = {}  # by process
         self._progress_at = 0.0
+        self._stalled_until = 0.0
+
+    @property
+    def has_stalled(self) -> bool:
+        """Whether `note_stall` was called within the last STALLED_S."""
+        return monotonic() < self._stalled_until
+
+    def note_stall(self) -> None:
+        self._stalled_until = monotonic() + STALLED_S
 
     def note_progress(self) -> None:
         self._progress_at = monotonic()

@@ -63,7 +63,7 @@ from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, Transfer
 
 LEASE_S = 30.0  # after which the parts of a writer that has crashed are removed
 RENEW_S = 10.0
-SMALL_FILE_S = 0.25  # that a local value of one piece waits for the disk
+LOCAL_WAIT_S, CLUSTER_WAIT_S = 0.25, 1.0  # for a disk, if the value may also be an entry
 MAX_UNCOPIED_S = 2.0  # that a far writer waits while the holders copy none of its parts
 COPIED_POLL_S = 0.1
 DISK_SHARE = 0.8  # of the disks, the most that one value may take
@@ -90,13 +90,13 @@ def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> P
 
 
 def _store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
-    is_small = access.local is not None and value.size_bytes <= bytes_of(1)
-    if is_small:
-        access = replace(access, timeout=min(access.timeout, SMALL_FILE_S), queues=False)
+    if value.may_be_entry:
+        wait_s = LOCAL_WAIT_S if access.local else CLUSTER_WAIT_S
+        access = replace(access, timeout=min(access.timeout, wait_s), queues=False)
     upload = Upload(access, encoded_key, value.metadata)
     try:
-        if is_small:
-            yield from _send_small(upload, value)
+        if value.may_be_entry:
+            yield from _send_unless_slow(access, upload, value)
         else:
             yield from upload.send(value.buffers, is_all=True)
         return (yield from upload.finish(value.flags, commit))
@@ -107,12 +107,15 @@ def _store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> 
     return (yield from commit(entry))
 
 
-def _send_small(upload: Upload, value: Large) -> Procedure[None]:
-    """`NotKept` if the node answers, but its disk is slow: the value does as well in an entry."""
+def _send_unless_slow(access: Access, upload: Upload, value: Large) -> Procedure[None]:
+    """`NotKept` if the cluster answers, but its disks are slow."""
     yield from upload.expect(value.size_bytes)
     try:
         yield from upload.send(value.buffers, is_all=True)
+    except NotKept:  # an answer, which has taken no time
+        raise
     except (Unavailable, DeadlineExceeded) as error:
+        access.uploads.note_stall()
         raise NotKept(str(error)) from error
 
 

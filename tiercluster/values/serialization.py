@@ -516,11 +516,13 @@ class Envelope(NamedTuple):
 
 
 class Large(NamedTuple):
-    """An encoded value that does not fit one entry. ``buffers`` may be the memory of its arrays."""
+    """An encoded value that is to be stored in files. ``buffers`` may be the memory of its arrays.
+    ``may_be_entry``: a file was chosen only for speed, so it is not worth waiting for a disk."""
 
     buffers: Sequence[Buffer]
     flags: int
     metadata: Metadata = NO_METADATA
+    may_be_entry: bool = False
 
     @property
     def size_bytes(self) -> int:

@@ -269,6 +269,10 @@ class PartService:
     ) -> PartState:
         if state is PartState.OUT or (state is PartState.ABSENT and not self._files.takes_parts):
             return PartState.NO_DISK
+        # Its local writer then stores an entry, which memory keeps even if the disk cannot.
+        is_small = args.via == Via.FILE and 0 < args.value_bytes < bytes_of(1)
+        if state is PartState.ABSENT and is_small and self._store.packed.disk.is_short:
+            return PartState.NO_ROOM
         if held is None or state is not PartState.ARRIVING:
             return state
         # Writers of one part do no harm to each other, but a second copy need not race the first.
