@@ -32,7 +32,7 @@ from tiercluster.cluster.protocol.codec import decode_reply, encode_reply, encod
 from tiercluster.cluster.protocol.messages import KINDS, Reply, Request, Status
 from tiercluster.errors import AccessDenied
 from tiercluster.large import transfer
-from tiercluster.large.channels import Channel, connect
+from tiercluster.large.channels import Channel, Timeouts, connect
 from tiercluster.memoize import catalog
 from tiercluster.node.cold.parts import PIECE_S
 from tiercluster.node.store.entries.key_hashes import KeyHashes
@@ -307,7 +307,7 @@ def test_revocation_ends_a_channel_and_a_lock(tmp_path: Path) -> None:
                 suppress(EOFError),
             ):
                 ci.set("k", LARGE)
-        with connect(*asked.call_args.args[:2], WAIT_TIMEOUT_S) as channel:
+        with connect(*asked.call_args.args[:2], Timeouts(WAIT_TIMEOUT_S)) as channel:
             shutil.rmtree(cluster.keys / "clients" / "ci")
             cluster.reload()
             wait_until(partial(is_cut, channel), "the channel is cut", timeout_s=PIECE_S / 2)
