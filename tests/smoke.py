@@ -48,7 +48,11 @@ def try_installed() -> None:
         check()
         passed(check.__name__)
     with cluster_of_three():
-        for check in (values_survive_a_drain, a_lua_script_runs, the_dashboard_is_served):
+        for check in (
+            values_survive_a_drain,
+            the_redis_port_counts_and_names_the_extra_for_lua,
+            the_dashboard_is_served,
+        ):
             check()
             passed(check.__name__)
 
@@ -113,12 +117,12 @@ def values_survive_a_drain() -> None:
         assert {key: cache.get(key) for key in values} == values
 
 
-def a_lua_script_runs() -> None:
-    script = b"return redis.call('INCRBY', KEYS[1], ARGV[1])"
+def the_redis_port_counts_and_names_the_extra_for_lua() -> None:
     with socket.create_connection(("127.0.0.1", PORT + 300), WAIT_TIMEOUT_S) as connection:
-        connection.sendall(b'EVAL "%s" 1 counter 42\r\n' % script)
+        connection.sendall(b'INCRBY counter 42\r\nEVAL "return 1" 0\r\n')
         with connection.makefile("rb") as answers:
             assert (answer := answers.readline()) == b":42\r\n", answer
+            assert b"tiercluster[lua]" in (answer := answers.readline()), answer
 
 
 def the_dashboard_is_served() -> None:
