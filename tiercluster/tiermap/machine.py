@@ -1636,7 +1636,10 @@ def _without_needless_ledgers(tier_map: TierMap, members: tuple[Member, ...]) ->
     placed = {node for node, *_ in tier_map.ring}  # a new member has had nothing to lose
     present = [m for m in members if m.state is not NodeState.LEFT and m.id in placed]
     lacking = [m for m in present if m.has_crashed or m.backfilling or not m.disk_of]
-    has_copies = is_one_fault(tier_map, lacking) or _have_others_saved(tier_map, present, lacking)
+    # While a single server grows into a cluster, new members have votes before they have copies.
+    has_copies = _is_one_of_several(lacking, present) and (
+        is_one_fault(tier_map, lacking) or _have_others_saved(tier_map, present, lacking)
+    )
     if tier_map.copies == 1 or not (has_copies or _are_others_complete(tier_map, members)):
         return members
     return tuple(replace(m, disk_of="") if m.has_crashed else m for m in members)
@@ -1653,12 +1656,12 @@ def _with_whole_members(tier_map: TierMap, members: tuple[Member, ...]) -> tuple
 
 
 def _have_others_saved(tier_map: TierMap, present: list[Member], lacking: list[Member]) -> bool:
-    """Whether the other members have reported saving their disks, and ``lacking`` is one member,
-    host or zone among several. Votes do not matter then. They do without such reports, because a
-    disk that was closed without a quorum may not count for its replicas."""
+    """Whether the other members have reported saving their disks. Votes do not matter then. They do
+    without such reports, because a disk that was closed without a quorum may not count for its
+    replicas."""
     saved = {(report.node, report.incarnation) for report in tier_map.stop.saved}
     unreported = {m.id for m in present if (m.id, m.disk_of) not in saved}
-    return unreported <= {m.id for m in lacking} and _is_one_of_several(lacking, present)
+    return unreported <= {m.id for m in lacking}
 
 
 def _are_others_complete(tier_map: TierMap, members: tuple[Member, ...]) -> bool:

@@ -66,6 +66,19 @@ def test_ledgers_count_unless_clean_disks_have_all(crashed: int, backfills: list
     assert [node for node in INCARNATIONS if after.voids_ledger(node, before)] == backfills
 
 
+def test_the_ledger_of_the_first_member_counts_until_others_have_places() -> None:
+    log = Committed()
+    members = tuple(replace(m, backfilling=m.id != "n1") for m in log.map.members)
+    before = replace(log.map, members=members, old_ring=log.map.ring[:1])
+    log.state = replace(log.state, map=before)
+    log.commit(AwaitDisks, known=before.version)
+    for node in INCARNATIONS:
+        restart(log, node, has_crashed=True)
+    after = log.commit(ResumeCluster, since=log.map.stop.since)
+    assert [member.id for member in after.serving] == ["n1"]
+    assert not after.voids_ledger("n1", before)
+
+
 def test_a_new_member_without_a_disk_is_no_second_fault() -> None:
     log = Committed()
     log.commit(AwaitDisks, known=log.map.version)
