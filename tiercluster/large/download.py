@@ -7,8 +7,10 @@ If a member fails, the next one continues at the piece where it ended. A local c
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import os
+import weakref
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -117,7 +119,7 @@ class Download:
         yield from self.check()
         buffer = _buffer(self.manifest.size_bytes, is_writable)
         if isinstance(buffer, BytesIO):
-            yield from self.read(0, buffer.getbuffer())
+            yield from self.read(0, _view_of(buffer))
             return buffer.getvalue()
         yield from self.read(0, memoryview(buffer))
         return memoryview(buffer)
@@ -208,8 +210,19 @@ def _content(part: Part, is_writable: bool, file: PartFile) -> Buffer:
         file.read(0, piece := memoryview(bytearray(part.size_bytes)))
         return piece
     buffer = BytesIO(bytes(part.size_bytes))
-    _Range(part, 0, buffer.getbuffer()).read(file)
+    _Range(part, 0, _view_of(buffer)).read(file)
     return buffer.getvalue()
+
+
+def _view_of(buffer: BytesIO) -> memoryview:
+    """`BytesIO.getbuffer`, for a view whose slices may be left in the traceback of an error."""
+    # An error is often part of a reference cycle. If the garbage collector finds a BytesIO there
+    # together with a view of it, CPython 3.12.1 crashes, and 3.13 prints a BufferError. So all
+    # slices refer to an array, whose finalizer keeps the BytesIO reachable until they are gone.
+    whole = buffer.getbuffer()
+    array = (ctypes.c_char * len(whole)).from_buffer(whole)
+    weakref.finalize(array, whole.release)
+    return memoryview(array).cast("B")
 
 
 def out_of_memory(size_bytes: int) -> SerializationError:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from asyncio import CancelledError
 from collections.abc import Callable
 from contextlib import nullcontext
 from copy import copy
 from dataclasses import replace
+from io import BytesIO
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -27,6 +30,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.session.operations import GetOp, Operation
 from tiercluster.cluster.session.steps import Pause, with_deadline
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, ValueTooLarge
+from tiercluster.large import download
 from tiercluster.large.parts import Manifest, Part, read_part
 from tiercluster.large.tickets import MAX_DETOURS, Detours
 from tiercluster.large.transfer import MAX_QUEUED_S, MAX_UPLOADS, SLICE_S
@@ -331,6 +335,30 @@ def test_a_file_whose_read_has_failed_skips_nothing_and_goes_on_after_a_seek(
         three.run(file.read(-1))
     file.seek(0, os.SEEK_SET)
     assert three.run(file.read(-1)) == value(1)
+
+
+def test_a_failed_read_leaves_no_exported_buffer_to_the_garbage_collector(three: Nodes) -> None:
+    """Some versions of CPython crash on that, and others print a traceback."""
+    closed: list[bool] = []
+
+    class Buffer(BytesIO):
+        def close(self) -> None:
+            super().close()  # raises while there is a view
+            closed.append(True)
+
+    def fail(operation: Operation) -> None:
+        if is_read(operation):
+            three.now += 1
+            raise Unavailable("gone")
+
+    three.set("k", value(1))
+    three.before = fail
+    with patch.object(download, "BytesIO", Buffer), pytest.raises(Unavailable) as caught:
+        three.get("k")
+    caught.value.args = (caught.value,)  # a reference cycle
+    del caught
+    gc.collect()
+    assert closed
 
 
 @pytest.mark.slow

@@ -90,8 +90,9 @@ class TlsStream(Stream):
 
     def _fill(self, body: Body) -> None:
         while body.missing and self._incoming.pending and not self.is_over:
-            # With a buffer it returns a number, whatever its annotation says.
-            count: int = self._tls.read(body.missing, body.free())  # type: ignore[assignment]
+            with body.free() as free:  # or the traceback of an error would keep it
+                # With a buffer it returns a number, whatever its annotation says.
+                count: int = self._tls.read(body.missing, free)  # type: ignore[assignment]
             body.missing -= count
             self.is_over = not count
 
