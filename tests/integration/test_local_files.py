@@ -86,6 +86,17 @@ def test_a_small_file_is_copied_and_takes_no_mapping(cache: Client, home: Path) 
     assert path.name not in Path("/proc/self/maps").read_text()
 
 
+@pytest.mark.parametrize("tags", [(), ("tag",)])
+@pytest.mark.parametrize("verb", ["set", "add"])
+def test_single_writes_make_files_from_the_same_size(
+    cache: Client, home: Path, verb: str, tags: tuple[str, ...]
+) -> None:
+    before = files(home)
+    assert getattr(cache, verb)(key := f"{verb} {tags}", array(0.2), tags=tags)
+    assert len(files(home) - before) == 1
+    assert cache.get(key)[1] == 1
+
+
 def test_bulk_writes_and_volatile_values_make_no_small_files(cache: Client, home: Path) -> None:
     before = files(home)
     assert cache.set("volatile", array(0.2), persist=False)

@@ -187,6 +187,14 @@ class Api:
         """``given`` with the tokens of these tags, as in `Tags.metadata`."""
         return self.tags.metadata(tags, given, self.persists(given.persist, given.cost_s))
 
+    def encode(
+        self, value: Any, encoded_key: bytes, metadata: Metadata
+    ) -> tuple[bytes | Large, int]:
+        """The bytes and flags of a value that is written by itself, not in bulk."""
+        encoded = self.values.encode(value, encoded_key)
+        # The Redis port of a cluster could not read a file.
+        return self.quickest_form(*encoded, metadata) if self.access.local else encoded
+
     def quickest_form(
         self, data: bytes | Large, flags: int, metadata: Metadata
     ) -> tuple[bytes | Large, int]:
@@ -483,7 +491,7 @@ class Api:
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key], metadata: Metadata
     ) -> Procedure[bool]:
         encoded_key = self.space.encode_key(key)
-        encoded = self.values.encode(value, encoded_key)
+        encoded = self.encode(value, encoded_key, metadata)
         entries = yield from self._entries_to_overwrite((key,), (encoded,), tags, metadata)
         if entries is None:
             return False
@@ -517,9 +525,7 @@ class Api:
         """Store a value. ``is_fill``: the write follows a miss, so a failure leaves no old value to
         invalidate."""
         encoded_key = self.space.encode_key(key)
-        data, flags = self.values.encode(value, encoded_key)
-        if self.access.local:  # the Redis port of a cluster could not read a file
-            data, flags = self.quickest_form(data, flags, metadata)
+        data, flags = self.encode(value, encoded_key, metadata)
         if metadata is NO_METADATA and flags != ENVELOPE:
             flags |= self._plain_flags
         else:
@@ -656,7 +662,7 @@ class Api:
         """Add, replace or compare-and-set. Returns the version now stored, 0 if the condition did
         not hold. Unavailable if it held but the value could not be stored."""
         encoded_key = self.space.encode_key(key)
-        data, flags = yield from self.prepare(*self.values.encode(value, encoded_key), metadata)
+        data, flags = yield from self.prepare(*self.encode(value, encoded_key, metadata), metadata)
         return (yield from self.store_encoded_once(mode, encoded_key, data, flags, ttl, expected))
 
     def store_encoded_once(
@@ -702,8 +708,9 @@ class Api:
         self, encoded_key: bytes, value: Any, tags: Iterable[Key], persist: bool | None = None
     ) -> Procedure[tuple[bytes | Large, int]]:
         """The bytes and flags of an entry. Unavailable if the tags' tokens cannot be stored."""
-        data, flags = self.values.encode(value, encoded_key)
-        if (metadata := (yield from self.metadata(tags, Metadata(persist=persist)))) is None:
+        given = Metadata(persist=persist)
+        data, flags = self.encode(value, encoded_key, given)
+        if (metadata := (yield from self.metadata(tags, given))) is None:
             raise Unavailable(NO_ROOM)
         return (yield from self.prepare(data, flags, metadata))
 
