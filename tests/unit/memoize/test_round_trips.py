@@ -8,15 +8,28 @@ from typing import Any
 
 import pytest
 
+from tests.harness import memory_node
 from tests.harness.memory_cluster import MemoryCluster, failed, joined
 from tests.harness.memory_node import Going, Memory
-from tiercluster.cluster.protocol.messages import MISS, Get, Kind, Mode, Status, Store
+from tiercluster.cluster.protocol.messages import (
+    MISS,
+    Get,
+    Kind,
+    Mode,
+    PartMoved,
+    PartState,
+    Status,
+    Store,
+)
 from tiercluster.cluster.protocol.round_trip import Path
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, tag_in_slot
 from tiercluster.cluster.session.event_loop import MergedRead
 from tiercluster.cluster.session.lockstep import MAX_ATTACHED_BYTES, Lockstep
 from tiercluster.cluster.session.operations import Attachment, GetOp, Operation
+from tiercluster.errors import DeadlineExceeded
+from tiercluster.large import transfer, upload
 from tiercluster.large.thresholds import CLUSTER_FILE_BYTES, as_file_if_quicker
+from tiercluster.memoize import claims
 from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
 from tiercluster.values.serialization import RAW, RAW_FLAGS
 
@@ -67,6 +80,37 @@ def test_a_large_result_is_a_file_unless_the_cluster_is_far(
     monkeypatch.setattr(Operation, "path", Path("", slack_s))
     calls = cached(memory, "noise:{count}")
     assert (Kind.MOVE_PART in requests_of(memory, calls, CLUSTER_FILE_BYTES + more)) == is_file
+
+
+def test_a_busy_disk_holds_up_one_result_and_is_tried_again_later(
+    memory: Memory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def busy(self: transfer.PartOp, *_: object) -> tuple[()]:
+        self.result = PartMoved(PartState.BUSY)
+        return ()
+
+    for module in (transfer, upload):
+        monkeypatch.setattr(module, "monotonic", lambda: memory.now)
+    monkeypatch.setattr(transfer.PartOp, "read_reply", busy)
+    memory.api = memory_node.calls(timeout=60)
+    calls, began = cached(memory, "noise:{count}"), memory.now
+    assert Kind.MOVE_PART in requests_of(memory, calls, CLUSTER_FILE_BYTES + 1)
+    assert memory.now - began == pytest.approx(upload.CLUSTER_WAIT_S, abs=0.2)
+    assert requests_of(memory, calls, CLUSTER_FILE_BYTES + 1) == [Kind.GET]
+    assert requests_of(memory, calls, CLUSTER_FILE_BYTES + 2) == [Kind.GET, Kind.STORE]
+    memory.now += transfer.STALLED_S
+    assert Kind.MOVE_PART in requests_of(memory, calls, CLUSTER_FILE_BYTES + 3)
+
+
+def test_an_interrupted_read_hardly_waits_to_remove_its_claim(
+    memory: Memory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(claims, "monotonic", lambda: memory.now)
+    call = cached(memory, "noise:{count}").call((1,), {})
+    assert next(call).claim
+    assert call.throw(KeyboardInterrupt()).until == memory.now + claims.INTERRUPTED_S
+    with pytest.raises(KeyboardInterrupt):
+        call.throw(DeadlineExceeded("silent"))
 
 
 def test_text_that_compresses_well_stays_an_entry(memory: Memory) -> None:
