@@ -563,7 +563,8 @@ class Store(Fields):
     clock of the keys' owner.
 
     A CAS may have an *attachment* for each key: an entry of raw bytes in the same slot, which is
-    stored if that key is, with the same cost and persistence. The answer says nothing about it."""
+    stored if that key has the expected version, with the same cost and persistence. The answer says
+    nothing about it."""
 
     mode: Annotated[int, Range(0, len(Mode) - 1)]
     keys: Keys
