@@ -109,6 +109,8 @@ def handle(shard: ShardEngine, request: Request, origin: Origin, now: float) -> 
     """Give a request to the part that answers it, without the gate."""
     if request.kind not in DATA:
         return shard.handle(request, origin, now)
+    if isinstance(request.fields, Get):
+        return shard.verbs.get(request.fields, slots_of(keys_of(request)), origin, now)
     if isinstance(request.fields, Transact):
         return shard.transactions.handle(request, slots_of(keys_of(request)), origin, now)
     verbs = shard.locks if is_about_locks(request.fields) else shard.verbs

@@ -140,13 +140,11 @@ class Verbs:
     def handle(
         self, request: Request, slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
-        """``slots``: those of the request's keys."""
+        """Any verb but `get`. ``slots``: those of the request's keys."""
         args = request.fields
         if type(args) is Store:  # it comes first, as a class pattern is slow
             return self.store(args, slots, request.body, origin, now)
         match args:
-            case Get():
-                return self.get(args, slots, origin, now)
             case Delete():
                 return self.delete(args, slots, origin, now)
             case Incr():
