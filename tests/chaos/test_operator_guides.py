@@ -256,6 +256,7 @@ def test_three_machines_become_a_cluster(hosts: Hosts, blocks: list[str]) -> Non
     assert all(node in said for node in NODES)
 
 
+@pytest.mark.alone  # twelve shards take all cores
 def test_machines_with_four_disks_run_shards(
     hosts: Hosts, operator: Host, blocks: list[str]
 ) -> None:
