@@ -5,8 +5,12 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
 
 ON_DEMAND = ("tiercluster-hits", "tiercluster-locks")
+GRPC_POOL = "event_engine"  # threads of Ray's own connections; gRPC adds some on a busy machine
 
 
 def usage() -> dict[str, int]:
@@ -18,6 +22,12 @@ def usage() -> dict[str, int]:
     descriptors, threads = [], []
     for _ in range(20):
         descriptors.append(len(os.listdir("/proc/self/fd")))
-        threads.append(len(os.listdir("/proc/self/task")))
+        threads.append(sum(name != GRPC_POOL for name in _thread_names()))
         time.sleep(0.1)
     return {"pid": os.getpid(), "descriptors": min(descriptors), "threads": min(threads)}
+
+
+def _thread_names() -> Iterator[str]:
+    for task in Path("/proc/self/task").iterdir():
+        with suppress(OSError):  # it has just ended
+            yield (task / "comm").read_text().strip()
