@@ -83,7 +83,8 @@ def test_one_slow_disk_is_taken_out_but_three_equally_slow_ones_are_not(tmp_path
         states = cluster.states()
         make_fast(cluster, "n2")
         back_s = reads.until(cluster, "n2/cold", "UP", 60)
-        kept = len(client.get_many(KEYS))
+        with cluster.client() as patient:  # for the other client, a timeout is a miss
+            kept = len(patient.get_many(KEYS))
         events = cluster.cli("events", "--json").lines
     down = [e for e in events if e["to"] == "DOWN"]
     why = down[0]
