@@ -1,10 +1,11 @@
 """Counts the bytecode instructions of a call: `./dev python -m tests.harness.bytecodes [--record]`.
 
 A real `Client` calls three real `ShardWorker` threads over real sockets, with TLS; this program
-takes the place of their control workers. Three things make the counts independent of the load:
+takes the place of their control workers. Four things make the counts independent of the load:
 
 - The package's clock stands still during a counted call, so no timer fires and no time slice ends.
 - The counts are read while all shards wait for input, so they cover whole turns.
+- A result is stored only after its claim is replicated. Otherwise the two might share a turn.
 - The cheapest of several runs is taken, because ZeroMQ sometimes wakes a shard for nothing. A run
   of reads is long enough to include the work that is done only for some of them.
 
@@ -39,6 +40,7 @@ import tiercluster
 from tiercluster import Client
 from tiercluster.cli.run.keygen import keygen
 from tiercluster.common.clock import monotonic
+from tiercluster.memoize.claims import Claim
 from tiercluster.node.access.security import load_node_keys
 from tiercluster.node.common.messages import ConsensusReport, UseMap, Withhold
 from tiercluster.node.settings import NodeSettings
@@ -187,6 +189,16 @@ def cheapest_mean(samples: Sequence[Counts], calls: int) -> Counts:
     return Counts({name: n / calls for name, n in min(runs, key=Counter.total).items()})
 
 
+def once_replicated(store: Callable[..., Any]) -> Callable[..., Any]:
+    def wait_and_store(*arguments: Any) -> Any:
+        while is_counting.is_set() and not in_nodes.counts["ReplicationSender.confirmed"]:
+            time.sleep(STEP_S)
+        with turn_lock:
+            return store(*arguments)
+
+    return wait_and_store
+
+
 def report(number: int) -> dict[str, int]:
     return {"number": number}
 
@@ -231,6 +243,7 @@ def main() -> None:
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory,
         redirect_stdout(sys.stderr),  # the nodes' log
         long_wait,
+        patch.object(Claim, "store", once_replicated(Claim.store)),
     ):
         counted = dict(measure(Path(directory)))
         turn_lock.acquire()  # stops the shards
