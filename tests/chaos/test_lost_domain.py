@@ -113,7 +113,7 @@ def test_six_nodes_in_three_zones_lose_no_value_with_a_zone(tmp_path: Path) -> N
         lose_each(cluster, zones, "lost_zone")
 
 
-@pytest.mark.slow
+@pytest.mark.alone  # twelve shards take all cores
 def test_three_hosts_of_four_shards_lose_no_value_with_a_host(tmp_path: Path) -> None:
     with Hosts(tmp_path, nodes=3, shards=4) as cluster:
         lose_each(cluster, {f"host host-of-{n}": (n,) for n in cluster.ids}, "lost_host")
