@@ -134,11 +134,11 @@ def storm(
     assert back[1] < MAX_RISE * steady[1]
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_a_tier_that_returns_causes_no_recovery_storm(tmp_path: Path) -> None:
     storm(tmp_path, 60.0, 30.0, "recovery_storm")
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_a_node_that_returns_causes_no_recovery_storm(tmp_path: Path) -> None:
     storm(tmp_path, 30.0, 15.0, "recovery_storm_node", kill_node, restart_node)
