@@ -174,11 +174,11 @@ class Contender:
         self._name, self._strict, self._soft, self._flaw = name, strict, soft, flaw
         self._directory, self._random = directory, Random(name)
         self.history = History()
-        key = "{source}" if flaw == "shared results" else None
         is_async = isinstance(strict, AsyncClient)
-        self._functions = {
-            rate: strict.cached(ttl=None, key=key)(_function(rate, is_async)) for rate in (1, 2)
-        }
+        # A tracked source would make results miss by itself, and so hide a lost invalidation.
+        keyed = {"key": "{source}"} if flaw == "shared results" else {"untracked": ["source*"]}
+        cached = strict.cached(ttl=None, **keyed)
+        self._functions = {rate: cached(_function(rate, is_async)) for rate in (1, 2)}
         self._values = itertools.count(1)
 
     async def work(self, over: threading.Event) -> None:
