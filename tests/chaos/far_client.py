@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import permutations
 from pathlib import Path
 
 import tiercluster
@@ -23,18 +24,20 @@ from tests.harness.lab.emulator import Link
 from tests.harness.lab.network import OPERATOR, BadLinks, between
 from tests.harness.lab.sandbox import settle_in
 from tests.harness.lab.switch import DEVICE
+from tiercluster.node.peers.replication.stream import QUERY_S
 
 SIZES = (10, 600_000, 7 * 2**20, 100_000_000)
 BYTES_PER_S = 50e6 / 8
 TIERS = {"hot": "128MiB", "warm": "64MiB", "cold": "1GiB"}
 START_S = 60.0
+WRITES = 10
 
 Figures = dict[str, object]
 
 
-def carried() -> tuple[int, int]:
-    """The bytes that this host has received and sent, with all headers."""
-    lines = Path("/proc/self/net/dev").read_text().splitlines()
+def carried(process: int | str = "self") -> tuple[int, int]:
+    """The bytes that the host of a process has received and sent, with all headers."""
+    lines = Path(f"/proc/{process}/net/dev").read_text().splitlines()
     fields = next(line.split() for line in lines if line.split()[0] == f"{DEVICE}:")
     return int(fields[1]), int(fields[9])
 
@@ -140,6 +143,23 @@ def far_node(directory: Path, round_trip_ms: float) -> Figures:
         network.link(Link(delay_s=round_trip_ms / 2000), between({"n3"}, {"n1", "n2"}))
         wait_until(lambda: len(warnings()) == len(cluster.ids), "each node says so", START_S)
         return {"before": before, "after": warnings()}
+
+
+def slow_nodes(directory: Path, size_bytes: float) -> Figures:
+    """What the nodes send for some writes, if a copy takes longer than they wait in silence."""
+    with laboratory(directory) as (cluster, network):
+
+        def sent_bytes() -> int:
+            return sum(carried(cluster.processes[node].pid)[1] for node in cluster.ids)
+
+        link = Link(bytes_per_s=size_bytes / (1.5 * QUERY_S))
+        network.link(link, permutations(cluster.ids, 2))
+        value, before = os.urandom(int(size_bytes)), sent_bytes()
+        address, keys = cluster.address("n1"), cluster.client_keys
+        with tiercluster.Client(address, credentials=keys, timeout=START_S) as cache:
+            for number in range(WRITES):
+                assert cache.set(f"k{number}", value)
+        return {"bytes": sent_bytes() - before, "of": WRITES * len(value)}
 
 
 if __name__ == "__main__":

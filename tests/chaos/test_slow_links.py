@@ -41,6 +41,12 @@ def test_no_call_fails_and_a_read_moves_its_value_once(
     assert [one for one in reads if one["bytes"] > MAX_COPIES * one["of"] + OTHER_BYTES] == []
 
 
+def test_a_copy_crosses_a_slow_link_between_nodes_once(tmp_path: Path) -> None:
+    sent = play("slow_nodes", tmp_path, 2_000_000)
+    report("slow link between nodes", **sent)
+    assert sent["of"] < sent["bytes"] < MAX_COPIES * sent["of"]
+
+
 def test_doctor_names_a_node_that_is_too_far_for_its_lease(tmp_path: Path) -> None:
     said = play("far_node", tmp_path, 160)
     assert said["before"] == []

@@ -8,6 +8,7 @@ from dataclasses import replace
 from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.shard_world import CLIENT, KINDS, key, settings
 from tiercluster.cluster.protocol.messages import (
+    QUERY_SEQ,
     Confirmed,
     Fields,
     Get,
@@ -102,7 +103,8 @@ class World(CoreWorld):
             sent, self.sent = self.sent, []
             for node, asked in sent:
                 if isinstance(asked, Replicate):
-                    confirmed = Confirmed(asked.to, asked.epoch, asked.seq, "")
+                    is_query = asked.seq == QUERY_SEQ
+                    confirmed = Confirmed(asked.to, asked.epoch, asked.seq, "", 0, is_query)
                     reply = Reply(Kind.REPLICATE, 0, self.map.version, 0, Status.OK, confirmed)
                     self.step(PeerReplied(node, reply))
             self.flush()

@@ -45,6 +45,7 @@ CLIENT_ID_BYTES = 8
 TRUSTED = 0  # in place of an application: a node, the operator, or anybody without credentials
 PRIOR_S = 8.0  # a call that began longer ago names no `prior` request
 IDEMPOTENCY_KEY_BYTES = 20  # in a Replicate: client, request id, ms for which the answer is kept
+QUERY_SEQ = 0  # in place of the number of a `Replicate`
 NO_BODY = "the value of the refused request is no longer kept"  # see `Slow`
 MISS = -1  # in place of a value's size
 LEFT_OUT = -2
@@ -499,13 +500,14 @@ class Pong(Result):
 class Confirmed(Result):
     """This incarnation of the node has applied the messages of this epoch up to ``applied``.
     ``why``: the reason if it refused the message that this answers. ``pressure``: see
-    `Pressure`."""
+    `Pressure`. ``is_of_query``: it answers a `Replicate` with QUERY_SEQ."""
 
     incarnation: str
     epoch: Unsigned
     applied: Unsigned
     why: str
     pressure: Unsigned = 0
+    is_of_query: bool = False
 
 
 @message
@@ -945,7 +947,7 @@ class Replicate(Fields):
     and count. ``sent_ms``: the
     time of sending on the receiver's clock, from which ``ttls`` count; 0 if unknown. ``position``:
     how many bytes the owner has queued for more than one replica so far; all replicas have those up
-    to ``replicated``."""
+    to ``replicated``. With QUERY_SEQ it is empty, and only asks for a `Confirmed`."""
 
     node: str
     incarnation: str

@@ -20,7 +20,7 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.peers.replication.stream import MAX_BYTES, RESEND_S
+from tiercluster.node.peers.replication.stream import MAX_BYTES, QUERY_S
 from tiercluster.node.shard.core import TICK_S, TIDY_S
 from tiercluster.node.shard.events import TurnBegan, TurnEnded
 from tiercluster.tiermap import Health, Tier
@@ -181,7 +181,7 @@ def test_a_lost_copy_is_sent_again_without_a_tick_of_the_whole_engine() -> None:
     world.flush()
     world.sent.clear()
     with patch.object(engine, "tick", wraps=engine.tick) as tick:
-        world.pass_by(RESEND_S + TICK_S)
+        world.pass_by(QUERY_S + TICK_S)
     assert written() is None
     world.confirm()
     assert (status(written), tick.call_count) == (Status.OK, 0)

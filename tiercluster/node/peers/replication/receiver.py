@@ -24,6 +24,7 @@ from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     IDEMPOTENCY_KEY_BYTES,
     OK,
+    QUERY_SEQ,
     Ack,
     Confirmed,
     Counter,
@@ -202,7 +203,8 @@ class ReplicationReceiver:
 
     def replicate(self, request: Request, now: float, is_closing: bool = False) -> Answer:
         """Apply a message if it is the next one of its stream. The answer says how far the stream
-        is applied, and why the message was refused if it was. A duplicate is only confirmed."""
+        is applied, and why the message was refused if it was. A duplicate or a query only gets
+        that answer."""
         message = request.fields
         assert isinstance(message, Replicate)
         mine = self._replica_state.incarnation
@@ -223,7 +225,8 @@ class ReplicationReceiver:
                 why = _GAP
         if why:
             self._refused += 1
-        return OK, Confirmed(mine, message.epoch, applied, why, self._tiering.pressure), b""
+        pressure, is_query = self._tiering.pressure, message.seq == QUERY_SEQ
+        return OK, Confirmed(mine, message.epoch, applied, why, pressure, is_query), b""
 
     def may_answer(self, slots: Sequence[int], version: int) -> bool:
         """Whether this node may answer an owner's question about these slots: it replicates them,

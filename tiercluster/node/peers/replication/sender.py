@@ -475,14 +475,16 @@ class ReplicationSender:
         self.now = now
         for stream in self._streams.values():
             stream.position = self._position
-            for message in stream.to_send(now) if stream.unconfirmed else ():
+            for message in stream.to_send() if stream.unconfirmed else ():
+                if message.sent_at:
+                    self.resent += 1
+                stream.sent(message, now)
                 self._send(stream, message, now)
 
     def _send(self, stream: Stream, message: Message, now: float) -> None:
-        """Send or resend one message. The message carries the time on the replica's clock, from
+        """Send one message, or a query. The message carries the time on the replica's clock, from
         which TTLs count, and the queued and fully replicated positions, by which the replica trims
         its uncommitted suffix."""
-        stream.sent(message, now)
         self.sent += 1
         sent_ms = self.contact.clock_ms(stream.node, now)
         marks = sent_ms, self._position, self._replicated
@@ -490,7 +492,7 @@ class ReplicationSender:
         self._outbox.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
 
     def not_sent(self, node: str, seq: int, now: float) -> None:
-        """The link did not take this message: send it and all later ones after a pause."""
+        """The link did not take this message: send it and all later ones after a query."""
         stream = self._streams.get(node)
         if stream is not None:
             stream.not_sent(seq, now)
@@ -501,7 +503,7 @@ class ReplicationSender:
         stream = self._streams.get(node)
         if stream is None or (reply.incarnation, reply.epoch) != (stream.to, stream.epoch):
             return
-        messages = stream.confirm(reply.applied, bool(reply.why), now)
+        messages = stream.confirm(reply, now)
         self.refused += bool(reply.why)
         if reply.pressure or node in self._pressure:
             self._set_pressure(node, reply.pressure)
@@ -519,7 +521,7 @@ class ReplicationSender:
             self._replicated = min(oldest, default=self._position)
 
     def tick(self, now: float) -> None:
-        """Resend overdue messages, and poll replicas that have reported `Pressure`.
+        """Query replicas whose confirmations are overdue, and poll those under `Pressure`.
 
         A replica reports its pressure in confirmations, so an idle stream gets an empty message.
         Otherwise writes and backfills would keep waiting after the pressure has ended. NO_ROOM
@@ -528,9 +530,8 @@ class ReplicationSender:
             is_awaited = self.pressure_of(stream.node) > Pressure.NO_ROOM
             if is_awaited and not stream.unconfirmed and now >= stream.waiting_since + POLL_S:
                 stream.message(now)
-            for message in stream.to_send_again(now):
-                self.resent += bool(message.sent_at)
-                self._send(stream, message, now)
+            if query := stream.due_query(now):
+                self._send(stream, query, now)
 
     # --- peers that do not answer ---------------------------------------------------------------
 

@@ -1,8 +1,17 @@
 """One stream of numbered messages to one replica node, and the answers that wait for it.
 
     queued --> in the open message --flush--> sent --confirmed--> gone; its answers are released
-                                               |
-                                               +--silence, or refused: sent again
+
+Silence does not mean that a message is lost: a large one may still be under way, or the replica
+may be busy. More copies would only hold up the pings on the same connection, and cost the node its
+lease. So the stream first sends a *query*, an empty message without a number. The connection keeps
+the order, so whatever the answer to the query does not confirm is lost, and only that is resent.
+
+    SENDING --silence, or a refusal--> QUERYING --a query is answered--> RESENDING
+       ^                                                                    |
+       +------------------------------- flush ------------------------------+
+
+While QUERYING, nothing is sent but queries, until one is answered or everything is confirmed.
 
 An answer waits for the newest message of every stream (`HeldAnswers`). Times are monotonic seconds.
 """
@@ -11,11 +20,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from enum import Enum, auto
 from itertools import chain, islice
 from operator import attrgetter
 from typing import NamedTuple
 
-from tiercluster.cluster.protocol.messages import Replicate
+from tiercluster.cluster.protocol.messages import QUERY_SEQ, Confirmed, Replicate
 from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.common.invariants import InvariantError
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY
@@ -29,10 +39,10 @@ MESSAGE_BYTES = 2**20  # of values; a larger value goes alone
 PINNED_OPS, PINNED_BYTES = 3000, 32 * 2**20
 MAX_BYTES = 32 * 2**20  # unconfirmed, per stream; above it writes are shed
 MAX_OPS = 200_000
-RESEND_S = 0.1  # of silence
+QUERY_S = 0.1  # of silence before a query
+MAX_QUERY_S = 0.8  # between unanswered queries; the pause doubles up to this
 REFUSED_PAUSE_S = 0.01  # before a peer that has not applied our map yet is asked again
-REFUSED_SHARE = 0.25  # of the time refused so far, if that is longer; at most RESEND_S
-RESEND_MESSAGES = 32  # at one time
+REFUSED_SHARE = 0.25  # of the time refused so far, if that is longer; at most QUERY_S
 WINDOW = 100  # messages sent but not confirmed: fewer than the link's queue takes
 OP_BYTES = 64  # counted for each op in addition to its key and value
 KEPT_BYTES = 17  # counted for each entry that a replica is to keep
@@ -89,7 +99,7 @@ class Message:
     - ``held``: the answers that wait for its confirmation.
     - ``position``: the stream's position when the message was opened.
     - ``backfilled``: the slots whose backfill ends with this message.
-    - ``sent_at``: 0 while it is still to be sent, for the first time or again.
+    - ``sent_at``: 0 until it is sent, and again if the link did not take it.
     """
 
     __slots__ = (
@@ -124,6 +134,17 @@ class Message:
         return is_full or self.clear is not None or bool(self.keeps)
 
 
+class Phase(Enum):
+    """The states of a `Stream`; see the diagram at the top."""
+
+    SENDING = auto()
+    QUERYING = auto()
+    RESENDING = auto()
+
+
+_SENDING = Phase.SENDING
+
+
 class Stream:
     """The queue of unconfirmed messages to the incarnation ``to`` of one replica.
 
@@ -133,15 +154,16 @@ class Stream:
     """
 
     __slots__ = (
+        "_phase",
+        "_query_at",
+        "_query_s",
         "epoch",
         "is_pinned",
         "waiting_since",
         "node",
         "open",
         "ops",
-        "paused_until",
         "position",
-        "resends",
         "seq",
         "size",
         "to",
@@ -155,8 +177,9 @@ class Stream:
         self.is_pinned = False
         self.unconfirmed: deque[Message] = deque()
         self.size = self.ops = 0
-        self.paused_until = 0.0
-        self.resends = 0  # since the last new confirmation
+        self._phase = _SENDING
+        self._query_at = 0.0  # when the next query is due, while QUERYING
+        self._query_s = QUERY_S  # how long the answer to that query may take
         self.waiting_since = now  # of the oldest unconfirmed message
 
     @property
@@ -230,33 +253,40 @@ class Stream:
 
     # --- sending --------------------------------------------------------------------------------
 
-    def to_send(self, now: float) -> list[Message]:
-        """Close the open message, and return the unsent messages that the window allows."""
+    def to_send(self) -> list[Message]:
+        """Close the open message, and return the messages to send now, as the window allows."""
         self.open = None
-        if now < self.paused_until:
+        if self._phase is _SENDING:
+            return [m for m in islice(self.unconfirmed, WINDOW) if not m.sent_at]
+        if self._phase is Phase.QUERYING:
             return []
-        return [m for m in islice(self.unconfirmed, WINDOW) if not m.sent_at]
+        self._phase = _SENDING
+        return list(islice(self.unconfirmed, WINDOW))
 
-    def to_send_again(self, now: float) -> list[Message]:
-        """The oldest messages, if they were refused or have been unconfirmed for too long. The
-        timeout doubles with each resend, up to eight times RESEND_S."""
-        if not self.unconfirmed or now < self.paused_until:
-            return []
-        first = self.unconfirmed[0]
-        if first is self.open:
-            return []
-        is_refused, is_new = self.paused_until > 0.0, not first.sent_at
-        silence_s = RESEND_S * 2 ** min(self.resends, 3)
-        # A message that a refusal or the window has held back does not wait for the silence: it may
-        # be the last one for a long time.
-        if not (is_refused or is_new or now >= first.sent_at + silence_s):
-            return []
-        self.paused_until = 0.0
-        self.resends += not (is_refused or is_new)
-        closed = [message for message in self.unconfirmed if message is not self.open]
-        for message in closed[RESEND_MESSAGES:]:
-            message.sent_at = 0.0
-        return closed[:RESEND_MESSAGES]
+    def due_query(self, now: float) -> Message | None:
+        """The query to send, if the replica has been silent for too long or has refused."""
+        if not self.unconfirmed or now < self._next_query_at():
+            return None
+        if self._phase is _SENDING:
+            self._query_after(0.0, now)
+        self._query_at = now + self._query_s
+        self._query_s = min(2 * self._query_s, MAX_QUERY_S)
+        # The query stands for the oldest message, so a replica that never answers becomes overdue.
+        if not self.is_sending:
+            self.sent(self.unconfirmed[0], now)
+        return Message(QUERY_SEQ, self.position)
+
+    def _next_query_at(self) -> float:
+        """Silence counts from the last new confirmation, as TCP's timer does (RFC 6298, 5.3)."""
+        if self._phase is Phase.QUERYING:
+            return self._query_at
+        if self._phase is _SENDING and self.is_sending:
+            return max(self.unconfirmed[0].sent_at, self.waiting_since) + QUERY_S
+        return NEVER
+
+    def _query_after(self, pause_s: float, now: float) -> None:
+        self._phase, self._query_at = Phase.QUERYING, now + pause_s
+        self._query_s = QUERY_S
 
     def pack(
         self,
@@ -307,26 +337,26 @@ class Stream:
         message.sent_at = now
 
     def not_sent(self, seq: int, now: float) -> None:
-        """The link did not take this message: send it and all later ones after a pause."""
-        self.paused_until = now + REFUSED_PAUSE_S
+        """The link did not take this message: send it and all later ones after a query."""
+        self._query_after(REFUSED_PAUSE_S, now)
         for message in self.unconfirmed:
             if message.seq >= seq:
                 message.sent_at = 0.0
 
     # --- confirmation ---------------------------------------------------------------------------
 
-    def confirm(self, applied: int, is_refused: bool, now: float) -> list[Message]:
-        """Remove and return the messages up to ``applied``, which the peer has. ``is_refused``: it
-        refused a later one."""
-        popped = self._pop_up_to(applied)
+    def confirm(self, reply: Confirmed, now: float) -> list[Message]:
+        """Remove and return the messages that the peer has, according to its reply."""
+        popped = self._pop_up_to(reply.applied)
         if popped:
             self.waiting_since = now
-            self.resends = 0
-        if is_refused:
-            pause_s = min((now - self.waiting_since) * REFUSED_SHARE, RESEND_S)
-            self.paused_until = now + max(pause_s, REFUSED_PAUSE_S)
-        elif popped:
-            self.paused_until = 0.0
+        if not self.unconfirmed:
+            self._phase = _SENDING
+        elif reply.why:
+            pause_s = min((now - self.waiting_since) * REFUSED_SHARE, QUERY_S)
+            self._query_after(max(pause_s, REFUSED_PAUSE_S), now)
+        elif reply.is_of_query and self._phase is Phase.QUERYING:
+            self._phase = Phase.RESENDING
         return popped
 
     def abandon(self) -> list[Message]:

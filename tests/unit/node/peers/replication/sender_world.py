@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import key
-from tiercluster.cluster.protocol.messages import Ack, Confirmed, Kind, Replicate, Status
+from tiercluster.cluster.protocol.messages import QUERY_SEQ, Ack, Confirmed, Kind, Replicate, Status
 from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of
 from tiercluster.node.common.effects import Answer, Origin, Outbox, Release, ToPeer
 from tiercluster.node.peers.replication.sender import ReplicationSender
@@ -77,7 +77,15 @@ class World:
     ) -> None:
         node, sent = message
         applied = sent.seq if applied is None else applied
-        self.streams.confirmed(node, Confirmed(sent.to, sent.epoch, applied, why), self.now)
+        reply = Confirmed(sent.to, sent.epoch, applied, why, is_of_query=sent.seq == QUERY_SEQ)
+        self.streams.confirmed(node, reply, self.now)
+
+    def resend(self, seconds: float) -> list[tuple[str, Replicate]]:
+        """What is sent again once the peers have said, after so long, that nothing has arrived."""
+        for query in self.tick(seconds):
+            assert query[1].seq == QUERY_SEQ
+            self.confirm(query, 0)
+        return self.flush()
 
     def hold(self, *keys: bytes, rid: int = 1, client: bytes | None = b"client-1") -> None:
         self.streams.hold(Origin(b"me", rid, Kind.STORE, 0.0, client, keys), DONE)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.routing import ring_of, slot_of
-from tiercluster.node.peers.replication.stream import RESEND_S
+from tiercluster.node.peers.replication.stream import QUERY_S
 from tiercluster.tiermap import NodeState
 
 from .sender_world import ALL, N1, N2, N3, World
@@ -72,7 +72,7 @@ def test_a_held_answer_is_given_up_when_its_key_moves() -> None:
     world.use(map_of(2, N1, N2, replace(N3, incarnation="i3b")))
     assert world.released()[:2] == [(1, False), (3, False)]
     assert not world.must_wait(name)
-    again = dict(world.tick(RESEND_S * 1.1)).get("n2")
+    again = dict(world.resend(QUERY_S * 1.1)).get("n2")
     assert again is None or name not in again.keys
 
 

@@ -12,6 +12,7 @@ from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import CLIENT, drain, handle, key, settings
 from tiercluster.cluster.protocol.messages import (
     IDEMPOTENCY_KEY_BYTES,
+    QUERY_SEQ,
     Ack,
     Confirmed,
     Counter,
@@ -125,6 +126,13 @@ def test_messages_are_applied_in_order_and_once() -> None:
     assert world.take(2, [name], b"2").applied == 2
     assert world.take(1, [name], b"1") == Confirmed("boot#1", 1, 2, "")
     assert world.value(name) == b"2"
+
+
+def test_a_query_is_told_how_far_the_stream_is_applied() -> None:
+    world = World()
+    assert world.take(QUERY_SEQ, [], b"") == Confirmed("boot#1", 1, 0, "", is_of_query=True)
+    world.take(1, [world.key_of("n1", "n3")], b"1")
+    assert world.take(QUERY_SEQ, [], b"") == Confirmed("boot#1", 1, 1, "", is_of_query=True)
 
 
 def test_puts_drops_and_touches_are_applied() -> None:

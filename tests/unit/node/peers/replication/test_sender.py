@@ -5,14 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.unit.node.maps import map_of
-from tiercluster.cluster.protocol.messages import Confirmed
+from tiercluster.cluster.protocol.messages import QUERY_SEQ, Confirmed, Replicate
 from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of, slots_of
 from tiercluster.node.peers.replication.stream import (
     MAX_BYTES,
+    MAX_QUERY_S,
     MESSAGE_OPS,
+    QUERY_S,
     REFUSED_PAUSE_S,
-    RESEND_MESSAGES,
-    RESEND_S,
+    WINDOW,
 )
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY, Batch
 from tiercluster.node.store.tiers.entry import NEVER
@@ -75,28 +76,80 @@ def test_a_clear_closes_its_message_and_the_end_of_a_backfill_does_not() -> None
     ]
 
 
-def test_unconfirmed_messages_are_resent_with_backoff() -> None:
+def send_some(world: World, count: int) -> list[tuple[str, Replicate]]:
+    name, sent = world.key_to("n2"), []
+    for _ in range(count):
+        world.put(name)
+        sent += world.flush()
+    return sent
+
+
+def numbers(sent: list[tuple[str, Replicate]]) -> list[int]:
+    return [message.seq for _, message in sent]
+
+
+def test_a_silent_replica_gets_queries_with_backoff_and_no_second_copy() -> None:
     world = World()
-    world.put(world.key_to("n2"))
-    first = world.flush()
-    assert world.tick(RESEND_S * 0.9) == []
-    assert world.tick(RESEND_S * 0.2) == first
-    assert world.tick(RESEND_S * 1.5) == []
-    assert world.tick(RESEND_S * 0.6) == first
-    world.confirm(first[0])
+    [first] = send_some(world, 1)
+    assert world.tick(QUERY_S * 0.9) == []
+    [(_, query)] = world.tick(QUERY_S * 0.2)
+    assert (query.seq, query.keys) == (QUERY_SEQ, ())
+    assert numbers(world.tick(QUERY_S * 1.1)) == [QUERY_SEQ]
+    assert world.tick(QUERY_S * 1.5) == []
+    assert numbers(world.tick(QUERY_S * 0.6)) == [QUERY_SEQ]
+    assert [len(world.tick(MAX_QUERY_S * 1.01)) for _ in range(5)] == [1] * 5
+    world.confirm(first)
     assert world.tick(100.0) == []
+    assert numbers(send_some(world, 1)) == [2]
+
+
+def test_a_replica_that_keeps_confirming_is_not_queried() -> None:
+    world = World()
+    for message in send_some(world, 5):
+        assert world.tick(QUERY_S * 0.9) == []
+        world.confirm(message)
+
+
+def test_only_what_the_answer_to_a_query_lacks_is_resent() -> None:
+    world = World()
+    first, second, _ = send_some(world, 3)
+    [query] = world.tick(QUERY_S * 1.1)
+    world.confirm(first)
+    assert send_some(world, 1) == []
+    world.confirm(query, second[1].seq)
+    assert numbers(world.flush()) == [3, 4]
+    world.confirm(query, second[1].seq)  # a second query was under way
+    assert (world.flush(), world.streams.resent) == ([], 1)
+
+
+def test_refused_messages_are_resent_once_however_slowly_the_refusals_arrive() -> None:
+    world = World()
+    queries = []
+    for message in send_some(world, 3):
+        world.confirm(message, 0, "not yet")
+        queries += world.tick(QUERY_S / 2)
+    assert set(numbers(queries)) == {QUERY_SEQ}
+    for query in queries:
+        world.confirm(query, 0)
+    assert numbers(world.flush()) == [1, 2, 3]
 
 
 def test_a_refused_message_and_its_successors_are_resent_after_a_short_pause() -> None:
     world = World()
-    name = world.key_to("n2")
-    world.put(name)
-    [first] = world.flush()
+    [first] = send_some(world, 1)
     world.confirm(first, 0, "not yet")
-    world.put(name)
-    assert world.flush() == []
-    again = world.tick(REFUSED_PAUSE_S)
-    assert [m.seq for _, m in again] == [1, 2]
+    assert send_some(world, 1) == []
+    assert numbers(world.resend(REFUSED_PAUSE_S)) == [1, 2]
+
+
+def test_a_replica_that_answers_no_query_is_unreachable_even_if_no_message_has_left() -> None:
+    world = World()
+    send_some(world, 1)
+    world.streams.not_sent("n2", 1, world.now)
+    assert numbers(world.tick(REFUSED_PAUSE_S)) == [QUERY_SEQ]
+    world.tick(10.0)
+    world.streams.contact.pong_received("n2", world.now)
+    assert "n2" in world.streams.unreachable(world.now, 0.5)
 
 
 def test_a_peer_that_goes_on_refusing_is_asked_less_and_less_often() -> None:
@@ -112,19 +165,16 @@ def test_a_peer_that_goes_on_refusing_is_asked_less_and_less_often() -> None:
 def test_a_long_queue_that_was_refused_is_sent_to_its_end() -> None:
     """Nothing new is written meanwhile that would push the rest."""
     world = World()
-    name = world.key_to("n2")
-    count = 2 * RESEND_MESSAGES + 5
-    for _ in range(count):
-        world.put(name)
-        first = world.flush()
-    world.hold(name)
-    world.confirm(first[0], 0, "not yet")
+    count = 2 * WINDOW + 5
+    first, *_ = send_some(world, count)
+    world.hold(world.key_to("n2"))
+    world.confirm(first, 0, "not yet")
     applied = 0
     for _ in range(2 * count):
         for message in world.tick(0.02):
             if message[1].seq == applied + 1:
                 applied += 1
-                world.confirm(message)
+            world.confirm(message, applied)
         if applied == count:
             break
     assert applied == count
@@ -137,7 +187,7 @@ def test_a_message_carries_the_ttl_that_is_left_when_it_is_sent() -> None:
     name = world.key_to("n2")
     world.streams.put(slot_of(name), name, 1, 0, world.now + 10.0, b"v")
     assert world.flush()[0][1].ttls == (10.0,)
-    assert world.tick(4.0)[0][1].ttls == (6.0,)
+    assert world.resend(4.0)[0][1].ttls == (6.0,)
 
 
 def test_an_answer_of_another_incarnation_or_stream_confirms_nothing() -> None:
