@@ -14,6 +14,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from tests.harness.cluster import wait_until
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.redis_cluster import RedisClusterUnderTest
 
 pytestmark = pytest.mark.slow
@@ -30,7 +31,8 @@ def cluster(tmp_path: Path) -> Iterator[RedisClusterUnderTest]:
 
 
 def connect(cluster: RedisClusterUnderTest, node: str) -> redis.Redis:
-    return redis.Redis(port=cluster.redis_port(node), retry=Retry(NoBackoff(), 0))
+    port, never = cluster.redis_port(node), Retry(NoBackoff(), 0)
+    return redis.Redis(port=port, retry=never, socket_timeout=WAIT_TIMEOUT_S)
 
 
 def test_a_loaded_script_runs_at_every_port_and_outlives_its_node(
