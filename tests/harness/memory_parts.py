@@ -11,7 +11,13 @@ from typing import Any
 import pytest
 
 from tiercluster.calls import api
-from tiercluster.cluster.protocol.messages import MovePart, Status, StatusQuery
+from tiercluster.cluster.protocol.messages import (
+    MovePart,
+    PartMoved,
+    PartState,
+    Status,
+    StatusQuery,
+)
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import MapOp, Operation
@@ -171,3 +177,13 @@ def make() -> Iterator[Make]:
 @pytest.fixture
 def three(make: Make) -> Nodes:
     return make()
+
+
+def keep_disks_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """To the clients of this process, every node seems to have no transfer free."""
+
+    def read_busy(self: PartOp, *_: object) -> tuple[()]:
+        self.result = PartMoved(PartState.BUSY)
+        return ()
+
+    monkeypatch.setattr(PartOp, "read_reply", read_busy)

@@ -18,6 +18,7 @@ import numpy
 import pytest
 
 from tests.harness import mounts
+from tests.harness.memory_parts import keep_disks_busy
 from tiercluster import Client
 from tiercluster.client.local.node import LocalNode
 from tiercluster.cluster.local_directory import PARTS, LocalDirectory
@@ -108,11 +109,7 @@ def test_bulk_writes_and_volatile_values_make_no_small_files(cache: Client, home
 def test_a_small_value_is_an_entry_if_the_disk_is_busy(
     cache: Client, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def busy(self: transfer.PartOp, *_: object) -> tuple[()]:
-        self.result = transfer.PartMoved(transfer.PartState.BUSY)
-        return ()
-
-    monkeypatch.setattr(transfer.PartOp, "read_reply", busy)
+    keep_disks_busy(monkeypatch)
     with local(home, cold="64MiB") as writer:
         assert writer.set("busy", array(0.2))
         monkeypatch.setattr(transfer, "PartOp", None)  # the next write does not try the disk

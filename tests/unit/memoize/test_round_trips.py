@@ -11,13 +11,12 @@ import pytest
 from tests.harness import memory_node
 from tests.harness.memory_cluster import MemoryCluster, failed, joined
 from tests.harness.memory_node import Going, Memory
+from tests.harness.memory_parts import keep_disks_busy
 from tiercluster.cluster.protocol.messages import (
     MISS,
     Get,
     Kind,
     Mode,
-    PartMoved,
-    PartState,
     Status,
     Store,
 )
@@ -85,13 +84,9 @@ def test_a_large_result_is_a_file_unless_the_cluster_is_far(
 def test_a_busy_disk_holds_up_one_result_and_is_tried_again_later(
     memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def busy(self: transfer.PartOp, *_: object) -> tuple[()]:
-        self.result = PartMoved(PartState.BUSY)
-        return ()
-
     for module in (transfer, upload):
         monkeypatch.setattr(module, "monotonic", lambda: memory.now)
-    monkeypatch.setattr(transfer.PartOp, "read_reply", busy)
+    keep_disks_busy(monkeypatch)
     memory.api = memory_node.calls(timeout=60)
     calls, began = cached(memory, "noise:{count}"), memory.now
     assert Kind.MOVE_PART in requests_of(memory, calls, CLUSTER_FILE_BYTES + 1)
