@@ -43,10 +43,12 @@ from tiercluster.common.clock import monotonic
 from tiercluster.memoize.claims import Claim
 from tiercluster.node.access.security import load_node_keys
 from tiercluster.node.common.messages import ConsensusReport, UseMap, Withhold
+from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.entries.reads import MAX_GATHERED
 from tiercluster.node.workers.shard import ShardWorker
 
+from .cluster import wait_until
 from .memory_cluster import MemoryCluster, joined
 from .ports import free_ports
 
@@ -191,8 +193,9 @@ def cheapest_mean(samples: Sequence[Counts], calls: int) -> Counts:
 
 def once_replicated(store: Callable[..., Any]) -> Callable[..., Any]:
     def wait_and_store(*arguments: Any) -> Any:
-        while is_counting.is_set() and not in_nodes.counts["ReplicationSender.confirmed"]:
-            time.sleep(STEP_S)
+        if is_counting.is_set():
+            confirmed = ReplicationSender.confirmed.__qualname__
+            wait_until(lambda: confirmed in in_nodes.counts, "the claim is replicated")
         with turn_lock:
             return store(*arguments)
 
