@@ -224,10 +224,11 @@ class Attempt:
             return subcall.node
         return self.operation.node or router.owner_of(self.operation.keys[subcall.subset[0]])
 
-    def wake_at(self) -> float:
-        """When to step again if nothing happens."""
+    def wake_at(self, now: float) -> float:
+        """When to step again if nothing happens. A subcall that was due at the step of ``now`` and
+        is still unsent waits for its connection, perhaps for the whole timeout."""
         times = [self._repeat_at(s) if s.node is not None else s.not_before for s in self.subcalls]
-        return min([self.deadline, *[t for t in times if t > 0]])
+        return min([self.deadline, *[t if t > now else now + POLL_S for t in times if t > 0]])
 
     def _repeat_at(self, subcall: Subcall) -> float:
         return max(subcall.repeat_at + self._slack_s, self._quiet_at)

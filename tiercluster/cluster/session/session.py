@@ -662,7 +662,7 @@ class Session:
             for subcall in attempt.step(now, self.feed.router, self.members.reach):
                 if not self._send(attempt, subcall, now):
                     self._step_at = min(self._step_at, now + STEP_S)
-            self._step_at = min(self._step_at, attempt.wake_at())
+            self._step_at = min(self._step_at, attempt.wake_at(now))
         if attempt.error is not None:
             for who in self.members.absent(attempt):
                 self._outages.note(who, now)

@@ -24,7 +24,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.messages import Counter as Counted
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.attempt import Subcall
+from tiercluster.cluster.session.attempt import POLL_S, Subcall
 from tiercluster.cluster.session.operations import DeleteOp, GetOp, NodeOp, StoreOp
 from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
 from tiercluster.values.limits import MAX_VALUE_BYTES
@@ -97,6 +97,14 @@ def test_the_same_request_is_resent_on_a_new_connection() -> None:
     world.epochs[node] = 2
     ((again, rid_again, is_retry, _),) = world.step(0.02)
     assert (again, rid_again, is_retry) == (node, rid, True)
+
+
+def test_an_overdue_request_without_a_connection_does_not_keep_the_caller_awake() -> None:
+    world = world_of(incr())
+    ((node, _, _, _),) = world.step()
+    del world.epochs[node]
+    assert world.step(0.5) == []
+    assert world.attempt.wake_at(world.now) == world.now + POLL_S
 
 
 @pytest.mark.parametrize("status", [Status.RETRY, Status.SHED, Status.DEADLINE])
