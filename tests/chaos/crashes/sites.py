@@ -19,6 +19,7 @@ from tiercluster.cluster.session.steps import run
 from tiercluster.errors import DeadlineExceeded
 
 MEMORY = {"hot": "4MiB", "warm": "4MiB"}  # little, so that entries are in all tiers
+TIMEOUT_S = 15.0  # after each crash of a cluster, the calls under way take this long to fail
 
 
 class LocalSite:
@@ -76,7 +77,9 @@ class ClusterSite:
         if not self._is_founded:
             self._cluster.wait_complete()
             self._is_founded = True
-        return self._cluster.client(credentials=self._keys, namespace=namespace, persist=True)
+        return self._cluster.client(
+            credentials=self._keys, namespace=namespace, persist=True, timeout=TIMEOUT_S
+        )
 
     def pids(self) -> set[int]:
         return {process.pid for process in self._cluster.processes.values() if process.is_alive}
