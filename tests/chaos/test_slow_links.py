@@ -29,6 +29,7 @@ def play(scene: str, directory: Path, *numbers: float) -> Any:
     return json.loads(log.with_suffix(".out").read_text().splitlines()[-1])
 
 
+@pytest.mark.alone  # a busy host lengthens a failover beyond the default timeout
 @pytest.mark.parametrize("loss", [0.0, 0.01])
 @pytest.mark.parametrize("round_trip_ms", [1, 40, 150, 300])
 def test_no_call_fails_and_a_read_moves_its_value_once(
