@@ -10,7 +10,7 @@ import pytest
 
 from tests.unit.node.peers.replication.sender_world import ALL, DONE, World
 from tests.unit.node.shard_world import settings
-from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.cluster.protocol.messages import Confirmed, Kind
 from tiercluster.node.common.effects import Origin, Outbox
 from tiercluster.node.common.invariants import InvariantError
 from tiercluster.node.peers.membership.serving_lease import ServingLease
@@ -30,7 +30,7 @@ def test_a_stream_notices_that_its_counts_are_wrong(field: str, text: str) -> No
     stream.message(0.0)
     setattr(stream, field, 7)
     with pytest.raises(InvariantError, match=text):
-        stream.confirm(1, False, 0.0)
+        stream.confirm(Confirmed("i2", 1, 1, ""), 0.0)
 
 
 def test_a_message_cannot_count_twice_for_an_answer() -> None:
