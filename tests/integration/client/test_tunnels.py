@@ -152,6 +152,7 @@ def test_many_small_values_at_once_share_a_slow_link(server: str, round_trip_s: 
 def test_long_messages_to_a_silent_member_do_not_hide_the_next_map(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path) as cluster, cluster.client("n1", timeout=2.5) as cache:
         keys = [key for key in map(str, range(30)) if cache.explain(key).owner == "n1"]
+        assert cache.set(keys[0], 0)  # a replica can judge retries only from its first message on
         cluster.freeze("n1")
         assert cache.set(keys[0], os.urandom(200_000))
         cluster.thaw("n1")
