@@ -107,10 +107,14 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "epochs that do not rise": Bug(
         wrapped(ReplicaState, "_begin", _same_epoch),
-        23,
+        5,
         only(OLDER),
-        ("cut",),
-        every_s=1.5,
+        ("crash", "kill"),
+        ("n3",),
+        every_s=0.6,
+        lags=0.6,
+        snapshots=1.0,
+        mute=(GAPS_ARE_KNOWN,),
     ),
     "a node that is out of sync keeps its copies": Bug(
         wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5

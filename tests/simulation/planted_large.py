@@ -73,7 +73,7 @@ def _skips(original: Any) -> Any:
     def ask(self: Any, node: str, wanted: Any, jobs: Any) -> Any:
         state = yield from original(self, node, wanted, jobs)
         if node in wanted.lacking:
-            wanted.advance()
+            wanted.advance(len(wanted.piece))
         return state
 
     return ask
