@@ -190,7 +190,7 @@ BUGS: dict[str, Bug] = (
         ),
         "grants to the reported": Bug(
             wrapped(Heartbeats, "answer_ping", _grants_all),
-            24,
+            25,
             only(NO_LEASE),
             ("doubt",),
             every_s=3.0,
@@ -224,7 +224,7 @@ BUGS: dict[str, Bug] = (
         "versions start anew": Bug(SAME_VERSIONS, 1, only(OLDER)),
         "times to live ignored": Bug(
             set_to(verbs, "expires_at", lambda ttl, now: NEVER),
-            3,
+            4,
             only(EXPIRED),
             ("pause_client",),
             every_s=3.0,
@@ -253,7 +253,7 @@ BUGS: dict[str, Bug] = (
         ),
         "reports about an earlier incarnation count": Bug(
             wrapped(machine, "report_unreachable", _any_incarnation),
-            5,
+            6,
             only("votes of this incarnation"),
             lags=0.3,
         ),
@@ -288,7 +288,7 @@ BUGS: dict[str, Bug] = (
             only("members follow their lifecycle"),
         ),
         "generation kept": Bug(
-            wrapped(machine, "tier_recovered", _keeps_generation), 5, only("generations grow")
+            wrapped(machine, "tier_recovered", _keeps_generation), 11, only("generations grow")
         ),
         "no hold-down": Bug(
             wrapped(prober.Prober, "_hold", _no_hold_down),
@@ -298,12 +298,12 @@ BUGS: dict[str, Bug] = (
         ),
         "tiers used without a commit": Bug(
             set_to(LocalTier, "is_readable", property(lambda self: self.record is not None)),
-            9,
+            10,
             only("tiers as the map says"),
             ("disk", "operator"),
         ),
         "a breaker that never closes": Bug(
-            set_to(Breaker, "reset", lambda self, now: None), 2, only(WELL), ("disk", "operator")
+            set_to(Breaker, "reset", lambda self, now: None), 5, only(WELL), ("disk", "operator")
         ),
     }
 )

@@ -151,7 +151,7 @@ CHECK_BUGS: dict[str, Bug] = {
     ),
     "a read of one key waits for no replica": Bug(
         wrapped(ReplicationSender, "must_wait", _hasty),
-        52,
+        56,
         only(STALE),
         ("isolate",),
         every_s=1.0,
@@ -161,7 +161,7 @@ CHECK_BUGS: dict[str, Bug] = {
     ),
     "a result needs no claim": Bug(
         wrapped(verbs, "_is_allowed", _also_if_absent),
-        0,
+        1,
         only(NOT_UNDONE),
         changes={"has_claims": True},
     ),
@@ -180,7 +180,7 @@ CHECK_BUGS: dict[str, Bug] = {
     ),
     "answers that do not wait, by what is read": Bug(
         NO_WAIT,
-        29,
+        36,
         only(STALE),
         ("cut", "one_way", "kill", "flap"),
         every_s=0.5,
@@ -189,7 +189,7 @@ CHECK_BUGS: dict[str, Bug] = {
     ),
     "no minimum epochs, by what is read": Bug(
         NO_MIN_EPOCHS,
-        5,
+        10,
         only(STALE),
         ("pause",),
         ("n2",),

@@ -94,11 +94,11 @@ NO_WAIT = set_to(ReplicationSender, "must_wait", lambda self, origin: False)
 COPY_BUGS: dict[str, Bug] = {
     "answers that do not wait": Bug(NO_WAIT, 0, only(OLDER), OWNERS_GO),
     "copies taken out of order": Bug(
-        wrapped(ReplicationReceiver, "replicate", _in_any_order), 3, only(OLDER), CUTS
+        wrapped(ReplicationReceiver, "replicate", _in_any_order), 5, only(OLDER), CUTS
     ),
     "copies taken from who owns no more": Bug(
         wrapped(ReplicationReceiver, "_refusal", _from_anybody),
-        8,
+        27,
         only(OLDER),
         ("crash", "kill", "past"),
         every_s=1.0,
@@ -138,7 +138,7 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "the idempotency key is not replicated": Bug(
         set_to(ReplicationReceiver, "_remember_write", lambda self, *args: None),
-        1,
+        2,
         only(COUNTED),
         ("lopsided",),
         every_s=2.0,
@@ -148,7 +148,7 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "a new owner does not send its uncommitted suffix": Bug(
         set_to(ReplicationSender, "send_uncommitted", lambda self: None),
-        2,
+        4,
         only(OLDER),
         ("lopsided",),
         every_s=2.0,
@@ -156,7 +156,7 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "maps passed over are no gap": Bug(
         wrapped(ReplicaState, "_compare", _knows_of_no_gap),
-        4,
+        5,
         only(OLDER),
         ("crash", "kill"),
         ("n3",),
@@ -205,7 +205,7 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "keys move before their new owners have them": Bug(
         set_to(machine, "_old_ring", lambda before, after, members: ()),
-        32,
+        33,
         only(LOST),
         is_roomy=True,
         late=1,

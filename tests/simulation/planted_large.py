@@ -107,7 +107,7 @@ def _bug(plant: Any, seed: int, invariant: str) -> Bug:
 
 LARGE_BUGS = {
     "the writes of a key share their parts": _bug(
-        wrapped(Upload, "__init__", _named_after_its_key), 1, STALE
+        wrapped(Upload, "__init__", _named_after_its_key), 3, STALE
     ),
     "a reader skips a piece that a member lacks": _bug(wrapped(Download, "_ask", _skips), 3, WHOLE),
     "parts are collected under their writer": _bug(
@@ -138,7 +138,7 @@ LARGE_BUGS = {
         wrapped(Replicator, "_order_copies", _drops_at_once), 15, KEPT
     ),
     "a lost copy of a part is not made again": _bug(
-        wrapped(Replicator, "_order_copies", _only_when_leaving), 20, COPIED
+        wrapped(Replicator, "_order_copies", _only_when_leaving), 22, COPIED
     ),
     "a part always finds room": _bug(
         all_of(

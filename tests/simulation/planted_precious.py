@@ -45,7 +45,7 @@ _NEVER_UNPLACED = set_to(world, "UNPLACE_AFTER_S", inf)
 PRECIOUS_BUGS: dict[str, Bug] = {
     "replicas do not learn of reads": _bug(
         wrapped(Reconciler, "handle", _only_own_reads),
-        0,
+        4,
         STAYS,
         "",
         "pause",

@@ -145,7 +145,7 @@ TRANSACTION_BUGS = {
         wrapped(batches, "prefixed", _in_first_database), 0, WATCHED, "depose"
     ),
     "a transaction that only reads needs no lease": _bug(
-        wrapped(Gate, "check", _reads_without_lease), 16, STALE, "pause", every_s=1.5
+        wrapped(Gate, "check", _reads_without_lease), 24, STALE, "pause", every_s=1.5
     ),
     "a backfill overwrites divergent writes one by one": _bug(
         set_to(UncommittedSuffix, "tear", lambda self, source, ops: None),
@@ -156,7 +156,7 @@ TRANSACTION_BUGS = {
     ),
     "a replica keeps the first attempt of an aborted EXEC": _bug(
         set_to(Verbs, "send_again", lambda self, entries, slot: None),
-        0,
+        1,
         VOID,
         replicas=3,
         changes={"only_calls": ("fatal_watch",), **_STAGED},
