@@ -38,7 +38,7 @@ def _anew_at_each_tick(original: Any) -> Any:
 CLOCK_BUGS = {
     "a node waits until its clock reaches its last loss": Bug(
         wrapped(Lifecycle, "_hold_down", _anew_at_each_tick),
-        1,
+        2,
         only(WELL),
         ("crash",),
         ("n2",),

@@ -108,7 +108,7 @@ LEDGER_BUGS = {
         wrapped(LedgerTable, "discard", _in_memory_only), 1, STALE, 1, "blind_scan"
     ),
     "a header is written before the deletes that it vouches for": _bug(
-        wrapped(LedgerWriter, "_commit", _header_first), 0, CURRENT, 3, "restart", **BUSY
+        wrapped(LedgerWriter, "_commit", _header_first), 1, CURRENT, 3, "restart", **BUSY
     ),
     "a ledger is trusted for a slot that has been away": _bug(
         set_to(machine, "_moves_of_slots", lambda before, after: (False, False)),

@@ -127,7 +127,7 @@ TRANSACTION_BUGS = {
         wrapped(Transactions, "_run", _keeps_first_reads), 1, WHOLE, "disk"
     ),
     "a new owner runs a transaction again": _bug(
-        wrapped(Retries, "earlier_answer", _never_earlier), 2, ONCE, "kill", "one_way", every_s=0.8
+        wrapped(Retries, "earlier_answer", _never_earlier), 7, ONCE, "kill", "one_way", every_s=0.8
     ),
     "a script that fails keeps its changes": _bug(wrapped(View, "confined", _not_undone), 0, VOID),
     "the commands of a MULTI run one by one": _bug(

@@ -39,7 +39,7 @@ VOTER_BUGS: dict[str, Bug] = {
         COUNTS_AT_ONCE, 4, only(CAN_VOTE), voters=3, trial="walled_in"
     ),
     "only most members vote a member out": Bug(
-        ONLY_MOST, 3, only(WELL), voters=3, trial="most_die"
+        ONLY_MOST, 4, only(WELL), voters=3, trial="most_die"
     ),
     "a recovery that forgets nothing": Bug(
         REMEMBERS, 0, only(OLDER), voters=3, trial="recovery_after_a_cut"
