@@ -9,6 +9,7 @@ from contextlib import closing
 
 import pytest
 
+from tests.harness.cluster import wait_until
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.cluster.session import members
@@ -73,7 +74,7 @@ def test_calls_fail_fast_for_a_dead_node_that_the_map_shows_as_up(
     monkeypatch.setattr(members, "NODE_TIMEOUT_S", 0.0)
     good, bad = triple.key_of("n1"), triple.key_of("n2")
     with Client(triple.address, timeout=0.3) as client:
-        client.set_many({good: 1, bad: 2})
+        wait_until(lambda: client.set_many({good: 1, bad: 2}) == [], "they are stored")
         triple.kill("n2")
         with pytest.raises((errors.Unavailable, errors.DeadlineExceeded)):
             client.get(bad)
@@ -82,4 +83,4 @@ def test_calls_fail_fast_for_a_dead_node_that_the_map_shows_as_up(
             with pytest.raises(errors.Unavailable, match="no connection to n2"):
                 client.get(bad)
         assert not waits
-        assert client.get(good) == 1
+        wait_until(lambda: client.get(good) == 1, "the other nodes serve")

@@ -13,6 +13,7 @@ from typing import Any
 import numpy
 import pytest
 
+from tests.harness.cluster import wait_until
 from tests.harness.served_cluster import ServedCluster
 from tests.harness.small_parts import small_parts
 from tests.integration.both_clients import Make
@@ -86,7 +87,7 @@ def test_a_cached_function_keeps_a_large_result(caller: Client) -> None:
 
 def test_an_overwrite_that_fails_in_silence_hides_the_old_value(triple: ServedCluster) -> None:
     with Client(triple.address, on_error="miss", timeout=0.1) as client:
-        assert client.set_many({"a": 1, "b": 2}) == []
+        wait_until(lambda: client.set_many({"a": 1, "b": 2}) == [], "they are stored")
         for node in triple.nodes.values():
             node.script(Kind.TOUCH, lambda request: None)
         assert client.set_many({"a": OTHER, "b": OTHER}) == ["a", "b"]

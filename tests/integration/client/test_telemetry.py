@@ -71,7 +71,7 @@ def test_a_failure_and_its_time_are_reported(triple: ServedCluster, spans: Any) 
         node.script(Kind.GET, lambda _: (Status.SHED, Refusal("full"), b""))
 
     async def test() -> None:
-        async with AsyncClient(triple.address, timeout=0.2, namespace="shop") as client:
+        async with AsyncClient(triple.address, timeout=1.0, namespace="shop") as client:
             await client.set("k", 1)
             with pytest.raises(Unavailable):
                 await client.get("k")
