@@ -61,7 +61,8 @@ class Rota:
         excuses.look()
         members = excuses.map.members
         is_in = all(m.state is NodeState.UP and all(t.is_usable for t in m.tiers) for m in members)
-        return is_in and not excuses.faulty and excuses.is_complete()
+        is_calm = not excuses.faulty and not any(member.stopping for member in members)
+        return is_in and is_calm and excuses.is_complete()
 
     def _pause(self) -> float:
         return self._random.uniform(0.05, 0.6)

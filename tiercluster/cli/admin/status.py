@@ -80,10 +80,10 @@ def status(
     are out of service are listed. Pass NAME, a node or a host, to list all tiers of that machine.
 
     With --wait, the command returns once it is safe to stop or drain the next node: all members are
-    serving, no replicas are missing, no costly or much-read value has too few copies, and every
-    tier is working, DRAINED, or a failed disk whose copies other nodes have taken. Until then, it
-    prints what it is waiting for. A machine may still be a single point of failure, which is
-    printed as a note; --redundant waits until there is none.
+    serving and none is stopping, no replicas are missing, no costly or much-read value has too few
+    copies, and every tier is working, DRAINED, or a failed disk whose copies other nodes have
+    taken. Until then, it prints what it is waiting for. A machine may still be a single point of
+    failure, which is printed as a note; --redundant waits until there is none.
 
     \b
     Example:

@@ -79,6 +79,7 @@ class FindingKind(StrEnum):
     VOTERS_GROWING = auto()
     INDEX_TOO_LARGE = auto()
     OLD_CREDENTIALS = auto()
+    STOPPING = auto()
     DRAINING = auto()
     NODE_DRAINED = auto()
     TIER_DRAINED = auto()
@@ -162,6 +163,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.OLD_CREDENTIALS: Rule(
         Level.WARNING, "credentials of {}", Runbook.CREDENTIALS, is_awaited=False
     ),
+    FindingKind.STOPPING: Rule(Level.NOTE, "node {}", None),
     FindingKind.DRAINING: Rule(Level.NOTE, "drain of {}", Runbook.DRAIN),
     FindingKind.NODE_DRAINED: Rule(Level.NOTE, "node {}", Runbook.NOT_SERVING),
     FindingKind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", None, is_awaited=False),
@@ -529,6 +531,9 @@ def _of_member(view: View, member: Member) -> Iterator[Finding]:
         text = f"{node} is not responding at {member.address}, although it is UP in the map"
         yield Finding(FindingKind.SILENT, node, text, _advice_on_silence(view, member))
     yield from _of_role(view, member)
+    if member.stopping and member.has_tier and not view.map.is_stopped:
+        text = f"{node} is stopping, and is still handing its keys over"
+        yield Finding(FindingKind.STOPPING, node, text, _HOLD_ON)
     yield from _of_drains(member)
     for record in member.tiers:
         yield from _of_tier(str(TierRef(node, record.tier)), record, view.tier(node, record.tier))
