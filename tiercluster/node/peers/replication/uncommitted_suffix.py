@@ -81,10 +81,13 @@ class UncommittedSuffix:
 
     def _after(self, op: Op) -> Op:
         """Merge a change with the key's remembered one. A touch must not displace the value that it
-        applies to, and an answer is kept without its body."""
+        applies to, and an answer is kept without its body.
+
+        A copy stays a copy, because a put would make the other holders forget how often the value
+        was read. But it must not turn a write into something that they may decline."""
         if op.kind == _TOUCH and op.key in self._ops:
             return self._ops[op.key][0]._replace(expires=op.expires)
-        if op.kind == _COPY:
+        if op.kind == _COPY and op.key in self._ops and self._ops[op.key][0].kind != _COPY:
             return op._replace(kind=_PUT)
         return op._replace(value=b"") if op.kind == _ANSWER else op
 
@@ -177,11 +180,10 @@ class UncommittedSuffix:
 
     def _has(self, op: Op) -> bool:
         """Whether this is a put of the very version that is remembered for its key."""
-        return (
-            op.kind in (_PUT, _COPY)
-            and op.key in self._ops
-            and (self._ops[op.key][0][:4] == (_PUT, *op[1:4]))
-        )
+        if op.key not in self._ops:
+            return False
+        known, _ = self._ops[op.key]
+        return {op.kind, known.kind} <= {_PUT, _COPY} and op[1:4] == known[1:4]
 
     def slots_of_divergent_writes(self) -> set[int]:
         return {op.slot for op, changeset in self._ops.values() if not changeset}

@@ -300,6 +300,18 @@ def test_a_returning_member_gives_a_backfilled_row_the_hits_that_were_offered_be
     assert hits_in(cluster["n2"].shard.store.ledger.worth(name, slot_of(name))) == 10
 
 
+def test_a_row_keeps_its_hits_when_a_new_owner_resends_the_copy_that_it_has_just_got() -> None:
+    cluster = Cluster(replicas=3)
+    # The second write tells the replicas that all have the first.
+    name, _ = write(cluster, cluster.keys_of("n1", "n2", "n3", count=2))
+    read(cluster, [name], times=10)
+    cluster["n1"].shard.reconciler.handle(WantRows("n2", (name,)), cluster.now)
+    cluster.holds = lambda message: message.node == "n1"
+    cluster.run()
+    cluster.change("n1", state=NodeState.DOWN)
+    assert hits_in(cluster["n3"].shard.store.ledger.worth(name, slot_of(name))) == 10
+
+
 def test_an_entry_that_waits_in_memory_for_its_disk_keeps_the_hits_that_it_is_told_of() -> None:
     cluster = Cluster()
     cluster.fail("n2", Tier.COLD)
