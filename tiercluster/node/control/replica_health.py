@@ -9,6 +9,7 @@ responsive for a while. The replica then catches up, and reports the end with `N
 from __future__ import annotations
 
 from collections.abc import Hashable
+from math import inf
 
 from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.common.proposals import Proposal
@@ -27,6 +28,7 @@ from .rebalance import is_newcomer
 
 BACKFILL_TIMEOUT_S = 900.0  # then a member serves, and asks its replicas for what it lacks
 SPARED_S = 3.0  # extra time for a silent replica that may have entries that this node lacks
+REPORTS_DUE_S = 3.0  # after the quorum is back, until others have reported a node that is cut off
 IN_SYNC_AFTER_S = 1.0  # contact needed before a peer gets copies again; doubles per relapse
 MAX_IN_SYNC_AFTER_S = 60.0
 CALM_S = 300.0  # contact after which a peer's relapses are forgotten
@@ -46,6 +48,7 @@ class ReplicaHealth:
         self._damper = ReplicaDamper()
         self._is_fully_synced = self._is_full = False
         self._timeout_multiplier = 1.0
+        self._without_quorum_at = -inf
         self._shard_version = 0  # of the map in the shard's last report
         self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is backfilling
         self._phase_version, self._phase_at = 0, 0.0
@@ -62,6 +65,7 @@ class ReplicaHealth:
         """Restart the timers of silent peers while there is no quorum. All members may have stalled
         together, so silence counts only from when the quorum is back."""
         self._silent_since = dict.fromkeys(self._silent_since, now)
+        self._without_quorum_at = now
         self._damper.without_quorum()
 
     def proposals(
@@ -127,7 +131,7 @@ class ReplicaHealth:
 
     def _changes(self, tier_map: TierMap, me: Member, now: float) -> list[Proposal]:
         """Propose silent replicas as out of sync, and those that answer again as in sync."""
-        found, incarnation, is_cut_off = [], me.incarnation, self._is_cut_off(tier_map, me)
+        found, incarnation, is_cut_off = [], me.incarnation, self._is_cut_off(tier_map, me, now)
         for member in tier_map.members:
             if member.state is not NodeState.UP or member.id == self._node:
                 continue
@@ -173,16 +177,18 @@ class ReplicaHealth:
         if phase != self._phase:
             self._phase, self._phase_version, self._phase_at = phase, version, now
 
-    def _is_cut_off(self, tier_map: TierMap, me: Member) -> bool:
+    def _is_cut_off(self, tier_map: TierMap, me: Member, now: float) -> bool:
         """Whether this node is probably the isolated one, and so must not blame its replicas."""
         # 1. This node is isolated, so all its replicas are silent, and they report it.
         # 2. It reaches the leader again before it reaches them, and marks them out of sync.
         # 3. They discard their copies, it is voted out, and its keys are lost.
-        # With Raft the map shows their reports by step 2. On etcd it can commit before they do.
+        # With Raft the map shows their reports by step 2, unless they had no quorum either. On etcd
+        # it can commit before they do.
         # Only the grantors are counted: members on this node's own host would answer anyway.
         grantors = set(tier_map.grantors) - {self._node}
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id in grantors]
-        is_suspected = tier_map.is_on_etcd or bool(me.unreachable_by)
+        may_lack_reports = tier_map.is_on_etcd or now < self._without_quorum_at + REPORTS_DUE_S
+        is_suspected = may_lack_reports or bool(me.unreachable_by)
         return is_suspected and 2 * sum(map(self._is_unreachable, others)) > len(others)
 
     def _is_unreachable(self, member: Member) -> bool:

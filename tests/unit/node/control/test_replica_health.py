@@ -12,6 +12,7 @@ from tiercluster.node.control.replica_health import (
     CALM_S,
     IN_SYNC_AFTER_S,
     MAX_IN_SYNC_AFTER_S,
+    REPORTS_DUE_S,
     SPARED_S,
     ReplicaHealth,
 )
@@ -186,6 +187,14 @@ def test_a_node_that_is_cut_off_keeps_its_replicas(me: Member) -> None:
     assert wanted(health, tier_map, 1.0) == []
     health.shard_turned(turn(2.0, "n2"))
     assert [command.node for command in wanted(health, tier_map, 2.0)] == ["n2"]
+
+
+def test_a_node_that_is_cut_off_keeps_its_replicas_until_they_had_a_quorum_to_report_it() -> None:
+    health, tier_map = ReplicaHealth("n1"), map_of(N1, N2, N3)
+    health.shard_turned(turn(1.0, "n2", "n3"))
+    health.without_quorum(9.0)
+    assert wanted(health, tier_map, 8.9 + REPORTS_DUE_S) == []
+    assert len(wanted(health, tier_map, 9.0 + REPORTS_DUE_S)) == 2
 
 
 def test_a_node_that_nobody_reports_replaces_all_replicas_that_confirm_nothing() -> None:
