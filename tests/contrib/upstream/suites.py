@@ -229,6 +229,7 @@ SUITES = {
             "pytest<9.2",  # 9.2.0 takes the plugin lovely.pytest for itself, and warns
             "pytest-asyncio",
             "pytest-lazy-fixtures",
+            "flaky",
             "hiro",
             "redis",
             "valkey",
