@@ -265,8 +265,10 @@ class ReplicationSender:
         return tuple([message.clear[0] for message in self._unconfirmed() if message.clear])
 
     def unconfirmed_versions(self) -> set[int]:
-        """The versions of the values that some replica may not have yet, or not with their TTL."""
-        return {op.version for message in self._unconfirmed() for op in message.ops}
+        """The versions of the changes that some replica may not have yet. The copy in a backfill
+        is no change: its receiver knows that it lacks entries until that is confirmed."""
+        ops = (op for message in self._unconfirmed() for op in message.ops)
+        return {op.version for op in ops if op.kind != _COPY}
 
     def _unconfirmed(self) -> list[Message]:
         return [message for stream in self._streams.values() for message in stream.unconfirmed]

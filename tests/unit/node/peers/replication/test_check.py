@@ -20,6 +20,7 @@ from tiercluster.cluster.protocol.messages import (
     ReplicaPage,
     Replicate,
     Touch,
+    WantRows,
 )
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdRead
@@ -265,6 +266,18 @@ def test_a_value_that_another_replica_has_not_confirmed_is_sent_as_a_change() ->
     cluster.start()
     cluster.tick(0.1, 2)
     assert cluster["n2"].counter("backfilled_entries") > 0
+
+
+def test_a_value_that_is_on_its_way_to_another_replica_as_a_copy_is_not_sent() -> None:
+    cluster = Returning(replicas=3)
+    cluster.holds = lambda message: message.node == "n3" and message.kind is Kind.REPLICATE
+    owned_by_n2 = tuple(name for name in cluster.mine if cluster.holders(name)[0] == "n2")
+    cluster["n2"].shard.reconciler.handle(WantRows("n3", owned_by_n2[:1]), cluster.now)
+    cluster.run()
+    cluster.start()
+    cluster.tick(0.01, 5)
+    cluster.finish()
+    assert cluster["n1"].counter("kept_entries") == len(cluster.mine)
 
 
 @pytest.mark.slow
