@@ -85,6 +85,7 @@ class ReplicationSender:
         self._streams: dict[str, Stream] = {}
         self._epoch = 0  # of the newest stream; a receiver refuses messages of older ones
         self.uncommitted = UncommittedSuffix()
+        self._resent_copies: set[int] = set()  # the versions of those from the suffix
         self._position = 0  # bytes queued in slots with more than one replica
         self._replicated = 0  # of those, the ones before every unconfirmed message
         self._pressure: dict[str, int] = {}  # of the peers that report any
@@ -152,6 +153,8 @@ class ReplicationSender:
         """Send the uncommitted suffix of the slots that this node has taken over. The other
         replicas of the previous owner may lack those changes."""
         clears, ops = self.uncommitted.pop(self.owned.replicas)
+        self._resent_copies &= self.unconfirmed_versions()
+        self._resent_copies |= {op.version for op in ops if op.kind == _COPY}
         for clear in clears:
             self.clear(*clear)
         for slot, its in groupby(sorted(ops, key=_slot_of), _slot_of):
@@ -266,9 +269,10 @@ class ReplicationSender:
 
     def unconfirmed_versions(self) -> set[int]:
         """The versions of the changes that some replica may not have yet. The copy in a backfill
-        is no change: its receiver knows that it lacks entries until that is confirmed."""
+        is no change: its receiver knows that it lacks entries until that is confirmed. A copy from
+        the uncommitted suffix is one, because it may stand for a write of the previous owner."""
         ops = (op for message in self._unconfirmed() for op in message.ops)
-        return {op.version for op in ops if op.kind != _COPY}
+        return {op.version for op in ops if op.kind != _COPY or op.version in self._resent_copies}
 
     def _unconfirmed(self) -> list[Message]:
         return [message for stream in self._streams.values() for message in stream.unconfirmed]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.unit.node.maps import map_of
-from tiercluster.cluster.protocol.messages import QUERY_SEQ, Confirmed, Replicate
+from tiercluster.cluster.protocol.messages import QUERY_SEQ, Confirmed, OpKind, Replicate
 from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of, slots_of
 from tiercluster.node.peers.replication.stream import (
     MAX_BYTES,
@@ -14,6 +14,7 @@ from tiercluster.node.peers.replication.stream import (
     QUERY_S,
     REFUSED_PAUSE_S,
     WINDOW,
+    Op,
 )
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY, Batch
 from tiercluster.node.store.tiers.entry import NEVER
@@ -268,3 +269,14 @@ def test_each_replica_gets_its_part_of_a_bulk_write_in_one_message_and_in_order(
         ("n3", (other,), (8,), b"\2", (2,), (5.0,)),
     ]
     assert all(map(world.must_wait, keys))
+
+
+def test_a_copy_counts_as_an_unconfirmed_change_only_if_it_is_resent() -> None:
+    world = World()
+    name = world.key_to("n2")
+    world.streams.send_backfill("n2", slot_of(name), name, 1, 0, NEVER, b"v")
+    inherited = Op(OpKind.COPY, slot_of(name), name, 2, 0, NEVER, b"v", NO_IDEMPOTENCY_KEY)
+    world.streams.uncommitted.add("i3", 1, [inherited], None)
+    for _ in range(2):  # as after each map
+        world.streams.send_uncommitted()
+        assert world.streams.unconfirmed_versions() == {2}
