@@ -81,7 +81,9 @@ class Disk:
     commit_s: float = 0.0  # added to each commit of the ledger
     doubtful_commits: float = 0.0  # the share that take effect, and are reported as failed
     room_bytes: float = math.inf  # that other programs leave
-    unlinked_when_full: set[str] = field(default_factory=set)  # while ``room_bytes`` was limited
+    full_at: float = -math.inf  # when ``plan`` has last failed a write for lack of space
+    # While ``room_bytes`` was limited, or just after ``full_at``.
+    unlinked_when_full: set[str] = field(default_factory=set)
     is_mounted: bool = True
     evicted: Callable[[list[bytes]], None] = lambda keys: None
     moves_piece: Callable[[], None] = lambda: None
@@ -312,6 +314,8 @@ class ColdModel:
         if plan.kind == "corrupt":
             return Failure(FailureKind.CORRUPT, "injected") if reads else None
         kind = _KINDS.get(plan.kind)
+        if writes and kind is FailureKind.NO_SPACE:
+            self.disk.full_at = self._loop.now
         return Failure(kind, "injected") if kind and (writes or plan.kind == "eio") else None
 
     def _failure_of_probe(self) -> Failure | None:

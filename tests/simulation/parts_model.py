@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from .cold_model import ColdModel
 
 DISK_S, IDLE_S = 1.0, 2.0  # a fifth of the product's
+FULL_S = 0.5  # after a write has found no space, in which evictions count as its consequence
 SYNC_S = 0.2  # the most that a sync takes
 PIECE_S = 0.004  # the most that a piece takes longer than a block
 
@@ -145,9 +146,11 @@ class PartsModel:
                 self._note(f"creates {part.name}")
                 files[part.name] = File(part)
             case ColdRemoveParts():
+                has_just_refused = self._loop.now < self._disk.full_at + FULL_S
+                is_full = has_just_refused or self._disk.room_bytes < inf
                 for name in command.names.split():
                     self._note(f"unlinks {name}")
-                    if files.pop(name, None) and self._disk.room_bytes < inf:
+                    if files.pop(name, None) and is_full:
                         self._disk.unlinked_when_full.add(name)
             case ColdListParts():
                 return " ".join(files).encode()
