@@ -83,4 +83,4 @@ def test_calls_fail_fast_for_a_dead_node_that_the_map_shows_as_up(
             with pytest.raises(errors.Unavailable, match="no connection to n2"):
                 client.get(bad)
         assert not waits
-        wait_until(lambda: client.get(good) == 1, "the other nodes serve")
+        assert client.get(good) == 1
