@@ -91,6 +91,22 @@ def _never_marked_out_of_sync(original: Any) -> Any:
 
 NO_WAIT = set_to(ReplicationSender, "must_wait", lambda self, origin: False)
 
+
+def _skipping_maps(plant: Any, seed: int) -> Bug:
+    """A bug that shows where members fall behind with the map, and catch up by a snapshot."""
+    return Bug(
+        plant,
+        seed,
+        only(OLDER),
+        ("crash", "kill"),
+        ("n3",),
+        every_s=0.6,
+        lags=0.6,
+        snapshots=1.0,
+        mute=(GAPS_ARE_KNOWN,),
+    )
+
+
 COPY_BUGS: dict[str, Bug] = {
     "answers that do not wait": Bug(NO_WAIT, 0, only(OLDER), OWNERS_GO),
     "copies taken out of order": Bug(
@@ -105,17 +121,7 @@ COPY_BUGS: dict[str, Bug] = {
         replicas=3,
         spikes=0.2,
     ),
-    "epochs that do not rise": Bug(
-        wrapped(ReplicaState, "_begin", _same_epoch),
-        5,
-        only(OLDER),
-        ("crash", "kill"),
-        ("n3",),
-        every_s=0.6,
-        lags=0.6,
-        snapshots=1.0,
-        mute=(GAPS_ARE_KNOWN,),
-    ),
+    "epochs that do not rise": _skipping_maps(wrapped(ReplicaState, "_begin", _same_epoch), 5),
     "a node that is out of sync keeps its copies": Bug(
         wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5
     ),
@@ -154,16 +160,8 @@ COPY_BUGS: dict[str, Bug] = {
         every_s=2.0,
         replicas=3,
     ),
-    "maps passed over are no gap": Bug(
-        wrapped(ReplicaState, "_compare", _knows_of_no_gap),
-        5,
-        only(OLDER),
-        ("crash", "kill"),
-        ("n3",),
-        every_s=0.6,
-        lags=0.6,
-        snapshots=1.0,
-        mute=(GAPS_ARE_KNOWN,),
+    "maps passed over are no gap": _skipping_maps(
+        wrapped(ReplicaState, "_compare", _knows_of_no_gap), 5
     ),
     "no map says that it displaces": Bug(
         set_to(machine, "_may_displace", lambda before, after: False),
