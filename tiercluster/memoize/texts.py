@@ -43,7 +43,7 @@ class Language(Enum):
     FILTER = ("query", "eval")  # "age > @LIMIT"
     EXPRESSION = ("pandas.eval", "numexpr.evaluate")  # "A * 2"
     QUERY = ("sql", "duckdb", "SQLContext")  # "select * from sales, shops"
-    FORMULA = ()  # "y ~ scaled(x)"
+    FORMULA = None  # "y ~ scaled(x)"; Python 3.11.2 would turn () into object()
 
     def is_spoken(self, words: Collection[str]) -> bool:
         return not self.value or any(word in words for word in self.value)
