@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 import tempfile
 import uuid
 from functools import cache
@@ -69,6 +70,13 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: _rank(item.path))
     gc.freeze()  # so that the collector does not scan thousands of tests repeatedly
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    needs_linux = item.get_closest_marker("linux") or item.get_closest_marker("root")
+    if needs_linux and sys.platform != "linux":
+        pytest.skip("needs Linux")
 
 
 @cache

@@ -43,7 +43,7 @@ def serves_all(client: Client) -> bool:
 
 
 @pytest.mark.alone
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux gives programs a processor")
+@pytest.mark.linux
 def test_on_a_busy_host_only_the_dead_node_is_voted_out_and_all_keys_are_served_again(
     tmp_path: Path,
 ) -> None:

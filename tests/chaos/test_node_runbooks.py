@@ -202,7 +202,7 @@ def resident_bytes(pid: int) -> int:
     return own + sum(map(resident_bytes, children))
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.linux
 def test_a_full_node_stays_below_the_advised_memory_limit_and_smaller_tiers_free_memory(
     tmp_path: Path,
 ) -> None:

@@ -119,7 +119,7 @@ def test_a_node_that_lacks_lua_is_named_with_what_to_install(tmp_path: Path, ask
         assert with_lua.evalsha(sha, 1, key_of["n1"]) == 1
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.linux
 @pytest.mark.parametrize("flag", ["--scripts", "--no-scripts"])
 def test_lua_is_loaded_before_the_first_script_unless_scripts_are_off(
     tmp_path: Path, flag: str

@@ -17,7 +17,7 @@ from tiercluster import Client
 
 from .test_node_runbooks import resident_bytes
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 HOT_MIB = int(os.environ.get("TIERCLUSTER_SHIFT_MIB", "128"))
 WARM_MIB = HOT_MIB // 4

@@ -35,7 +35,7 @@ def test_every_process_is_gone_when_the_block_is_left(tmp_path: Path) -> None:
     assert not any(map(exists, pids))
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.linux
 def test_no_thread_of_a_frozen_node_still_runs(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         for _ in range(50):
@@ -56,7 +56,7 @@ with ClusterUnderTest(Path(sys.argv[1]), nodes=1) as cluster:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux ends them by itself")
+@pytest.mark.linux
 def test_a_node_does_not_outlive_tests_that_were_killed(tmp_path: Path) -> None:
     command = [sys.executable, "-c", KILLED, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

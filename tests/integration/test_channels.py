@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-import sys
 import threading
 import time
 from collections import Counter
@@ -157,7 +156,7 @@ def test_tickets_that_are_never_used_only_delay_a_read(site: Site, cache: Client
     assert cache.get("k") == site.value
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.linux
 def test_channels_that_are_broken_off_cost_no_descriptor_and_no_tier(
     site: Site, cache: Client
 ) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import resource
 import socket
-import sys
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -23,7 +22,7 @@ class Limited(ClusterUnderTest):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the limits of another")
+@pytest.mark.linux
 def test_a_client_over_the_connection_limit_is_told_why_and_served_once_others_leave(
     tmp_path: Path,
 ) -> None:

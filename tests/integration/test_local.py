@@ -481,7 +481,7 @@ def test_a_client_takes_neither_keys_nor_an_address_from_a_swapped_directory(pla
     assert not list(LocalNode.of(place))
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.linux
 def test_a_shared_parent_is_allowed_and_an_opened_directory_stays_the_same(place: Path) -> None:
     place.chmod(0o777)
     (named := LocalDirectory(place)).prepare()
@@ -546,7 +546,7 @@ def test_the_cache_of_another_user_id_is_named_when_a_new_one_begins_beside_it(
             {"network": "another", "host": "box"},
             Unavailable,
             r"another container \(box\)",
-            marks=pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells"),
+            marks=pytest.mark.linux,
         ),
     ],
 )

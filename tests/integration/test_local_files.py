@@ -7,7 +7,6 @@ import os
 import pickle
 import shutil
 import signal
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
@@ -31,7 +30,7 @@ from .test_local import end_node, local, program, said, slow, starts, wait_until
 
 MIB = 2**20
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+pytestmark = pytest.mark.linux
 
 
 def array(mib: float, first: int = 0) -> Any:

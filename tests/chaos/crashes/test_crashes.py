@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 
 import pytest
@@ -17,7 +16,7 @@ ROOT = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="needs ro
 
 
 @pytest.mark.alone  # the promise is about two seconds
-@pytest.mark.skipif(sys.platform != "linux", reason="finds processes in /proc")
+@pytest.mark.linux
 @pytest.mark.parametrize("seed", seeds(0, 1))
 @pytest.mark.parametrize(
     ("site", "end", "rounds"),

@@ -142,7 +142,7 @@ def test_a_signed_value_is_verified_in_its_copy(make: Make, tmp_path: Path) -> N
     assert reader.get("k") == reader.get("k") == LARGE
 
 
-@pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="needs /proc")
+@pytest.mark.linux
 def test_arrays_are_private_outlive_the_file_and_hold_no_descriptor(
     blocking: Client, tmp_path: Path
 ) -> None:

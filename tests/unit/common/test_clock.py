@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -28,7 +27,7 @@ with ServedCluster(1) as cluster, Client(cluster.address, timeout=30) as client:
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="only Linux has this clock")
+@pytest.mark.linux
 def test_a_night_of_sleep_ends_a_ttl_of_an_hour() -> None:
     done = subprocess.run([sys.executable, "-c", SLEEPER], capture_output=True, text=True)
     assert done.stdout.split() == ["None", "2"], done.stderr
@@ -56,7 +55,7 @@ _Attendant._run(node, Mock())
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="only Linux has this clock")
+@pytest.mark.linux
 def test_a_night_of_sleep_does_not_end_the_start_of_a_local_node(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", RESTLESS, tmp_path], capture_output=True)
     assert done.returncode == 0, done.stderr

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
@@ -124,7 +123,7 @@ def test_a_write_to_a_mapping_reaches_neither_the_file_nor_another(file: PartFil
     assert (other.readonly, other, read(file)) == (True, CONTENT, CONTENT)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs posix_fallocate")
+@pytest.mark.linux
 def test_the_space_is_allocated_first_if_the_file_system_can(
     descriptor: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,7 +6,6 @@ import errno
 import os
 import shutil
 import sqlite3
-import sys
 from collections.abc import Iterator
 from math import inf
 from pathlib import Path
@@ -99,7 +98,7 @@ def test_a_damaged_value_is_never_read(store: ColdStore, tmp_path: Path) -> None
     assert (blocks, failure.kind) == ((None,), FailureKind.CORRUPT)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="counts the bytes that the process reads")
+@pytest.mark.linux
 def test_a_key_is_read_without_its_value(store: ColdStore) -> None:
     commit(store, 2, puts=[Put(16, 1, 1, 1, inf, 1, 0, 0.0, b"\0large", 7, 3, os.urandom(2**20))])
     before = psutil.Process().io_counters().read_chars

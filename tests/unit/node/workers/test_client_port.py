@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
@@ -124,7 +123,7 @@ def test_smaller_answers_are_counted_together(world: World) -> None:
     assert world.unread.size_bytes == before + 600_000
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts")
+@pytest.mark.linux
 def test_only_unread_requests_count_and_those_of_a_dropped_connection_are_not_served(
     connected: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
