@@ -52,6 +52,7 @@ settings.load_profile("tests")
 # The tests must neither use the developer's secret, nor create one in the home directory.
 os.environ.pop("TIERCLUSTER_HMAC_KEY", None)
 os.environ["XDG_STATE_HOME"] = f"{tempfile.gettempdir()}/tiercluster-tests-state-{os.geteuid()}"
+os.environ["TIERCLUSTER_CACHED"] = "strict"  # or a bug would only be a warning
 gc.set_threshold(50_000, 20, 100)  # collecting the tests makes many long-lived objects
 
 
@@ -89,3 +90,9 @@ def _rank(file: Path) -> int:
 @pytest.fixture
 def namespace() -> str:
     return f"test-{uuid.uuid4().hex[:12]}"
+
+
+@pytest.fixture
+def lenient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a call that has no key, or meets a bug, run uncached, as it does for users."""
+    monkeypatch.setenv("TIERCLUSTER_CACHED", "on")

@@ -31,6 +31,7 @@ PORT = 13701  # of n1; `tiercluster dev` has HTTP 200 above it, and Redis 300
 def install_and_try(distribution: Path) -> None:
     print(f"{distribution.name} on Python {platform.python_version()}", flush=True)
     env = {k: v for k, v in os.environ.items() if not k.startswith(("PYTHON", "TIERCLUSTER"))}
+    env["TIERCLUSTER_CACHED"] = "strict"
     with tempfile.TemporaryDirectory(prefix="tiercluster-smoke-") as directory:
         venv.create(directory, symlinks=True)
         python = Path(directory, "bin", "python")

@@ -41,7 +41,7 @@ Run = Callable[..., Ran]
 @pytest.fixture(autouse=True)
 def _no_settings_of_ours(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in list(os.environ):
-        if name.startswith("TIERCLUSTER_"):
+        if name.startswith("TIERCLUSTER_") and name != "TIERCLUSTER_CACHED":
             monkeypatch.delenv(name)
 
 

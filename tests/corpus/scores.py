@@ -91,6 +91,7 @@ def bench_in(root: Path) -> Iterator[Bench]:
     ):
         cluster.wait_until_stable()
         env = environment(
+            TIERCLUSTER_CACHED="on",  # some cases have no key; a bug shows as a missing hit
             TIERCLUSTER_CLUSTER=cluster.addresses,
             TIERCLUSTER_CREDENTIALS=str(root / "cluster/keys/clients/web"),
             XDG_STATE_HOME=str(root / "state"),

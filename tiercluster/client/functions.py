@@ -9,17 +9,17 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from types import FunctionType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from tiercluster.cluster.session.steps import Procedure
-from tiercluster.memoize import autoreload
+from tiercluster.memoize import autoreload, bugs
 from tiercluster.memoize.arguments import signature_of
 from tiercluster.memoize.batches import calls_of
-from tiercluster.memoize.cached_calls import Caching
+from tiercluster.memoize.cached_calls import CachedCalls, Caching, UncachedCalls
 from tiercluster.memoize.origins import (
     adopt_package,
     home_of,
@@ -46,9 +46,12 @@ class _Runner:
     """Runs the procedures of one function on its client, each in a new `Scope`. ``calls`` builds
     them."""
 
-    def __init__(self, client: Handle[Any], function: Callable[..., Any], caching: Caching) -> None:
-        self.calls = calls_of(api_of(client), function, caching, hits_of(client))
-        self._run, self._script = runner_of(client), script_of(function)
+    def __init__(
+        self, client: Handle[Any], calls: CachedCalls | UncachedCalls, script: Mapping[str, Any]
+    ) -> None:
+        self.calls = calls
+        self._run = runner_of(client)
+        self._script = script
         self._copies: dict[str, type] = {}
 
     def __call__(self, procedure: Procedure[Any]) -> Any:
@@ -103,16 +106,19 @@ class _Cached(Tracked):
     def __init__(self, client: Handle[Any], function: Callable[..., Any], caching: Caching) -> None:
         # This comes first: if ``function`` is itself cached, its attributes would overwrite ours.
         functools.update_wrapper(self, function)  # type: ignore[arg-type]
-        adopt_package(function)
-        autoreload.add_rules()
-        caching = replace(caching, home=caching.home or home_of(function))
-        self._run = _Runner(client, function, caching)
+        self._run = _Runner(client, UncachedCalls(function), {})
         self._bound_args: tuple[Any, ...] = ()
         self.__made_of__ = lambda: (client, function, caching)
         self.__made_of__.__module__ = self.__module__
         self.__made_of__.__qualname__ = f"{getattr(self, '__qualname__', '')}.__made_of__"
-        if module_of(self) == SCRIPT:  # the script's classes may be pickled before this function
-            label_script_classes()
+        with bugs.decorating(self._run.calls.caveats):
+            adopt_package(function)
+            autoreload.add_rules()
+            caching = replace(caching, home=caching.home or home_of(function))
+            calls = calls_of(api_of(client), function, caching, hits_of(client))
+            if module_of(self) == SCRIPT:  # its classes may be pickled before this function
+                label_script_classes()
+            self._run = _Runner(client, calls, script_of(function))
 
     def __set_name__(self, owner: type, name: str) -> None:
         """Label a script's class that defines this method, so that worker processes derive the same
@@ -121,7 +127,8 @@ class _Cached(Tracked):
         path = f"{owner.__qualname__}.{name}"
         is_written_there = getattr(self, "__qualname__", "") == path and "<locals>" not in path
         if is_written_there and module_of(owner) == SCRIPT:
-            label_script_class(owner)
+            with bugs.decorating(self._run.calls.caveats):
+                label_script_class(owner)
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:

@@ -21,6 +21,7 @@
     catalog         a record of each result (`records`), and the counters that `hits` adds to
     explanations    why a call misses; `reports` has the types that users see
     caveats         a function's warnings
+    bugs            running without the cache after an unexpected error
     autoreload      following the reloads of IPython
     switches        turning cached functions off, or making them strict
     single_flight   computing a missing value once while other callers wait; also `get_or_set`

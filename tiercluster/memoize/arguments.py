@@ -10,6 +10,7 @@ from itertools import pairwise
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
+from .bugs import unshielded
 from .bytecode import Use, analyze, shifts_arguments
 from .fingerprints import StandsFor
 
@@ -144,6 +145,6 @@ def _shifts(wrapper: Any) -> bool:
 def _bound(
     signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
-    bound = signature.bind(*args, **kwargs)
+    bound = unshielded(signature.bind, *args, **kwargs)
     bound.apply_defaults()
     return bound.arguments

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
 from tiercluster.cluster.session.lockstep import BARRIER, Lockstep
-from tiercluster.cluster.session.steps import Compute, FileWork, Procedure
+from tiercluster.cluster.session.steps import Compute, FileWork, Just, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError
 from tiercluster.values.keys import Key
@@ -30,6 +30,7 @@ from tiercluster.values.serialization import DEFAULT, Metadata
 
 from . import rows, switches
 from .batch_arguments import BatchParameters, Given
+from .bugs import nothing, shielded, unshielded
 from .bytecode import analyze
 from .cached_calls import Batching, CachedCalls, Caching, Freshness, objection, why_uncached
 from .caveats import Caveat
@@ -68,6 +69,13 @@ class _Done(NamedTuple):
     persist: bool | None
     is_unchanged: bool
     trace: bytes
+
+
+class _Lookup(NamedTuple):
+    """The key of each item of a call, and the rows that are cached."""
+
+    keys: Sequence[Any]
+    found: dict[Any, Row]
 
 
 def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str, Any]) -> Caching:
@@ -125,7 +133,7 @@ class BatchedCalls(CachedCalls):
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         given = self._parameters.given(args, kwargs)
-        yield from self.invalidate(*given.whole())
+        yield from shielded(self.invalidate(*given.whole()), self.caveats, nothing)
         mode = switches.OFF if switches.mode() == switches.OFF else switches.REFRESH
         return (yield from self._results(given, mode))
 
@@ -222,29 +230,36 @@ class BatchedCalls(CachedCalls):
                     return error.result  # its one batch was the whole call
         return (yield Compute(given.applied_to(self._function)))
 
-    def _by_item(self, given: Given, mode: str) -> Procedure[Any]:
-        calls: list[Call] = []
-        if mode != switches.OFF and (
-            derived := (yield from self._if_checkable(self._derived(given)))
-        ):
-            shared, calls = derived
-            for call in (shared, *calls):
-                note_files(call.keyed_paths)
-        keys: Sequence[Any] = [call.key for call in calls] or range(len(given.items))
-        items = {key: at for at, key in enumerate(keys)}
-        if len(items) < len(keys):
+    def _look_up(self, given: Given, mode: str) -> Procedure[_Lookup | None]:
+        """Derive the keys and read the rows; None if the items have no keys."""
+        if (derived := (yield from self._if_checkable(self._derived(given)))) is None:
+            return None
+        shared, calls = derived
+        for call in (shared, *calls):
+            note_files(call.keyed_paths)
+        keys = [call.key for call in calls]
+        distinct = list(dict.fromkeys(keys))
+        if len(distinct) < len(keys):
             self.caveats.add(*self._of_repeated_items(calls[0]))
-        found = dict[Any, Row]()
-        if calls and mode == switches.ON:
-            found = yield from self._read(list(items))
-            if len(found) < len(items):
+        found = dict[Key, Row]()
+        if mode == switches.ON:
+            found = yield from self._read(distinct)
+            if len(found) < len(distinct):
                 yield from self._log_miss(next(one for one in calls if one.key not in found))
+        return _Lookup(keys, found)
+
+    def _by_item(self, given: Given, mode: str) -> Procedure[Any]:
+        lookup = None
+        if mode != switches.OFF:
+            lookup = yield from shielded(self._look_up(given, mode), self.caveats, nothing)
+        keys, found = lookup or _Lookup(range(len(given.items)), {})
+        items = {key: at for at, key in enumerate(keys)}
         missing = [key for key in items if key not in found]
         with self._progress(len(items), len(found)) as count:
             for at in range(0, len(missing), self._batch_size):
                 some = missing[at : at + self._batch_size]
                 batch = given.at([items[key] for key in some])
-                load = self._rows(batch, some, mode if calls else switches.OFF, len(missing))
+                load = self._rows(batch, some, mode if lookup else switches.OFF, len(missing))
                 found.update(zip(some, (yield from load), strict=True))
                 count(len(some))
         return rows.join(list(_in_order(found, keys)))
@@ -282,25 +297,40 @@ class BatchedCalls(CachedCalls):
     def _rows(self, batch: Given, missed: list[Key], mode: str, total: int) -> Procedure[list[Row]]:
         """The rows of one batch, out of ``total`` items that the call is missing. The keys are
         derived anew, as earlier batches may have taken hours."""
-        derived = None
+        plan = None
         if mode != switches.OFF:
-            derived = yield from self._if_checkable(self._derived(batch))
-        if derived is None:
+            plan = yield from shielded(self._plan(batch, missed, mode), self.caveats, nothing)
+        if plan is None:
             result = yield Compute(batch.applied_to(self._function))
             return self._split(result, batch)
+        shared, calls, found = plan
+        keys = [call.key for call in calls]
+        if left := [at for at, key in enumerate(keys) if key not in found]:
+            rest = batch.at(left)
+            load = self._load(rest, shared, [calls[at] for at in left], mode, total)
+            fallback = partial(self._rows_after_bug, rest, mode)
+            loaded = yield from shielded(load, self.caveats, fallback)
+            found.update(zip((keys[at] for at in left), loaded, strict=True))
+        return [found[key] for key in keys]
+
+    def _rows_after_bug(self, batch: Given, mode: str, result: Just | None) -> Procedure[list[Row]]:
+        return self._split((yield from self._after_bug(*batch.whole(), mode, result)), batch)
+
+    def _plan(
+        self, batch: Given, missed: list[Key], mode: str
+    ) -> Procedure[tuple[Call, list[Call], dict[Key, Row]] | None]:
+        """Return what `_derived` does and the rows that are cached after all; None without keys."""
+        if (derived := (yield from self._if_checkable(self._derived(batch)))) is None:
+            return None
         shared, calls = derived
         if (yield from self._import_noted(shared, calls)):
-            return (yield from self._rows(batch, missed, mode, total))
-        keys, found = [call.key for call in calls], dict[Key, Row]()
+            return (yield from self._plan(batch, missed, mode))
+        keys = [call.key for call in calls]
         # An earlier batch may have changed an argument, as ``model.eval()`` does. It did so in the
         # last run, too, so that run's results are under the new keys.
         if mode == switches.ON and keys != missed:
-            found = yield from self._read(keys)
-        if left := [at for at, key in enumerate(keys) if key not in found]:
-            rest = batch.at(left)
-            loaded = yield from self._load(rest, shared, [calls[at] for at in left], mode, total)
-            found.update(zip((keys[at] for at in left), loaded, strict=True))
-        return [found[key] for key in keys]
+            return shared, calls, (yield from self._read(keys))
+        return shared, calls, {}
 
     def _import_noted(self, shared: Call, calls: list[Call]) -> Procedure[bool]:
         """Import what an earlier run of this batch has imported; True if that changes the keys."""
@@ -357,7 +387,7 @@ class BatchedCalls(CachedCalls):
         run, began = Run(self._keys, whole), monotonic()
         result = yield Compute(batch.applied_to(self._function), run.watching)
         cost_s = (monotonic() - began) / len(calls)
-        computed = self._split(result, batch)
+        computed = unshielded(self._split, result, batch)
         tracing = _traces(run, whole, result, batch.items)
         traces = yield from api.best_effort(tracing, None, subject=name)
         is_unchanged &= bool(traces)

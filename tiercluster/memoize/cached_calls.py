@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
@@ -41,8 +41,9 @@ from tiercluster.values.serialization import (
 )
 
 from . import slots, switches
+from .bugs import nothing, shielded, unshielded
 from .catalog import Catalog
-from .caveats import Caveat
+from .caveats import Caveat, Caveats
 from .claims import Claim
 from .default_keys import Call, ImportedLate, NoKey, tracking_of
 from .explanations import Explainer
@@ -51,6 +52,7 @@ from .function_keys import FunctionKeys, KeyMaker, Version
 from .hits import Hits
 from .outside import Dependency, NoValidator
 from .projects import Home
+from .reach import Tracking
 from .reports import RESULT_HEADINGS, CachedResult, Explanation, Table
 from .result_codec import api_for_results
 from .results import Computed, Results
@@ -121,7 +123,7 @@ class Caching:
         """Whether the ``cache_none`` and ``unless`` options allow this result to be cached."""
         if value is None and not self.cache_none:
             return False
-        return self.unless is None or not self.unless(value)
+        return self.unless is None or not unshielded(bool, unshielded(self.unless, value))
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,7 +231,22 @@ class CachedCalls:
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         """Return the cached result for these arguments, renewing it if it is due. On a miss, call
         the function and cache its result."""
-        if (mode := switches.mode()) != switches.OFF:
+        mode = switches.mode()
+        fallback = partial(self._after_bug, args, kwargs, mode)
+        return shielded(self._call(args, kwargs, mode), self.caveats, fallback)
+
+    def _after_bug(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str, result: Just | None
+    ) -> Procedure[Any]:
+        """Return the function's result, and run it only if there is none yet."""
+        if mode == switches.REFRESH:  # the old result must not stay
+            yield from shielded(self.invalidate(args, kwargs), self.caveats, nothing)
+        if result is not None:
+            return result.value
+        return (yield Compute(partial(self._function, *args, **kwargs)))
+
+    def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
+        if mode != switches.OFF:
             try:
                 call = self._keys.call(args, kwargs)
             except NoKey as error:
@@ -385,8 +402,12 @@ class CachedCalls:
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         """Replace the result for these arguments, and delete those of other versions."""
+        fallback = partial(self._after_bug, args, kwargs, switches.REFRESH)
+        return shielded(self._refresh(args, kwargs, switches.mode()), self.caveats, fallback)
+
+    def _refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
         call = None  # it is derived only once: the function may mutate its arguments
-        if switches.mode() != switches.OFF:
+        if mode != switches.OFF:
             call = yield from self._if_checkable(self._derived_call(args, kwargs))
         if call is None:
             yield from self.invalidate(args, kwargs)
@@ -450,6 +471,26 @@ class CachedCalls:
         if keys.template is not None:
             return scans.delete_matching(api, keys.template.head, keys.pattern(keys.template))
         return scans.delete_prefix(api, keys.prefix + "{")
+
+
+class UncachedCalls:
+    """Stands in for the `CachedCalls` of a function whose decoration has met a bug."""
+
+    tracking = Tracking()
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._function = function
+        self._name = getattr(function, "__qualname__", type(function).__qualname__)
+        self.caveats = Caveats(self._name, self._name)
+
+    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        return (yield Compute(partial(self._function, *args, **kwargs)))
+
+    def _refuse(self, *arguments: object) -> NoReturn:
+        raise NoKey(self._name, "its decoration has met a bug in tiercluster")
+
+    refresh = call
+    key_for = invalidate = explain = results = prune = clear = _refuse
 
 
 class Parts(NamedTuple):

@@ -61,6 +61,7 @@ from tiercluster.values.classes import (
 from tiercluster.values.sections import Section
 from tiercluster.values.shapes import library_name, library_shape, registered_shape
 
+from .bugs import unshielded
 from .bytecode import analyze, digest_of
 from .changes import Entry, Fingerprint, Position, is_fill
 from .models import is_model, is_module, model_state, with_sorted_indices
@@ -266,7 +267,7 @@ class Description:
         """Like `fingerprint`, but ``hash_by`` also applies to a built-in type. It must not do so
         further down, where such types make up the state of all other objects."""
         if type(value) in self._hash_by and type(value) in _BUILT_IN:
-            identity = self._hash_by[type(value)](value)
+            identity = unshielded(self._hash_by[type(value)], value)
             digest = digest_of(["identified", type(value).__name__, self.digest(identity)])
             return Fingerprint(digest, digest)
         if self._mutables is None:

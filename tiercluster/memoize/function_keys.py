@@ -27,6 +27,7 @@ from tiercluster.values.limits import MAX_KEY_BYTES
 from tiercluster.values.serialization import checked_tags
 
 from .arguments import signature_of
+from .bugs import unshielded
 from .bytecode import analyze, digest_of
 from .caveats import Caveats
 from .default_keys import Call, DefaultKeys, NoKey
@@ -88,7 +89,7 @@ class FunctionKeys:
         options = {"option version": digest_of(version), "option serializer": digest_of(serializer)}
         # A result from before these were added would never expire, or be out of the tags' reach.
         options["option ttl"] = digest_of(has_ttl)
-        options["option tags"] = digest_of(sorted(map(str, checked_tags(tags))))
+        options["option tags"] = digest_of(sorted(map(str, unshielded(checked_tags, tags))))
         code = getattr(innermost(function), "__code__", None)  # equal after each compilation
         self.caveats = Caveats(self.name, (self.name, code, code and code.co_filename))
         self.default = (
@@ -117,7 +118,7 @@ class FunctionKeys:
     def _names_in(self, template: str) -> Iterator[str]:
         """The parameters that a template's fields refer to by name. ValueError for one that the
         function does not have, so that a typo fails at decoration."""
-        for _, field, _, _ in Formatter().parse(template):
+        for _, field, _, _ in unshielded(lambda: list(Formatter().parse(template))):
             name = _ATTRIBUTE_OR_ITEM.split(field or "", maxsplit=1)[0]
             if not name or name.isdigit():
                 continue
@@ -141,7 +142,7 @@ class FunctionKeys:
 
     def _custom_key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
         if callable(self._key):
-            key = self._key(*args, **kwargs)
+            key = unshielded(self._key, *args, **kwargs)
             return decode_text(encode_key(key)) + self._suffix if self._suffix else key
         assert self.template is not None
         bound = self._for_key.bound(args, kwargs)
@@ -171,7 +172,7 @@ class FunctionKeys:
         if not self._tags:
             return self._with_own_tag(())
         bound = self._for_tags.bound(args, kwargs)
-        filled = [str(tag).format(*bound.args, **bound.arguments) for tag in self._tags]
+        filled = [unshielded(str(tag).format, *bound.args, **bound.arguments) for tag in self._tags]
         return self._with_own_tag(filled)
 
     def _with_own_tag(self, tags: Sequence[Key]) -> tuple[Key, ...]:
@@ -212,7 +213,7 @@ class _TemplateArguments:
 
     def bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
         """The call's arguments by name, with defaults; TypeError if they do not fit."""
-        bound = self._signature.bind(*args, **kwargs)
+        bound = unshielded(self._signature.bind, *args, **kwargs)
         for name, default in self._defaults.items():
             bound.arguments.setdefault(name, default)
         bound.apply_defaults()

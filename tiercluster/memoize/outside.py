@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from tiercluster.errors import Unavailable
 
+from .bugs import unshielded
 from .origins import is_users
 
 Dependency = str | os.PathLike[str] | Callable[..., Any] | ModuleType
@@ -104,7 +105,7 @@ class Outside:
         ``arguments``, the functions that need them are left out."""
         for label, probe, names in self._probes:
             if arguments is not None or not names:
-                yield label, probe(**{name: (arguments or {})[name] for name in names})
+                yield label, unshielded(probe, **{name: (arguments or {})[name] for name in names})
 
     def paths(self) -> Iterator[str]:
         """The files and directories. A pattern without a match stands for itself."""

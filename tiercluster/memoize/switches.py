@@ -12,7 +12,7 @@ VARIABLE: Final = "TIERCLUSTER_CACHED"
 ON: Final = "on"
 OFF: Final = "off"
 REFRESH: Final = "refresh"
-STRICT: Final = "strict"  # like `ON`, but a call that has no key raises
+STRICT: Final = "strict"  # like `ON`, but a call that has no key, or meets a bug, raises
 
 _mode = ContextVar("tiercluster_cached", default="")
 

@@ -24,6 +24,7 @@ from urllib.parse import unquote, urlsplit
 from weakref import WeakKeyDictionary, ref
 
 from . import files
+from .bugs import is_bug
 from .files import Listing
 from .origins import STANDARD_LIBRARY, THIS_LIBRARY, is_installed, is_users_frame
 
@@ -86,6 +87,7 @@ class Watch:
         unpickled: The module and name of the classes and functions that pickles have referred to.
         imports: The modules that Python has begun to import.
         is_incomplete: There were more than `MAX_WATCHED` things of one kind.
+        bug: An unexpected error in noting something, which `running` raises at its end.
     """
 
     def __init__(self, leaves_out: Callable[[str], bool]) -> None:
@@ -107,6 +109,7 @@ class Watch:
         self.imports: set[str] = set()
         self.is_incomplete = False
         self.is_running = False
+        self.bug: Exception | None = None
         self._copier = Reader.LIBRARY
 
     @contextmanager
@@ -118,6 +121,8 @@ class Watch:
                 yield
         finally:
             self.is_running = False
+        if self.bug is not None:
+            raise self.bug
 
     def note_read(self, name: str, reader: Reader, *, is_database: bool = False) -> None:
         path = os.path.realpath(name)
@@ -232,6 +237,18 @@ def _watched_by(watches: tuple[Watch, ...]) -> Iterator[None]:
     finally:
         with suppress(ValueError):  # an abandoned task is closed in another context
             _in_context.reset(token)
+
+
+@contextmanager
+def _deferring_bugs() -> Iterator[None]:
+    """Keep a bug in a hook away from the user's function, until its run has ended."""
+    try:
+        yield
+    except Exception as error:
+        if not is_bug(error):
+            raise
+        for watch in _watches():
+            watch.bug = error
 
 
 def _run_job(
@@ -393,7 +410,7 @@ def _audit_hook() -> Callable[[str, tuple[Any, ...]], None]:
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         if event in handlers and not is_finalizing() and _watches():
             # An error here would fail the user's own call. A path may be a descriptor, or invalid.
-            with suppress(TypeError, ValueError, OSError):
+            with _deferring_bugs(), suppress(TypeError, ValueError, OSError):
                 handlers[event](sys._getframe(1), *arguments)
 
     return audit
@@ -405,10 +422,7 @@ def _audit_hook() -> Callable[[str, tuple[Any, ...]], None]:
 def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
     is_finalizing = sys.is_finalizing
 
-    @wraps(get)
-    def __getitem__(environ: Any, name: str) -> str:
-        is_noted = not is_finalizing() and _watches() and type(name) is str
-        caller = sys._getframe().f_back if is_noted else None
+    def note_lookup(caller: FrameType | None, environ: Any, name: str) -> None:
         if caller and (reader := _reader_at(caller)):
             value = None
             with suppress(KeyError):
@@ -416,6 +430,12 @@ def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], s
             note = Watch.note_variable if caller.f_code.co_name in _LOOKUPS else Watch.note_item
             for watch in watches_of_variable(name):
                 note(watch, name, value, reader)
+
+    @wraps(get)
+    def __getitem__(environ: Any, name: str) -> str:
+        if not is_finalizing() and _watches() and type(name) is str:
+            with _deferring_bugs():
+                note_lookup(sys._getframe().f_back, environ, name)
         return get(environ, name)
 
     return __getitem__
@@ -426,9 +446,11 @@ def _watching_copy(iterate: Callable[[Any], Iterator[Any]]) -> Callable[[Any], I
 
     @wraps(iterate)
     def __iter__(environ: Any) -> Iterator[Any]:
-        if not is_finalizing() and _watches() and (reader := _reader_at(sys._getframe().f_back)):
-            for watch in _watches():
-                watch.note_iteration(iterate(environ), reader)
+        if not is_finalizing() and _watches():
+            with _deferring_bugs():
+                if reader := _reader_at(sys._getframe().f_back):
+                    for watch in _watches():
+                        watch.note_iteration(iterate(environ), reader)
         return iterate(environ)
 
     return __iter__
@@ -442,7 +464,8 @@ def _watching_thread(start: Callable[[Any], None]) -> Callable[[Any], None]:
         if watches := tuple(_watches()):
             starter = sys._getframe().f_back
             if not starter or starter.f_globals.get("__name__") != ThreadPoolExecutor.__module__:
-                _of_threads[thread] = tuple(map(ref, watches))
+                with _deferring_bugs():
+                    _of_threads[thread] = tuple(map(ref, watches))
         start(thread)
 
     return watched

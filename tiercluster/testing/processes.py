@@ -124,8 +124,11 @@ def spawn(
 
 def environment(**extra: str) -> dict[str, str]:
     """This process's environment, without the user's own tiercluster settings and without the
-    socket through which a node would report to the systemd service that runs the tests."""
+    socket through which a node would report to the systemd service that runs the tests. If
+    cached functions are strict, they stay so."""
     foreign = ("TIERCLUSTER_", "NOTIFY_SOCKET")
+    if os.environ.get("TIERCLUSTER_CACHED") == "strict":
+        extra.setdefault("TIERCLUSTER_CACHED", "strict")
     return {name: text for name, text in os.environ.items() if not name.startswith(foreign)} | extra
 
 

@@ -229,6 +229,7 @@ def test_none_is_cached_unless_cache_none_is_false(triple: ServedCluster) -> Non
     run(triple, test)
 
 
+@pytest.mark.usefixtures("lenient")
 def test_a_call_without_a_key_runs_uncached(
     triple: ServedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:

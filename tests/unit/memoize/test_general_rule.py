@@ -191,6 +191,7 @@ def test_a_graph_has_the_same_key_in_another_process() -> None:
     assert python_output("-c", code).strip() == fingerprint(clique(30))
 
 
+@pytest.mark.usefixtures("lenient")
 def test_a_graph_that_is_too_large_has_no_key(
     project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -261,6 +262,7 @@ def test_the_cells_of_a_table_name_no_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"lock": True}, {"key": "k:{rows}"}])
+@pytest.mark.usefixtures("lenient")
 def test_a_call_without_a_key_runs_uncached_and_says_so(
     cache: Client, caplog: Log, options: Any
 ) -> None:
@@ -277,6 +279,7 @@ def test_a_call_without_a_key_runs_uncached_and_says_so(
         assert all(one in warning for one in ("'rows'", "ignore=", "hash_by=", "__cache_key__"))
 
 
+@pytest.mark.usefixtures("lenient")
 def test_the_listing_forgets_that_once_a_result_is_stored(cache: Client) -> None:
     same = cache.cached(lambda x: bool(x))
     same(object())
@@ -284,6 +287,7 @@ def test_the_listing_forgets_that_once_a_result_is_stored(cache: Client) -> None
     assert [one.uncached for one in cache.functions()] == [""]
 
 
+@pytest.mark.usefixtures("lenient")
 def test_an_item_without_a_key_spares_no_other_from_an_invalidation(cache: Client) -> None:
     truths = cache.batched(lambda items: [bool(one) for one in items])
     assert truths([0, 1]) == truths([0, threading.Event()]) == [False, True]
