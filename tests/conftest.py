@@ -37,7 +37,7 @@ ORDER = (
 # The tests below these paths are marked `processes`. Elsewhere, a test carries that mark itself.
 WITH_PROCESSES = (
     *("chaos/", "cli/", "contrib/", "fuzz/", "harness/", "integration/", "stack/", "test_tools.py"),
-    *("unit/common/test_interpreter.py", "unit/node/common/test_heap.py", "unit/node/workers/"),
+    *("unit/common/test_interpreter.py", "unit/platforms/test_heap.py", "unit/node/workers/"),
     *("unit/tiermap/raft/test_transport", "unit/tiermap/raft/test_worker.py"),
 )
 

@@ -27,7 +27,7 @@ from typing import Any
 
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.growth import MIB, grown, memory_bytes
-from tiercluster.node.common.heap import return_free_pages, share_one_heap
+from tiercluster.platforms.heap import return_free_pages, share_one_heap
 
 from .live import Health, LivePorts
 from .mutate import mutated

@@ -517,7 +517,7 @@ def test_nfs_is_refused_and_is_not_the_default(
     device = place.stat().st_dev
     mount = f"36 25 {os.major(device)}:{os.minor(device)} / /home rw shared:1 - nfs4 h:/home rw\n"
     (place / "mounts").write_text(mount)
-    monkeypatch.setattr(local_directory, "MOUNTS", place / "mounts")
+    monkeypatch.setattr("tiercluster.platforms.proc.MOUNTS", place / "mounts")
     with pytest.raises(Unavailable, match=r"network file system \(nfs4\)"):
         strict(place / "new")
     assert not (place / "new").exists()

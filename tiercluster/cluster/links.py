@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from tiercluster.common.files import sync_directory
+from tiercluster.platforms.files import sync_file
 
 SCRATCH: Final = "unshared.new"
 # The files of large values are named by random ids, and are never changed once they are written. So
@@ -78,7 +79,7 @@ def _replace_by_copy(path: Path) -> None:
             with path.open("rb") as shared:
                 shutil.copyfileobj(shared, copy)
             copy.flush()
-            os.fsync(copy.fileno())
+            sync_file(copy.fileno())
         scratch.replace(path)
     finally:
         scratch.unlink(missing_ok=True)

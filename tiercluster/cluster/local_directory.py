@@ -23,7 +23,6 @@ may have brought (`links`). The node does that for the folder of its disk tier, 
 from __future__ import annotations
 
 import errno
-import fcntl
 import glob
 import json
 import os
@@ -37,6 +36,8 @@ from pathlib import Path
 
 from tiercluster.common.formats import check_formats
 from tiercluster.errors import Unavailable
+from tiercluster.platforms import file_locks
+from tiercluster.platforms.proc import OWN_PROCESS, file_system_type
 
 from .links import cut_off, is_hard_link, ways_out
 from .net.curve_keys import CLIENT, SERVER, CurveKeys, load_client_keys, make_keys
@@ -47,8 +48,6 @@ NODE_ID = "local"  # also the name of its cluster
 START_S = 120.0  # for a node to start, or to save its entries and stop
 MAX_TEXT_BYTES = 64 * 1024  # that are read of a file
 SPARE_PARENT = Path("/var/tmp")
-OWN_PROCESS = Path("/proc/self")
-MOUNTS = Path("/proc/self/mountinfo")
 NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "afs", "lustre", "gpfs", "beegfs", "ceph", "panfs", "wekafs"}
     | {"fuse.sshfs", "fuse.glusterfs", "fuse.ceph-fuse", "fuse.juicefs", "fuse.gcsfuse"}
@@ -75,16 +74,16 @@ class LockFile:
         self.close()
 
     def take(self, mode: int) -> bool:
-        """Take the lock, LOCK_SH or LOCK_EX, if that is possible now."""
+        """Take the lock, SHARED or EXCLUSIVE, if that is possible now."""
         try:
-            fcntl.flock(self.descriptor, mode | fcntl.LOCK_NB)
+            file_locks.take(self.descriptor, mode)
         except BlockingIOError:
             return False
         return True
 
     def release(self) -> None:
         """Unlike `close`, this also ends the lock for the children that have inherited it."""
-        fcntl.flock(self.descriptor, fcntl.LOCK_UN)
+        file_locks.release(self.descriptor)
 
     @contextmanager
     def taken(self, mode: int) -> Iterator[bool]:
@@ -97,7 +96,7 @@ class LockFile:
     @property
     def is_held(self) -> bool:
         """Whether somebody else has the exclusive lock."""
-        with self.taken(fcntl.LOCK_SH) as is_free:
+        with self.taken(file_locks.SHARED) as is_free:
             return not is_free
 
     @property
@@ -209,7 +208,7 @@ class LocalDirectory:
         replace ``users`` after another has replaced and locked it."""
         if not self._ways_out(with_copies):
             return
-        fcntl.flock(held.descriptor, fcntl.LOCK_EX)
+        file_locks.wait_for(held.descriptor, file_locks.EXCLUSIVE)
         try:
             for path in self._ways_out(with_copies):
                 if self.keys in path.parents and not is_hard_link(path):
@@ -328,11 +327,11 @@ class LocalDirectory:
     def unused(self, users: LockFile) -> Iterator[bool | None]:
         """Whether the node has no client; if so, none can join until the block ends. None while
         another process asks the same: its lock on ``users`` would look like that of a client."""
-        with LockFile(self.path, os.O_RDONLY).taken(fcntl.LOCK_EX) as is_our_turn:
+        with LockFile(self.path, os.O_RDONLY).taken(file_locks.EXCLUSIVE) as is_our_turn:
             if not is_our_turn:
                 yield None
                 return
-            with users.taken(fcntl.LOCK_EX) as is_unused:
+            with users.taken(file_locks.EXCLUSIVE) as is_unused:
                 yield is_unused
 
 
@@ -360,24 +359,11 @@ def default_parent(on_fallback: Callable[[str], None] = lambda why: None) -> Pat
 def network_file_system(path: Path) -> str:
     """The type of the path's file system, if it is known to be on the network; only on Linux."""
     with suppress(OSError):
-        device = _nearest(path).stat().st_dev
-        number = f"{os.major(device)}:{os.minor(device)}"
-        for words in map(str.split, MOUNTS.read_text(errors="replace").splitlines()):
-            if words[2:3] == [number] and "-" in words:
-                kind = words[words.index("-") + 1]
-                return kind if kind in NETWORK_FILE_SYSTEMS else ""
+        if (kind := file_system_type(_nearest(path))) in NETWORK_FILE_SYSTEMS:
+            return kind
     return ""
 
 
 def _nearest(path: Path) -> Path:
     """The path itself if it exists, else the directory in which it would be created."""
     return next(one for one in (path, *path.parents) if os.path.exists(one))
-
-
-def this_network() -> str:
-    """The same in all processes for which 127.0.0.1 is the same; empty if it is not known."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot} {os.readlink('/proc/self/ns/net')}"
-    except OSError:
-        return ""

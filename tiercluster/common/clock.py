@@ -11,23 +11,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
-# Where CLOCK_BOOTTIME does not exist (macOS), CLOCK_MONOTONIC includes sleep.
-_CLOCK_ID: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+from tiercluster.platforms.clocks import CLOCK_WITH_SLEEP
 
-monotonic: Callable[[], float] = partial(time.clock_gettime, _CLOCK_ID)
+monotonic: Callable[[], float] = partial(time.clock_gettime, CLOCK_WITH_SLEEP)
 """Seconds since the machine booted. All processes of a machine read the same value."""
 
 awake_time: Callable[[], float] = time.monotonic  # noqa: TID251
 """Seconds in which the machine was awake. Only for watchdogs, which ask whether some work has had
 enough time: nothing works during sleep. Never for a TTL or a lease."""
-
-
-def boot_id() -> str:
-    """A name for this boot of the machine, and so for the origin of `monotonic`. Empty where the
-    system has none (macOS)."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        return ""

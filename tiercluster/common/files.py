@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 
+from tiercluster.platforms.files import sync_file
+
 
 def sync_directory(directory: str | os.PathLike[str]) -> None:
     """Make the names in the directory durable."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(fd)
+        sync_file(fd)
     finally:
         os.close(fd)
 
@@ -33,7 +35,7 @@ def replace_file(
             write_all(file.fileno(), chunk, at)
             at += len(chunk)
         if fsync:
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
     os.replace(beside, path)
     if fsync:
         sync_directory(os.path.dirname(beside) or ".")

@@ -13,7 +13,6 @@ docs/decisions/0060-disk-cache.md.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import shutil
@@ -40,6 +39,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.common.units import short_size
 from tiercluster.errors import DiskCacheError, TierclusterError, Unavailable
+from tiercluster.platforms import file_locks
 
 from .download import Download
 from .part_files import WRITTEN_PIECES, DamagedFile, PartFile, file_bytes
@@ -205,7 +205,7 @@ class _Copy:
             path = folder / f"{self._name}{PARTIAL}"
             if _is_being_written(path):
                 return _mtime(path)
-            with LockFile(folder, os.O_RDONLY).taken(fcntl.LOCK_EX) as is_our_turn:
+            with LockFile(folder, os.O_RDONLY).taken(file_locks.EXCLUSIVE) as is_our_turn:
                 # In this order, or a download that is renamed between the two would be missed.
                 if not is_our_turn or _is_being_written(path) or (folder / self._name).exists():
                     return _mtime(folder)
@@ -232,7 +232,7 @@ class _Copy:
         new = path.with_name(NEW)
         file = LockFile(new, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
-            file.take(fcntl.LOCK_EX)
+            file.take(file_locks.EXCLUSIVE)
             writer = PartFile(self._part, file.descriptor)
             writer.allocate()
             new.rename(path)

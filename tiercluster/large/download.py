@@ -22,6 +22,7 @@ from tiercluster.cluster.session.operations import check
 from tiercluster.cluster.session.steps import FileWork, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError, TierclusterError, Unavailable
+from tiercluster.platforms.memory import prefer_huge_pages
 from tiercluster.tiermap import Tier
 from tiercluster.values.sections import Buffer
 
@@ -240,6 +241,5 @@ def _buffer(size_bytes: int, is_writable: bool) -> BytesIO | mmap.mmap:
         memory = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE)
     except (MemoryError, OSError):
         raise out_of_memory(size_bytes) from None
-    with suppress(AttributeError, OSError):  # fewer page faults, as in NumPy's own allocator
-        memory.madvise(mmap.MADV_HUGEPAGE)
+    prefer_huge_pages(memory)
     return memory

@@ -16,10 +16,8 @@ from __future__ import annotations
 
 import _thread
 import ctypes
-import errno
 import mmap
 import os
-import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -34,6 +32,8 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of, touch
 from tiercluster.common.files import write_all
 from tiercluster.common.recent import Recent
+from tiercluster.platforms.files import allocate
+from tiercluster.platforms.memory import load_pages
 
 from .parts import Part, pieces
 
@@ -43,7 +43,6 @@ WRITTEN_PIECES = 2
 MAX_GATHERED = 1024  # buffers in one system call
 READ_BYTES = 2**20
 MIN_TWO_THREADS_BYTES = 8 * 2**20  # a smaller file is verified before a new thread is of use
-MADV_POPULATE_READ = 22  # since Linux 5.14
 VERIFIED_S = 60.0  # a longer trust would let in pages that another process has read from disk since
 MAX_VERIFIED = 1024  # files that are remembered
 _MAP_FAILED = c_void_p(-1).value
@@ -73,12 +72,7 @@ class PartFile:
         """Prepare a new, empty file. Where the system can, all its space is allocated at once, so
         that a full disk is noticed before any byte has been sent."""
         size_bytes, description = file_bytes(self._part), self._part.pack()
-        if sys.platform == "linux":
-            try:
-                os.posix_fallocate(self.descriptor, 0, size_bytes)
-            except OSError as error:
-                if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
-                    raise
+        allocate(self.descriptor, 0, size_bytes)
         trailer = description + len(description).to_bytes(LENGTH_BYTES, "big")
         write_all(self.descriptor, trailer, size_bytes - len(trailer))
 
@@ -203,14 +197,14 @@ def _map(descriptor: int, size_bytes: int, is_writable: bool) -> tuple[memoryvie
     weakref.finalize(memory, libc.munmap, address, size_bytes).atexit = False
     pages = ctypes.create_string_buffer(-(-size_bytes // mmap.PAGESIZE))
     was_in_memory = not libc.mincore(address, size_bytes, pages) and 0 not in pages.raw
-    if sys.platform != "linux" or libc.madvise(address, size_bytes, MADV_POPULATE_READ):
+    if not load_pages(address, size_bytes):
         _read_through(descriptor, size_bytes)
     view = memoryview(memory).cast("B")
     return view if is_writable else view.toreadonly(), was_in_memory
 
 
 def _read_through(descriptor: int, size_bytes: int) -> None:
-    """Load the file's pages, as MADV_POPULATE_READ does, so that a bad sector is an error here and
+    """Load the file's pages, as `load_pages` does, so that a bad sector is an error here and
     not a SIGBUS in the checksum."""
     try:
         for offset in range(0, size_bytes, READ_BYTES):
@@ -231,6 +225,5 @@ def _libc() -> ctypes.CDLL:
     libc.mmap.argtypes = c_void_p, c_size_t, c_int, c_int, c_int, c_long
     libc.mmap.restype = c_void_p
     libc.munmap.argtypes = c_void_p, c_size_t
-    libc.madvise.argtypes = c_void_p, c_size_t, c_int
     libc.mincore.argtypes = c_void_p, c_size_t, c_void_p
     return libc

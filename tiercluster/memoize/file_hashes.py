@@ -19,7 +19,6 @@ import marshal
 import os
 import posix
 import stat
-import sys
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
@@ -28,6 +27,7 @@ from typing import Final
 from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of
 from tiercluster.common.interpreter import interpreter
 from tiercluster.common.recent import Recent
+from tiercluster.platforms.sockets import NO_SIGNAL, prevent_sigpipe
 
 from .hashing_process import Answer, Question, framed, receive
 from .outside import NoValidator
@@ -38,7 +38,6 @@ TABLE: Final = "tiercluster-file-hashes"  # beside the default directory of a lo
 
 _BOOT = "import sys; sys.path.append(sys.argv[1]); import hashing_process as p; p.main(sys.argv[2])"
 _KERNEL = ("/proc/", "/sys/")
-_SO_NOSIGPIPE = 0x1022  # of macOS; Python has no name for it
 
 _digests: Recent[Stamp, bytes] = Recent(MAX_DIGESTS)
 _turns = [threading.RLock() for _ in range(MAX_HASHERS)]  # reentrant, for signal handlers
@@ -112,8 +111,7 @@ class _Hasher:
         try:
             self._link.setblocking(True)  # whatever `socket.setdefaulttimeout` says
             theirs.setblocking(True)
-            if sys.platform == "darwin":
-                self._link.setsockopt(_socket.SOL_SOCKET, _SO_NOSIGPIPE, 1)
+            prevent_sigpipe(self._link)
             self._group = _spawn(theirs.fileno())
         except BaseException:
             self._link.close()
@@ -126,7 +124,7 @@ class _Hasher:
     def ask(self, questions: list[Question]) -> list[Answer]:
         if self._identity_now() != self._identity:
             raise OSError("the program has changed its user, or closed its descriptors")
-        self._link.sendall(framed(questions), getattr(_socket, "MSG_NOSIGNAL", 0))
+        self._link.sendall(framed(questions), NO_SIGNAL)
         answers: list[Answer] = marshal.loads(receive(self._link))
         return answers
 

@@ -14,7 +14,7 @@ from tiercluster.cli.run.config import ConfigError, load
 from tiercluster.cli.run.layout import Layout, Record, lay_out
 from tiercluster.cli.run.machine import MAX_RECORD_BYTES, RECORD, open_machine
 from tiercluster.node.settings import MiB
-from tiercluster.node.workers.resources import usable_cores
+from tiercluster.platforms.proc import usable_cores
 from tiercluster.tiermap import MIN_WEIGHT
 
 

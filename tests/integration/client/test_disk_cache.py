@@ -24,7 +24,7 @@ from tests.integration.both_clients import Make
 from tiercluster import AsyncClient, Client
 from tiercluster.cluster.session.event_loop import MAX_FILE_THREADS
 from tiercluster.contrib.signing import SignedCodec
-from tiercluster.large import disk_cache, part_files
+from tiercluster.large import disk_cache
 from tiercluster.large.download import Download
 from tiercluster.large.part_files import PartFile
 
@@ -184,7 +184,7 @@ def test_a_damaged_copy_is_reported_and_replaced(
 def test_an_older_kernel_finds_a_bad_sector_by_reading(
     blocking: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(part_files, "MADV_POPULATE_READ", -1)
+    monkeypatch.setattr("tiercluster.platforms.memory.MADV_POPULATE_READ", -1)
     assert (blocking.get("k"), blocking.stats().errors) == (LARGE, 0)
     monkeypatch.setattr(os, "pread", failing(errno.EIO))
     assert (blocking.get("k"), blocking.stats().errors) == (LARGE, 2)  # the new copy, too

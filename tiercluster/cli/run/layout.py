@@ -18,7 +18,7 @@ from pathlib import Path
 
 from tiercluster.common import addresses
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
-from tiercluster.node.workers.resources import usable_cores
+from tiercluster.platforms.proc import usable_cores
 from tiercluster.tiermap import MAX_NODE_ID_CHARS, MIN_WEIGHT
 
 AUTO = "auto"

@@ -35,6 +35,7 @@ from tiercluster.large.parts import PIECE_BYTES
 from tiercluster.memoize import catalog
 from tiercluster.memoize.records import MAX_ENTRY_BYTES, Record, unpacked
 from tiercluster.memoize.traces import MAX_TRACE_BYTES
+from tiercluster.platforms.files import sync_file
 from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
 from tiercluster.values.limits import MAX_COST_S, MAX_KEY_BYTES, MAX_TTL_S, MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer
@@ -165,7 +166,7 @@ def created(path: str | os.PathLike[str]) -> Iterator[Writer]:
             with zipfile.ZipFile(file, "w") as members:
                 yield (writer := Writer(members))
                 writer.finish()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         if not writer.has_entries and _has_entries(target):
             raise ArchiveError(
                 f"there are no values to export, and {path} has some: check that you have named "

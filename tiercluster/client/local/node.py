@@ -7,7 +7,6 @@ Nothing here waits for a lock, so threads, tasks, signal handlers and forks may 
 from __future__ import annotations
 
 import atexit
-import fcntl
 import json
 import logging
 import os
@@ -32,7 +31,6 @@ from tiercluster.cluster.local_directory import (
     LockFile,
     Serving,
     default_parent,
-    this_network,
 )
 from tiercluster.cluster.protocol.messages import Kind, Sync
 from tiercluster.cluster.session.members import ChangingSeeds
@@ -44,6 +42,8 @@ from tiercluster.common.codec import PROTOCOL
 from tiercluster.common.interpreter import python_command, python_environment
 from tiercluster.common.units import exact_size, size_argument
 from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
+from tiercluster.platforms import file_locks
+from tiercluster.platforms.proc import this_network
 
 Size = int | str | None
 
@@ -136,7 +136,7 @@ class LocalNode(ChangingSeeds):
         """Whether the node that was joined last still serves. Takes one system call."""
         serving = self._serving
         try:
-            return serving is not None and not serving.take(fcntl.LOCK_SH)
+            return serving is not None and not serving.take(file_locks.SHARED)
         except OSError:  # the program has closed our file
             return False
 
@@ -182,7 +182,7 @@ class LocalNode(ChangingSeeds):
     def _enter(self, directory: LocalDirectory) -> bool:
         """Become one of the clients; False if that must be tried again."""
         users = LockFile(directory.users)
-        if not users.take(fcntl.LOCK_SH):
+        if not users.take(file_locks.SHARED):
             return False
         users.write(_linger_text(self._linger_s))
         self._users = users
@@ -196,7 +196,7 @@ class LocalNode(ChangingSeeds):
         many ``earlier`` ones have."""
         starting = LockFile(directory.starting)
         try:
-            if not starting.take(fcntl.LOCK_EX):
+            if not starting.take(file_locks.EXCLUSIVE):
                 return False
             if _find_serving(directory) is not None:  # it became ready a moment ago
                 starting.release()

@@ -15,6 +15,7 @@ from typing import Final
 
 from tiercluster.cluster.local_directory import LocalDirectory, default_parent
 from tiercluster.errors import SerializationError
+from tiercluster.platforms.files import sync_file
 from tiercluster.values.signed import Secret, checked_secrets
 
 SECRET_BYTES: Final = 32  # stored in hexadecimal, so that it can be copied into a variable
@@ -87,6 +88,6 @@ def _create(path: Path) -> None:
     with tempfile.NamedTemporaryFile("w", dir=path.parent) as file:  # with the mode 0600
         file.write(f"{os.urandom(SECRET_BYTES).hex()}\n")
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
         with suppress(FileExistsError):
             os.link(file.name, path)

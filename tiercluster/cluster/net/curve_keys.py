@@ -35,6 +35,7 @@ from tiercluster.common.credentials import (
     parse_line,
 )
 from tiercluster.common.files import replace_file
+from tiercluster.platforms.files import sync_file
 
 SERVER = "cluster"
 CLIENT = "client"
@@ -73,7 +74,7 @@ def make_keys(directory: str | os.PathLike[str], name: str) -> Path:
         zmq.auth.create_certificates(str(folder), name)
         for file in files:
             with file.open("rb") as written:
-                os.fsync(written.fileno())
+                sync_file(written.fileno())
     except BaseException:
         for file in files:
             file.unlink()

@@ -28,9 +28,10 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.common.clock import monotonic
+from tiercluster.platforms.sockets import AT_ONCE
 from tiercluster.tiermap import process_of
 
-from .stream import AT_ONCE, Stream
+from .stream import Stream
 
 QUICK_WAIT_MS = 5  # how long the fast path waits on one socket before the session polls all
 GREETING_S = 3.0  # for each step of the greeting

@@ -14,12 +14,10 @@ import contextlib
 import errno
 import math
 import os
-import select
 import time
 import weakref
 from collections.abc import Iterable, Iterator
 from itertools import count
-from types import BuiltinFunctionType
 from typing import TYPE_CHECKING
 
 import zmq
@@ -31,6 +29,7 @@ from tiercluster.cluster.protocol.round_trip import NEAR, Path, RoundTrip
 from tiercluster.common.credentials import HOW_TO_GET
 from tiercluster.common.names import NAMES
 from tiercluster.errors import TierclusterError, Unauthorized, Unavailable
+from tiercluster.platforms.polling import wait_for_descriptors
 
 from .curve_keys import CurveKeys
 from .direct import QUICK_WAIT_MS, ConnectDirect, Direct, Offer
@@ -548,13 +547,7 @@ def _events(monitor: Socket) -> Iterator[tuple[int, int]]:
 
 # --- waiting for links ----------------------------------------------------------------------------
 # With the standard library's `select`: gevent patches it so that other greenlets run during the
-# wait, and ZeroMQ's own poll would block them all. eventlet does the same, but removes
-# `select.poll`.
-
-
-def has_greenlets() -> bool:
-    """Whether `select` is patched, so that other greenlets of this thread run during a wait."""
-    return not isinstance(getattr(select, "poll", None), BuiltinFunctionType)
+# wait, and ZeroMQ's own poll would block them all.
 
 
 def wait_for(links: Iterable[Link], seconds: float, *others: int) -> None:
@@ -564,18 +557,8 @@ def wait_for(links: Iterable[Link], seconds: float, *others: int) -> None:
     descriptors = [fd for link in watched for fd in link.descriptors()]
     if not any(link.is_readable for link in watched):
         writers = [fd for link in watched for fd in link.writers()]
-        _wait([*descriptors, *others], writers, max(seconds, 0.0) + 0.001)
+        wait_for_descriptors([*descriptors, *others], writers, max(seconds, 0.0) + 0.001)
     # Unlike a thread, a greenlet lives on in the child of a fork. It must not return to its
     # parent's sockets: it would take their answers, and ZeroMQ would spin in it for ever.
     while os.getpid() != pid:
         time.sleep(_DAY_S)
-
-
-def _wait(descriptors: list[int], writers: list[int], seconds: float) -> None:
-    if not hasattr(select, "poll"):
-        select.select(descriptors, writers, (), seconds)
-        return
-    poll = select.poll()
-    for descriptor in descriptors:
-        poll.register(descriptor, select.POLLIN | select.POLLOUT * (descriptor in writers))
-    poll.poll(int(seconds * 1000))

@@ -15,8 +15,7 @@ from enum import Enum, auto
 from weakref import WeakValueDictionary
 
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S, RoundTrip
-
-from .traffic import Traffic, traffic_of
+from tiercluster.platforms.traffic import Traffic, traffic_of
 
 LOOK_S = RECEIVING_S  # between two looks, while a call waits
 UNWATCHED_S = 0.25  # after a longer gap between two looks, it is not known when an event came

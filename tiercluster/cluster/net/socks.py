@@ -18,6 +18,7 @@ from python_socks import ProxyError, ProxyType
 from python_socks.sync import Proxy
 
 from tiercluster.common.addresses import join, split
+from tiercluster.platforms.polling import light_selector
 
 from .stream import READ_BYTES
 
@@ -74,7 +75,7 @@ class Forwarder:
 
     def _wait(self) -> list[tuple[socket.socket, int]]:
         """An end is read only when the other has taken all that came before."""
-        with getattr(selectors, "PollSelector", selectors.DefaultSelector)() as selector:
+        with light_selector() as selector:
             selector.register(self._listener, selectors.EVENT_READ, self._listener)
             for end, peer in self._peers.items():
                 reads = 0 if self._unsent[peer] else selectors.EVENT_READ

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import _socket
 import errno
-import socket
 
 from tiercluster.cluster.protocol.framing import Body
+from tiercluster.platforms.sockets import AT_ONCE, NO_SIGNAL
 
 READ_BYTES = 127 * 1024  # glibc maps and unmaps a buffer of 128 KiB, which takes 25 us
-AT_ONCE = int(socket.MSG_DONTWAIT)  # a plain int: combining enums is slower than a send
-_SEND = AT_ONCE | int(getattr(socket, "MSG_NOSIGNAL", 0))
+_SEND = AT_ONCE | NO_SIGNAL
 _LATER = {errno.EAGAIN, errno.ENOTCONN}
 
 

@@ -16,8 +16,9 @@ from contextlib import contextmanager, suppress
 from functools import cache
 
 from tiercluster.cluster.protocol.framing import Body
+from tiercluster.platforms.sockets import AT_ONCE
 
-from .stream import AT_ONCE, READ_BYTES, Stream
+from .stream import READ_BYTES, Stream
 
 CURVE = "prime256v1"  # of the key exchange
 RECORD_BYTES = 16 * 1024  # TLS encrypts at most this much in one piece

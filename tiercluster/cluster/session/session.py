@@ -27,7 +27,7 @@ import zmq
 
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.net.direct import QUICK_WAIT_MS, ConnectDirect, Direct, connect_direct
-from tiercluster.cluster.net.link import EVENTS_LOST_S, Link, has_greenlets, wait_for
+from tiercluster.cluster.net.link import EVENTS_LOST_S, Link, wait_for
 from tiercluster.cluster.net.pulse import LOOK_S
 from tiercluster.cluster.net.sockets import Context, close_all, new_context, share
 from tiercluster.cluster.net.window import TINY_BYTES
@@ -55,6 +55,7 @@ from tiercluster.errors import (
     TierclusterError,
     Unavailable,
 )
+from tiercluster.platforms.polling import has_greenlets
 
 from .attempt import Attempt, RetryBudget, Sent, Subcall
 from .members import ANYBODY, HURRIED_RENEW_S, PROBE_S, RENEW_S, Members, Outages

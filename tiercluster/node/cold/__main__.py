@@ -13,7 +13,7 @@ import traceback
 from socket import socket
 
 from tiercluster.common.signals import STOP_AND_RELOAD
-from tiercluster.node.common.heap import keep_free_pages
+from tiercluster.platforms.heap import keep_free_pages
 
 from .process import ColdWorker
 

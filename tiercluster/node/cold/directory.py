@@ -8,7 +8,6 @@ the disk of the Raft journal.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import struct
 import time
@@ -19,8 +18,10 @@ from tiercluster.common.clock import awake_time
 from tiercluster.common.files import replace_file, sync_directory, write_all
 from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.large.parts import SUFFIX
+from tiercluster.platforms import file_locks
+from tiercluster.platforms.files import drop_cached, sync_file
 
-from .disk import Damaged, drop_cached
+from .disk import Damaged
 from .marker import MARKER_NAME
 
 NAME = "store"
@@ -90,14 +91,14 @@ class ColdDirectory:
     def write_identity(self, store: int, session: int) -> None:
         """Write the store and session ids durably."""
         write_all(self._fd, IDENTITY.pack(MAGIC, store, session), 0)
-        os.fsync(self._fd)
+        sync_file(self._fd)
 
 
 def _lock(fd: int, path: str) -> None:
     until = awake_time() + LOCK_TIMEOUT_S
     while True:
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            file_locks.take(fd, file_locks.EXCLUSIVE)
             return
         except BlockingIOError:
             if awake_time() > until:

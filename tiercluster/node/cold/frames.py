@@ -13,7 +13,7 @@ import struct
 from collections import deque
 from collections.abc import Iterable
 from itertools import islice
-from socket import MSG_DONTWAIT, socket
+from socket import socket
 from typing import Any, get_args
 
 import cbor2
@@ -21,6 +21,7 @@ import cbor2
 from tiercluster.common.codec import Convert, from_plain, to_plain
 from tiercluster.node.common.blocks import Buffer
 from tiercluster.node.common.cold_messages import ColdAnswer, ColdCommand, ColdNote
+from tiercluster.platforms.sockets import AT_ONCE
 
 LENGTH = struct.Struct("=Q")
 MAX_PIECES = 512  # in one system call, which allows 1,024
@@ -111,7 +112,7 @@ class ColdFrameReader:
         while self._have < len(self._buffer):
             try:
                 room = memoryview(self._buffer)[self._have :]
-                count = self._socket.recv_into(room, 0, MSG_DONTWAIT)
+                count = self._socket.recv_into(room, 0, AT_ONCE)
             except BlockingIOError:
                 return False
             except ConnectionError:

@@ -39,9 +39,11 @@ from tiercluster.node.store.ledger.batches import (
     SlotRows,
 )
 from tiercluster.node.store.tiers.ranking import LAST, TOKEN_PRIORITY, Rank
+from tiercluster.platforms.files import drop_cached, sync_file
+from tiercluster.platforms.proc import OWN_PROCESS
 
 from .directory import LEDGER, NAME, remove_ledger
-from .disk import Damaged, drop_cached
+from .disk import Damaged
 
 MAX_PROCESSES = 64  # remembered: so many starts in a row may crash before they write a header
 LOADED_ROWS = 4096  # a load ends after the slot that reaches so many
@@ -412,9 +414,11 @@ class LedgerFile:
     def _check_descriptors(self) -> None:
         """A local node reaches its directory through /proc, as another user may replace one of its
         parents (decision 0039). SQLite resolves that link, so it may have opened other files."""
-        for name in os.listdir("/proc/self/fd") if self._path.startswith("/proc/") else ():
+        if not self._path.startswith(f"{OWN_PROCESS}/"):
+            return
+        for name in os.listdir(OWN_PROCESS / "fd"):
             with suppress(FileNotFoundError):
-                target = os.path.basename(os.readlink(link := f"/proc/self/fd/{name}"))
+                target = os.path.basename(os.readlink(link := f"{OWN_PROCESS}/fd/{name}"))
                 if target.startswith(LEDGER) and _inode(link) not in self._inodes:
                     raise PermissionError(errno.EACCES, "the cache's directory was replaced")
 
@@ -432,7 +436,7 @@ class LedgerFile:
             with open(os.path.join(self._directory, part.name), "rb", 0) as file:
                 for start in pieces(0, part.size_bytes):
                     PartFile(part, file.fileno()).read(start, buffer[: part.size_bytes - start])
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
         except (DamagedFile, FileNotFoundError):
             return False
         except OSError as error:

@@ -24,8 +24,9 @@ import xxhash
 from tiercluster.common.files import write_all
 from tiercluster.node.common.blocks import LARGE_BYTES, MAX_FRONT_BYTES, Buffer, front_bytes
 from tiercluster.node.store.tiers.injected_faults import Faults
+from tiercluster.platforms.files import read_cached
 
-from .disk import Damaged, Flusher, read_cached
+from .disk import Damaged, Flusher
 
 SUFFIX = ".blocks"
 SEGMENTS = 64  # approximate number in a full store

@@ -43,9 +43,10 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.store.tiers.injected_faults import Faults
+from tiercluster.platforms.files import drop_cached, sync_file
 
 from .directory import NAME
-from .disk import Flusher, drop_cached
+from .disk import Flusher
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -147,7 +148,7 @@ class PartWorkers:
         for name in names:
             path = os.path.join(self.directory, name)
             with suppress(FileNotFoundError), open(path, "rb", 0) as file:
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
         sync_directory(self.directory)
 
     def _unlink(self, name: str) -> None:

@@ -21,6 +21,7 @@ from tiercluster.node.common.blocks import Buffer, is_intact
 from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.store.ledger.batches import Commit, Committed, FoundLedger, SlotRows
 from tiercluster.node.store.tiers.injected_faults import Faults
+from tiercluster.platforms.files import drop_cached, sync_file
 
 from .directory import (
     LEDGER,
@@ -32,7 +33,7 @@ from .directory import (
     remove_marker,
     set_aside,
 )
-from .disk import Damaged, Flusher, drop_cached
+from .disk import Damaged, Flusher
 from .ledger import LedgerFile
 from .log import Block, BlockLog, Segment, check_files, stored_bytes
 from .marker import MARKER_NAME, CleanClose, read_marker, write_marker
@@ -423,7 +424,7 @@ def _twice(work: Callable[[], T]) -> T:
 
 def _sync_now(fd: int) -> None:
     """Afterwards a read comes from the disk."""
-    os.fsync(fd)
+    sync_file(fd)
     drop_cached(fd)
 
 

@@ -21,7 +21,6 @@ from tiercluster.cluster.net.curve_keys import KEY_CHARACTERS
 from tiercluster.cluster.net.link import HANDSHAKE_MS
 from tiercluster.cluster.net.listener import Connections, Listener, source_of
 from tiercluster.cluster.net.sockets import NOBLOCK, Context, is_readable, send_frames, user_of
-from tiercluster.cluster.net.traffic import traffic_of
 from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
@@ -29,6 +28,7 @@ from tiercluster.node.access.check import ANYBODY, Credential
 from tiercluster.node.access.security import NodeKeys, load_node_keys
 from tiercluster.node.access.shares import holding_more
 from tiercluster.node.settings import NodeSettings
+from tiercluster.platforms.traffic import traffic_of
 
 from .direct_port import ID_BYTES
 from .peer_links import SEND_MESSAGES, tune

@@ -12,7 +12,7 @@ import select
 import subprocess
 from collections import deque
 from pathlib import Path
-from socket import MSG_DONTWAIT, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, send_fds, socket, socketpair
+from socket import SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, send_fds, socket, socketpair
 
 import structlog
 import zmq
@@ -42,6 +42,7 @@ from tiercluster.node.common.cold_messages import (
     ColdStarted,
     ColdStop,
 )
+from tiercluster.platforms.sockets import AT_ONCE
 
 WAITING_LIMIT = 2048  # commands that are not answered yet
 WAITING_BYTES_LIMIT = 32 * 2**20  # their total size; may be exceeded by one command
@@ -257,7 +258,7 @@ class _Child:
 
     def _tell_fault(self, fault: ColdFault) -> bool:
         try:
-            send(self._faults, deque(encode(fault)), MSG_DONTWAIT)
+            send(self._faults, deque(encode(fault)), AT_ONCE)
         except OSError:
             return False
         return True
@@ -266,7 +267,7 @@ class _Child:
         """Send as much as the socket accepts. A dead process is detected when reading."""
         if self.unsent:
             with contextlib.suppress(OSError):
-                send(self._socket, self.unsent, MSG_DONTWAIT)
+                send(self._socket, self.unsent, AT_ONCE)
 
     def count_answer(self, answer: ColdAnswer) -> None:
         """Commands are answered in the order in which they were sent, except those about parts."""

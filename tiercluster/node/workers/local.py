@@ -10,7 +10,6 @@ It is a cluster of one with keys, on free loopback ports, without an HTTP or a R
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import shutil
@@ -33,7 +32,6 @@ from tiercluster.cluster.local_directory import (
     LocalDirectory,
     LockFile,
     Serving,
-    this_network,
 )
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.common.clock import awake_time, monotonic
@@ -44,6 +42,9 @@ from tiercluster.common.ports import HOST, reserved_ports
 from tiercluster.errors import Unavailable
 from tiercluster.node.access.security import NODES
 from tiercluster.node.settings import DetectorSettings, MiB, NodeSettings, RecoverySettings
+from tiercluster.platforms import file_locks
+from tiercluster.platforms.files import sync_file
+from tiercluster.platforms.proc import this_network
 
 from .process import Node, StartError, run_node, unusable_directory
 from .resources import default_disk_bytes
@@ -82,9 +83,10 @@ def main(parent: str, sizes: str) -> int:
 
 def _run(directory: LocalDirectory, sizes: Mapping[str, int], start: _Start) -> int:
     running = LockFile(directory.running)
-    fcntl.flock(running.descriptor, fcntl.LOCK_EX)
+    file_locks.wait_for(running.descriptor, file_locks.EXCLUSIVE)
     keys = LockFile(directory.keys, os.O_RDONLY)
-    fcntl.flock(keys.descriptor, fcntl.LOCK_EX)  # from now on, clients replace none of our files
+    # From now on, clients replace none of our files.
+    file_locks.wait_for(keys.descriptor, file_locks.EXCLUSIVE)
     with directory.log.open("ab") as file:
         os.dup2(file.fileno(), 2)
     for path in ways_out(directory.data):
@@ -177,7 +179,7 @@ class _Start:
             with suppress(OSError):  # the disk is full
                 text = failure.encode(errors="replace")
                 os.ftruncate(descriptor, os.pwrite(descriptor, text, 0))
-            fcntl.flock(descriptor, fcntl.LOCK_UN)
+            file_locks.release(descriptor)
             os.close(descriptor)
 
 
@@ -235,9 +237,9 @@ class _Attendant:
         path = self._directory.serving
         serving = LockFile(path.with_suffix(".new"))
         try:
-            fcntl.flock(serving.descriptor, fcntl.LOCK_EX)
+            file_locks.wait_for(serving.descriptor, file_locks.EXCLUSIVE)
             serving.write(json.dumps(asdict(self._serving)))
-            os.fsync(serving.descriptor)  # the next node takes its sizes from it
+            sync_file(serving.descriptor)  # the next node takes its sizes from it
             serving.path = serving.path.replace(path)
             sync_directory(self._directory.path)
             self._start.end()

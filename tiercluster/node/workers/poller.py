@@ -15,6 +15,7 @@ from typing import Any
 import zmq
 
 from tiercluster.cluster.net.sockets import Socket, is_readable
+from tiercluster.platforms.polling import fastest_poll
 
 READ, WRITE = int(zmq.POLLIN), int(zmq.POLLOUT)
 _MASKS = {READ: select.POLLIN, WRITE: select.POLLOUT, READ | WRITE: select.POLLIN | select.POLLOUT}
@@ -28,10 +29,8 @@ class Poller(zmq.Poller):
 
     def __init__(self) -> None:
         super().__init__()
-        # Not `selectors`, which would double the cost of a wait. macOS has no epoll.
-        has_epoll = hasattr(select, "epoll")
-        self._poll: Any = select.epoll() if has_epoll else select.poll()
-        self._second = 1 if has_epoll else 1000  # in the unit of its timeout
+        # Not `selectors`, which would double the cost of a wait.
+        self._poll, self._second = fastest_poll()
         self._watched: dict[int, tuple[object, int]] = {}  # by descriptor: data and events
         self._of_zmq: dict[Socket, int] = {}
         self.used: set[Socket] = set()

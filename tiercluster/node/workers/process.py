@@ -34,11 +34,11 @@ from tiercluster.node.access.security import (
     load_redis_secrets,
     stamp,
 )
-from tiercluster.node.common.heap import keep_free_pages, return_free_pages, share_one_heap
 from tiercluster.node.common.messages import KeysNotRenewed, LendDisk, UseKeys, UseRedisSecrets
 from tiercluster.node.control.identity import DataFound, Start, plan_start
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.settings import NodeSettings
+from tiercluster.platforms.heap import keep_free_pages, return_free_pages, share_one_heap
 from tiercluster.tiermap import MapState, NodeState, TierMap, Voters, decode_map, first_member_of
 from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
 

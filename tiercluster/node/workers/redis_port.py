@@ -18,10 +18,10 @@ from tiercluster.cluster.session.session import Session
 from tiercluster.common.clock import monotonic
 from tiercluster.node.access.backpressure import ConnectionProtocol, Strangers
 from tiercluster.node.access.security import NodeKeys, RedisSecrets
-from tiercluster.node.common.heap import resident_bytes
 from tiercluster.node.redis.port import RedisPort, Serve
 from tiercluster.node.redis.state import Process, ServerState
 from tiercluster.node.settings import NodeSettings
+from tiercluster.platforms.heap import resident_bytes
 
 from .poller import Poller
 from .tcp import TcpClient, TcpPort

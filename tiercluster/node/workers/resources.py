@@ -1,12 +1,9 @@
-"""What the system allows this process: open files, and so connections, cores, and disk space."""
+"""What the system allows this process: open files, and so connections, and disk space."""
 
 from __future__ import annotations
 
-import os
 import resource
-from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 
 from tiercluster.cluster.net.listener import Places
 from tiercluster.node.settings import MiB
@@ -47,31 +44,3 @@ def tcp_places() -> int:
 def _limit() -> int:
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return MAX_DESCRIPTORS if soft == resource.RLIM_INFINITY else soft
-
-
-def usable_cores(root: Path = Path("/")) -> int:
-    """The cores that this process may run on, or fewer if its control groups have a quota."""
-    affinity = getattr(os, "sched_getaffinity", None)
-    cores = len(affinity(0)) if affinity else os.cpu_count() or 1
-    return max(1, min([cores, *_quotas(root)]))
-
-
-def _quotas(root: Path) -> Iterator[int]:
-    """In whole cores, of each control group from this process's own up, in both versions."""
-    for line in _words(root / "proc/self/cgroup"):
-        controllers, _, group = line.partition(":")[2].partition(":")
-        if controllers and "cpu" not in controllers.split(","):
-            continue
-        for level in (own := Path(group.lstrip("/")), *own.parents):
-            at = root / "sys/fs/cgroup" / controllers / level
-            names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if controllers else ("cpu.max",)
-            match [word for name in names for word in _words(at / name)]:
-                case [quota, period] if quota.isdecimal() and period.isdecimal():
-                    yield int(quota) // int(period)
-
-
-def _words(file: Path) -> list[str]:
-    try:
-        return file.read_text(errors="replace").split()
-    except OSError:
-        return []

@@ -20,7 +20,7 @@ import zmq
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import Fields, Kind, Reply, Welcome
-from tiercluster.common.clock import boot_id, monotonic
+from tiercluster.common.clock import monotonic
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.audit import AuditLog
 from tiercluster.node.access.backpressure import CLOGGED_BYTES
@@ -28,7 +28,6 @@ from tiercluster.node.access.check import AccessCheck, Credential
 from tiercluster.node.access.rights import Rights
 from tiercluster.node.access.security import NodeKeys, RedisSecrets
 from tiercluster.node.common.cold_messages import ColdAnswer
-from tiercluster.node.common.heap import resident_bytes, return_holes
 from tiercluster.node.common.messages import (
     KeysNotRenewed,
     ShardOrder,
@@ -43,6 +42,8 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import ChannelArrived
 from tiercluster.node.shard.loop import Receive, ShardLoop
+from tiercluster.platforms.clocks import boot_id
+from tiercluster.platforms.heap import resident_bytes, return_holes
 from tiercluster.tiermap import MAX_MEMBERS, TierMap
 
 from .client_port import ClientPort

@@ -11,7 +11,6 @@ when there is space, so the cold tier is what yields.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import struct
 import zlib
@@ -22,6 +21,8 @@ from typing import TypeVar
 
 from tiercluster.common.codec import dumps, from_plain, loads, to_plain
 from tiercluster.common.files import replace_file, write_all
+from tiercluster.platforms import file_locks
+from tiercluster.platforms.files import allocate
 
 RESERVE_FILE = "reserve"
 RESERVE_BYTES = 4 * 2**20  # some hundreds of decisions, even if another program takes all it can
@@ -130,9 +131,7 @@ def refill_reserve(directory: Path) -> None:
 
 
 def _allocate(fd: int, at: int, size_bytes: int) -> None:
-    if hasattr(os, "posix_fallocate"):  # not on macOS
-        os.posix_fallocate(fd, at, size_bytes)
-    else:
+    if not allocate(fd, at, size_bytes):
         write_all(fd, bytes(size_bytes), at)
 
 
@@ -142,7 +141,7 @@ def lock_directory(path: Path) -> int:
     path.mkdir(parents=True, exist_ok=True)
     descriptor = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        file_locks.take(descriptor, file_locks.EXCLUSIVE)
     except OSError:
         os.close(descriptor)
         raise

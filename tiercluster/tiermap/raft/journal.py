@@ -33,6 +33,7 @@ from typing import overload
 from pysyncobj.journal import Journal as JournalInterface
 
 from tiercluster.common.files import sync_directory, write_all
+from tiercluster.platforms.files import sync_data, sync_file
 
 from .files import (
     REJOIN,
@@ -278,7 +279,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
                 data = b"".join(_record(entry, end) for entry in kept)
                 with_reserve(self._path.parent, lambda: write_all(fd, data, 0))
                 if self._fsync:
-                    os.fsync(fd)
+                    sync_file(fd)
                     # A snapshot that was just renamed must not be lost along with the old entries.
                     sync_directory(self._path.parent)
                 os.rename(beside, self._path)
@@ -296,7 +297,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
 
     def _datasync(self) -> None:
         if self._fsync:
-            os.fdatasync(self._fd)
+            sync_data(self._fd)
 
     def _raise_if_broken(self) -> None:
         if self._broken is not None:

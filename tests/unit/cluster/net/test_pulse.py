@@ -16,8 +16,8 @@ from tiercluster.cluster.net.pulse import (
     Pulse,
     Route,
 )
-from tiercluster.cluster.net.traffic import Traffic, traffic_of
 from tiercluster.cluster.protocol.round_trip import RoundTrip
+from tiercluster.platforms.traffic import Traffic, traffic_of
 
 PONG_BYTES = 40
 

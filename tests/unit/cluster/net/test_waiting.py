@@ -19,7 +19,7 @@ def test_a_wait_that_began_before_a_fork_never_ends_in_the_child(
     monkeypatch.setattr(time, "sleep", sleep)
     link_module.wait_for((), 0.0)
     forking = Mock(poll=lambda _: monkeypatch.setattr("os.getpid", lambda: 0))
-    monkeypatch.setattr(link_module, "select", Mock(poll=lambda: forking))
+    monkeypatch.setattr("tiercluster.platforms.polling.select", Mock(poll=lambda: forking))
     with pytest.raises(TimeoutError):
         link_module.wait_for((), 0.0)
     monkeypatch.undo()

@@ -14,8 +14,7 @@ import os
 from collections.abc import Iterator
 from ctypes import c_int, c_size_t, c_ssize_t, c_void_p
 from pathlib import Path
-
-from tiercluster.common.clock import monotonic
+from time import perf_counter
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # malloc.h
 HOLE_BYTES = 2**20, 2**18, 2**16, 2**14
@@ -46,12 +45,12 @@ def return_free_pages() -> float:
     """Return free memory to the system; the result is how many seconds that took. No thread can
     allocate meanwhile: 0.002 s for a heap of 50 MiB, 0.013 s for one of 1 GiB. 0.0 if the C library
     has no malloc_trim(3)."""
-    began = monotonic()
+    began = perf_counter()
     try:
         ctypes.CDLL(None).malloc_trim(0)
     except (OSError, AttributeError):  # musl, macOS
         return 0.0
-    return monotonic() - began
+    return perf_counter() - began
 
 
 def return_holes(max_heap_bytes: int) -> Iterator[None]:

@@ -18,7 +18,7 @@ from tiercluster.node.workers.process import MainMessage
 # Threads that hold blocks at the same time, while malloc_info(3) reports the heaps as XML.
 HEAPS = """
 import ctypes, sys, threading
-from tiercluster.node.common.heap import share_one_heap
+from tiercluster.platforms.heap import share_one_heap
 
 if sys.argv[1] == "shared":
     share_one_heap()
@@ -45,7 +45,7 @@ barrier.wait()
 # 40 MB in blocks of 8 kB, all freed but the last, which lies on top of them.
 BURST = """
 import os
-from tiercluster.node.common.heap import return_free_pages, share_one_heap
+from tiercluster.platforms.heap import return_free_pages, share_one_heap
 
 def resident():
     return int(open("/proc/self/statm").read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
@@ -62,7 +62,7 @@ print(kept - before, resident() - before, took_s)
 # The same blocks, of which each 50th stays. Others are allocated between the steps.
 HOLES = """
 import sys
-from tiercluster.node.common.heap import resident_bytes, return_holes
+from tiercluster.platforms.heap import resident_bytes, return_holes
 
 before = resident_bytes()
 held = [bytes([n % 251]) * 8000 for n in range(5000)][49::50]

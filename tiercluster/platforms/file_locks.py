@@ -1,0 +1,23 @@
+"""Locks on whole files, as of flock(2): they end with the last copy of their descriptor."""
+
+from __future__ import annotations
+
+import fcntl
+
+SHARED = fcntl.LOCK_SH
+EXCLUSIVE = fcntl.LOCK_EX
+
+
+def take(fd: int, mode: int) -> None:
+    """Take the lock now. BlockingIOError if another holder prevents that."""
+    fcntl.flock(fd, mode | fcntl.LOCK_NB)
+
+
+def wait_for(fd: int, mode: int) -> None:
+    """Take the lock, however long others hold it."""
+    fcntl.flock(fd, mode)
+
+
+def release(fd: int) -> None:
+    """End the lock, also for the children that have inherited it."""
+    fcntl.flock(fd, fcntl.LOCK_UN)

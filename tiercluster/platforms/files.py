@@ -1,0 +1,66 @@
+"""Syncing files, allocating their space, and the page cache. All of it raises OSError."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import sys
+
+_WAIT_WRITE_WAIT = 7  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE and _WAIT_AFTER
+
+
+def sync_file(fd: int) -> None:
+    """Wait until the file, or the names in the directory, would survive a power failure."""
+    os.fsync(fd)
+
+
+def sync_data(fd: int) -> None:
+    """Like `sync_file`, but the file's times may be lost, which can save a write."""
+    os.fdatasync(fd)
+
+
+def allocate(fd: int, start: int, size: int) -> bool:
+    """Allocate disk space for this range of a file. False if the system cannot do that."""
+    if sys.platform != "linux":
+        return False
+    try:
+        os.posix_fallocate(fd, start, size)
+    except OSError as error:
+        if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
+            raise
+        return False
+    return True
+
+
+def write_back(fd: int, start: int, size: int) -> None:
+    """Wait until the drive has taken this range of a file. Only `sync_file` makes it durable."""
+    sync = getattr(ctypes.CDLL(None, use_errno=True), "sync_file_range", None)  # Linux
+    if sync is None:
+        os.fsync(fd)
+    elif sync(fd, ctypes.c_int64(start), ctypes.c_int64(size), _WAIT_WRITE_WAIT):
+        number = ctypes.get_errno()
+        if number != errno.ENOSYS:
+            raise OSError(number, os.strerror(number))
+        os.fsync(fd)
+
+
+def drop_cached(fd: int) -> None:
+    """Drop this synced file from the page cache, so that the next read hits the disk."""
+    if sys.platform == "linux":
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def read_cached(fd: int, start: int, size: int) -> memoryview | None:
+    """This range of a file, if it is in the page cache. Otherwise None, and readahead starts."""
+    if sys.platform != "linux":
+        return None
+    if hasattr(os, "RWF_NOWAIT"):  # missing if Python was built for an old glibc, as conda's is
+        buffer = bytearray(size)
+        try:
+            if os.preadv(fd, (buffer,), start, os.RWF_NOWAIT) == size:
+                return memoryview(buffer)
+        except BlockingIOError:
+            pass
+    os.posix_fadvise(fd, start, size, os.POSIX_FADV_WILLNEED)
+    return None
