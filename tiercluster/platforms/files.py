@@ -4,20 +4,31 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import os
 import sys
 
+_UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)  # by a file system
 _WAIT_WRITE_WAIT = 7  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE and _WAIT_AFTER
 
 
 def sync_file(fd: int) -> None:
     """Wait until the file, or the names in the directory, would survive a power failure."""
     os.fsync(fd)
+    if hasattr(fcntl, "F_FULLFSYNC"):  # on macOS, fsync leaves the data in the drive's cache
+        try:
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
 
 
 def sync_data(fd: int) -> None:
     """Like `sync_file`, but the file's times may be lost, which can save a write."""
-    os.fdatasync(fd)
+    if sys.platform == "linux":
+        os.fdatasync(fd)
+    else:
+        sync_file(fd)
 
 
 def allocate(fd: int, start: int, size: int) -> bool:
@@ -27,7 +38,7 @@ def allocate(fd: int, start: int, size: int) -> bool:
     try:
         os.posix_fallocate(fd, start, size)
     except OSError as error:
-        if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
+        if error.errno not in _UNSUPPORTED:
             raise
         return False
     return True

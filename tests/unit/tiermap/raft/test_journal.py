@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -138,7 +139,7 @@ def test_a_damaged_vote_is_refused(tmp_path: Path) -> None:
         Journal(tmp_path)
 
 
-@pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
+@pytest.mark.parametrize("call", ["pwrite", "fdatasync" if sys.platform == "linux" else "fsync"])
 def test_a_full_disk_is_an_error_and_nothing_is_done_with_the_file_afterwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
