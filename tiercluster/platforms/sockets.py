@@ -1,9 +1,14 @@
-"""Sends and receives that neither wait nor raise a signal."""
+"""Sends and receives that neither wait nor raise a signal.
+
+Every system obeys AT_ONCE in a receive, but macOS ignores it in a send. So a send that must not
+wait needs either a non-blocking socket, or one from `tcp_socket`.
+"""
 
 from __future__ import annotations
 
 import _socket  # gevent replaces `socket.socket` by one that never waits in the kernel
 import sys
+from typing import Any
 
 # Plain numbers: combining the enums of `socket` is slower than a send.
 AT_ONCE: int = _socket.MSG_DONTWAIT
@@ -15,3 +20,26 @@ def prevent_sigpipe(connection: _socket.socket) -> None:
     """Make a send with NO_SIGNAL to a closed peer an error, even if SIGPIPE is not ignored."""
     if sys.platform == "darwin":
         connection.setsockopt(_socket.SOL_SOCKET, _SO_NOSIGPIPE, 1)
+
+
+def tcp_socket(family: int) -> _socket.socket:
+    """Return a socket whose `send` obeys AT_ONCE and NO_SIGNAL, even in blocking mode."""
+    kind = _socket.socket if sys.platform == "linux" else _SwitchingSocket
+    connection = kind(family, _socket.SOCK_STREAM)
+    prevent_sigpipe(connection)
+    return connection
+
+
+class _SwitchingSocket(_socket.socket):
+    """A socket that leaves blocking mode for each send with AT_ONCE."""
+
+    __slots__ = ()
+
+    def send(self, data: Any, flags: int = 0, /) -> int:
+        timeout_s = self.gettimeout()
+        try:
+            if flags & AT_ONCE:
+                self.setblocking(False)
+            return super().send(data, flags)
+        finally:
+            self.settimeout(timeout_s)

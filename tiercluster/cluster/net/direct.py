@@ -9,7 +9,7 @@ required: it detects a silent peer, carries pushed messages, and takes any reque
 
 from __future__ import annotations
 
-import _socket  # gevent replaces `socket.socket` by one that never waits in the kernel
+import _socket
 import socket
 import struct
 import weakref
@@ -28,7 +28,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.common.clock import monotonic
-from tiercluster.platforms.sockets import AT_ONCE
+from tiercluster.platforms.sockets import AT_ONCE, tcp_socket
 from tiercluster.tiermap import process_of
 
 from .stream import Stream
@@ -262,10 +262,11 @@ def connect_direct(endpoint: str, port: int) -> _socket.socket:
     """Start connecting to another port of ``endpoint``'s host. OSError if out of descriptors."""
     host = endpoint.rpartition(":")[0].strip("[]")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    made = _socket.socket(family, socket.SOCK_STREAM)
-    made.setblocking(False)
-    made.connect_ex((host, port))
-    made.setblocking(True)  # blocks unless MSG_DONTWAIT is given, for at most QUICK_WAIT_MS
+    made = tcp_socket(family)
+    # Options come first: macOS rejects them once the connection has been refused.
     made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _WAIT)
+    made.setblocking(False)
+    made.connect_ex((host, port))
+    made.setblocking(True)  # blocks unless AT_ONCE is given, for at most QUICK_WAIT_MS
     return made

@@ -48,10 +48,10 @@ def encode(message: Message) -> list[Buffer]:
     return [LENGTH.pack(size) + LENGTH.pack(len(header)) + header, *body]
 
 
-def send(to: socket, unsent: deque[Buffer], flags: int = 0) -> None:
+def send(to: socket, unsent: deque[Buffer]) -> None:
     """Send these pieces and remove them. After an OSError the rest is left in ``unsent``."""
     while unsent:
-        sent = to.sendmsg(islice(unsent, MAX_PIECES), (), flags)
+        sent = to.sendmsg(islice(unsent, MAX_PIECES))
         while unsent and sent >= len(unsent[0]):
             sent -= len(unsent.popleft())
         if sent:

@@ -42,7 +42,6 @@ from tiercluster.node.common.cold_messages import (
     ColdStarted,
     ColdStop,
 )
-from tiercluster.platforms.sockets import AT_ONCE
 
 WAITING_LIMIT = 2048  # commands that are not answered yet
 WAITING_BYTES_LIMIT = 32 * 2**20  # their total size; may be exceeded by one command
@@ -186,7 +185,9 @@ class _Child:
         self._socket, commands = socketpair()
         self._faults, faults = socketpair()
         self._connections, connections = socketpair()
-        self._connections.setblocking(False)
+        # If we waited to send a command while the process waits to send an answer, both would hang.
+        for end in (self._socket, self._faults, self._connections):
+            end.setblocking(False)
         with commands, faults, connections:
             for end in (self._socket, commands):
                 end.setsockopt(SOL_SOCKET, SO_SNDBUF, SOCKET_BYTES)
@@ -258,7 +259,7 @@ class _Child:
 
     def _tell_fault(self, fault: ColdFault) -> bool:
         try:
-            send(self._faults, deque(encode(fault)), AT_ONCE)
+            send(self._faults, deque(encode(fault)))
         except OSError:
             return False
         return True
@@ -267,7 +268,7 @@ class _Child:
         """Send as much as the socket accepts. A dead process is detected when reading."""
         if self.unsent:
             with contextlib.suppress(OSError):
-                send(self._socket, self.unsent, AT_ONCE)
+                send(self._socket, self.unsent)
 
     def count_answer(self, answer: ColdAnswer) -> None:
         """Commands are answered in the order in which they were sent, except those about parts."""

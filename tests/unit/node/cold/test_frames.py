@@ -71,10 +71,11 @@ def test_more_blocks_than_one_system_call_takes_arrive_through_a_full_socket() -
     message = ColdWrite(1, tuple((n, bytes([n % 256]) * 999) for n in range(3000)), 2**40)
     sender, receiver = socket.socketpair()
     with sender, receiver:
+        sender.setblocking(False)
         unsent, frames = deque(encode(message)), ColdFrameReader(receiver)
         while not (frame := frames.next()):
             with contextlib.suppress(BlockingIOError):
-                send(sender, unsent, socket.MSG_DONTWAIT)
+                send(sender, unsent)
     assert decode(frame) == message
 
 
