@@ -32,6 +32,19 @@ disk.heal()
 store.close()
 print("healed", store.probe())
 """
+AS_NOBODY = """
+import ctypes, encodings.ascii, os, tempfile
+from pathlib import Path
+from tiercluster.cli.lab.demo.disk import real_disk
+
+os.setgid(65534)
+os.setuid(65534)
+ctypes.CDLL(None).prctl(4, 1)  # PR_SET_DUMPABLE, or /proc/self would stay root's
+with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+    disk = real_disk(Path(folder, "cold"), Path(folder))
+    print(Path(folder, "cold").is_mount())
+    disk.close()
+"""
 
 
 def run(where: Path, make: str) -> str:
@@ -45,3 +58,8 @@ def test_a_broken_disk_fails_every_probe_and_a_new_one_heals(tmp_path: Path, mak
     assert "probe True" in said, said
     assert "healed None" in said, said
     assert "failures []" not in said, said
+
+
+@pytest.mark.root
+def test_an_ordinary_user_gets_a_real_file_system() -> None:
+    assert python_output("-c", AS_NOBODY) == "True\n"

@@ -9,19 +9,15 @@ tmpfs that is unmounted. If neither works, the fault is injected into the tier's
 
 from __future__ import annotations
 
-import ctypes
-import fcntl
 import os
 import shutil
-import struct
 import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
-_NEW_MOUNTS, _NEW_USER = 0x00020000, 0x10000000  # CLONE_NEWNS, CLONE_NEWUSER
-_EXT4_SHUTDOWN, _NO_FLUSH = 0x8004587D, 2  # _IOR('X', 125, __u32); like a power cut
+from tiercluster.platforms.mounts import HAS_MOUNT_NAMESPACES, enter_mount_namespace, shut_down_ext4
+
 _SIZE = "256M"
 SBIN = ":/usr/sbin:/sbin"
 
@@ -56,11 +52,7 @@ class FileSystem:
         _run("mount", "-o", "loop", str(image), str(self._where))
 
     def break_(self) -> None:
-        handle = os.open(self._where, os.O_RDONLY)
-        try:
-            fcntl.ioctl(handle, _EXT4_SHUTDOWN, struct.pack("I", _NO_FLUSH))
-        finally:
-            os.close(handle)
+        shut_down_ext4(self._where)
 
     def heal(self) -> None:
         self.close()
@@ -106,7 +98,7 @@ def real_disk(where: Path, images: Path) -> Disk | None:
     """Mount the most realistic disk that this machine allows at ``where``; None if it allows none.
     Call it before starting threads: the kernel gives user namespaces only to single-threaded
     processes."""
-    if not sys.platform.startswith("linux"):
+    if not HAS_MOUNT_NAMESPACES:
         return None
     where.mkdir(parents=True, exist_ok=True)
     for make in (_as_root, _as_anybody):
@@ -120,24 +112,17 @@ def real_disk(where: Path, images: Path) -> Disk | None:
 def _as_root(where: Path, images: Path) -> Disk:
     if os.geteuid() != 0 or shutil.which("mkfs.ext4", path=_path()) is None:
         raise PermissionError("no root, or no mkfs.ext4")
-    _unshare(_NEW_MOUNTS)
+    _own_mounts()
     return FileSystem(where, images)
 
 
 def _as_anybody(where: Path, images: Path) -> Disk:
-    user, group = os.geteuid(), os.getegid()
-    _unshare(_NEW_MOUNTS if user == 0 else _NEW_MOUNTS | _NEW_USER)
-    if user != 0:
-        Path("/proc/self/setgroups").write_text("deny", encoding="ascii")
-        Path("/proc/self/uid_map").write_text(f"0 {user} 1", encoding="ascii")
-        Path("/proc/self/gid_map").write_text(f"0 {group} 1", encoding="ascii")
+    _own_mounts()
     return MemoryDisk(where)
 
 
-def _unshare(flags: int) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.unshare(flags) != 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+def _own_mounts() -> None:
+    enter_mount_namespace()
     # Otherwise mounts made here would appear in the parent's namespace, too.
     _run("mount", "--make-rprivate", "/")
 
