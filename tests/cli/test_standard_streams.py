@@ -62,6 +62,7 @@ def test_a_node_whose_ready_line_nobody_reads_serves_all_the_same(
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_a_node_whose_log_cannot_be_written_serves_all_the_same(tmp_path: Path) -> None:
     with open("/dev/full", "wb") as full:
         node = subprocess.Popen(
@@ -105,12 +106,14 @@ def test_a_port_that_is_lost_at_the_last_moment_is_reported_in_one_line(tmp_path
     assert said[0].startswith(f"error: cannot listen on localhost:{port}: Address already in use")
 
 
+@pytest.mark.linux
 def test_an_error_that_cannot_be_written_ends_with_its_own_code() -> None:
     with open("/dev/full", "wb") as full:
         command = [sys.executable, "-m", "tiercluster", "get", "key", "--cluster", "nonsense:0"]
         assert subprocess.run(command, stderr=full, env=environment(), check=False).returncode == 2
 
 
+@pytest.mark.linux
 def test_output_to_a_full_disk_is_reported_once() -> None:
     with open("/dev/full", "wb") as full:
         done = subprocess.run(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import select
 
 import pytest
 
@@ -15,10 +14,11 @@ TOLERANCE = 0.01
 RECORD = f"./dev python -m {bytecodes.__name__} --record"
 
 
+@pytest.mark.linux
 def test_the_frequent_calls_run_the_recorded_number_of_instructions() -> None:
     """A count far below its record fails too, because that record would hide the next increase."""
     recorded = json.loads(bytecodes.RECORDED.read_text()).get(bytecodes.PYTHON)
-    if recorded is None or not hasattr(select, "epoll"):
-        pytest.skip(f"needs Linux, and figures for {bytecodes.PYTHON}: {RECORD}")
+    if recorded is None:
+        pytest.skip(f"needs figures for {bytecodes.PYTHON}: {RECORD}")
     output = python_output("-m", bytecodes.__name__, timeout_s=600, PYTHONPATH=str(ROOT))
     assert json.loads(output) == pytest.approx(recorded, rel=TOLERANCE), f"if intended: {RECORD}"

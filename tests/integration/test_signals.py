@@ -20,7 +20,10 @@ from tests.harness.machines import Machines
 from tests.harness.process import WAIT_TIMEOUT_S, environment
 
 TGKILL = {"x86_64": 234, "aarch64": 131}.get(platform.machine())
-pytestmark = pytest.mark.skipif(TGKILL is None, reason="tgkill's number here is not known")
+pytestmark = [
+    pytest.mark.linux,
+    pytest.mark.skipif(TGKILL is None, reason="tgkill's number here is not known"),
+]
 SOON_S = 50.0  # the main thread looks by itself after a minute
 
 

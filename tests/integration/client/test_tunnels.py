@@ -22,6 +22,8 @@ from tiercluster.cli.main import cli
 from tiercluster.cluster.session.session import MAX_SESSIONS
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 
+pytestmark = pytest.mark.linux  # a tunnel listens on 127.0.0.2
+
 MIB = 2**20
 ADVERTISED = "127.0.0.1:1"  # where nothing answers
 NAME = "cache.invalid:7701"  # only the proxy resolves it

@@ -124,10 +124,10 @@ def test_a_file_is_read_once_on_a_machine_for_each_stamp(
     idle.pop().close()
 
 
-@pytest.mark.parametrize("path", ["/dev/zero", "/proc/self/environ"])
+@pytest.mark.parametrize(
+    "path", ["/dev/zero", pytest.param("/proc/self/environ", marks=pytest.mark.linux)]
+)
 def test_a_device_or_a_restricted_file_of_the_kernel_is_not_read(path: str) -> None:
-    if not os.path.exists(path):
-        pytest.skip("only on Linux")
     with pytest.raises(NoValidator, match="without consuming it"):
         contents(path, with_directories=False)
     assert not contents(os.devnull, with_directories=False)

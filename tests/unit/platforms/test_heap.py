@@ -94,17 +94,20 @@ glibc_only = pytest.mark.skipif(
 )
 
 
+@pytest.mark.linux
 @glibc_only
 def test_threads_share_one_heap() -> None:
     assert heaps("own") > 1
     assert heaps("shared") == 1
 
 
+@pytest.mark.linux
 @glibc_only
 def test_an_operators_malloc_arena_max_is_respected() -> None:
     assert heaps("shared", MALLOC_ARENA_MAX="3") == 3
 
 
+@pytest.mark.linux
 @glibc_only
 def test_the_pages_of_a_burst_are_returned_to_the_system() -> None:
     kept, left, took_s = map(float, printed(BURST).split())
@@ -113,6 +116,7 @@ def test_the_pages_of_a_burst_are_returned_to_the_system() -> None:
     assert took_s > 0
 
 
+@pytest.mark.linux
 @glibc_only
 def test_holes_are_returned_in_steps_unless_the_heap_spans_too_much() -> None:
     assert int(printed(HOLES, str(10**9))) < 6e6

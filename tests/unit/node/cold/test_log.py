@@ -179,13 +179,13 @@ def test_many_segments_need_few_descriptors(
     log: BlockLog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_module, "MAX_OPEN", 4)
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     for number in range(30):
         log.append([(number, b"%d" % number * 60_000)], 4 * MiB)
     assert len(log.segments) > 10
     assert all(log.read(range(30))[0])
     log.finish()
-    assert len(os.listdir("/proc/self/fd")) <= before + 4
+    assert len(os.listdir("/dev/fd")) <= before + 4
 
 
 def test_a_write_that_the_disk_lost_fails_a_later_one_once(

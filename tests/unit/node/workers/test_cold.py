@@ -300,7 +300,7 @@ def test_a_process_that_cannot_be_started_is_a_refusal(
 ) -> None:
     monkeypatch.setattr("sys.executable", "/nowhere/python")
     cold = ColdProcess(tmp_path)
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     assert not cold.tell(ColdProbe(1))
     assert cold.drain() == []
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/dev/fd")) == before

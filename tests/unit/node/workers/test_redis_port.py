@@ -65,13 +65,15 @@ class Port:
     def send_until_stuck(self, client: socket.socket, data: bytes) -> int:
         """How much of it the port takes from a client that reads nothing."""
         sent = refusals = 0
+        client.setblocking(False)
         while sent < len(data) and refusals < 500:
             self.turn(after_s=0.005)
             try:
-                sent += client.send(memoryview(data)[sent:], socket.MSG_DONTWAIT)
+                sent += client.send(memoryview(data)[sent:])
                 refusals = 0
             except BlockingIOError:
                 refusals += 1
+        client.setblocking(True)
         return sent
 
     def turn_until_all_have_gone(self) -> None:
