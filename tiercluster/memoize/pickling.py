@@ -75,12 +75,14 @@ class Dump(NamedTuple):
     Attributes:
         packages: The top-level packages of its classes and functions, and of their bases.
         texts: Its strings, paths and bytes, which may name files.
+        objects: All that it holds, except numbers.
     """
 
     stream: bytes
     arrays: Sequence[Buffer]
     packages: set[str]
     texts: list[str | bytes]
+    objects: Sequence[Any]
 
 
 def dump(value: Any, *, is_guarded: bool) -> Dump:
@@ -95,7 +97,7 @@ def dump(value: Any, *, is_guarded: bool) -> Dump:
     pickler.check(value, held)
     texts = [one for one in held if type(one) in (str, bytes)]
     texts += [str(one) for one in held if issubclass(type(one), PurePath)]
-    return Dump(file.getvalue(), [one for [one] in arrays], pickler.packages, texts)
+    return Dump(file.getvalue(), [one for [one] in arrays], pickler.packages, texts, held)
 
 
 def load(stream: bytes, arrays: Iterable[Buffer]) -> Any:

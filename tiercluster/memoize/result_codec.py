@@ -24,12 +24,17 @@ from tiercluster.values.signed import VARIABLE, Pickled, Secret
 
 from . import pickle_notes, pickling
 from .caveats import Caveat, Caveats
+from .credentials import credential_in
 from .origins import is_users
 
 MAX_FAILURES: Final = 100  # of reads, which are remembered for explanations
 MAX_REASON_CHARS: Final = 400
 
 _SET_SECRET = f"set {VARIABLE} to a secret that all its readers share, or pass hmac_key="
+_RETURN_DATA = (
+    "which every reader of the cache would get. Return only the data, such as response.json(), "
+    "without the request, session or client"
+)
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
@@ -98,6 +103,8 @@ class ResultCodec(ValueCodec):
             raise CannotWrite(
                 f"this {type(value).__qualname__} cannot be pickled: {error}"
             ) from error
+        if credential := credential_in(dump):
+            raise CannotWrite(f"it holds {credential}, {_RETURN_DATA}")
         buffers = signed.sign(Pickled(notes, dump.stream, dump.arrays), secret, encoded_key)
         return as_entry(buffers, SIGNED, self.max_entry_bytes)
 

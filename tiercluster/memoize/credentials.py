@@ -1,0 +1,133 @@
+"""Finds the credentials in a pickled result, which every reader of the cache could export.
+
+    anywhere              a line of ours, or the value of a secret environment variable
+    in a dict or a pair   a credential's name, with a value in the form of a key or a header
+    in an attribute       also any text under a name like ``password``, and a URL with a login
+
+Data needs both name and form, because a vocabulary or a translation has the word "password", too.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any, Final
+
+from tiercluster.common.credentials import PREFIX
+from tiercluster.values.classes import attributes
+
+from .environment import is_secret
+from .pickling import Dump
+
+MAX_NAME_CHARS: Final = 48
+MAX_VALUE_CHARS: Final = 8192  # that are looked at
+
+_PASSWORDS = (
+    *("password", "passwd", "passphrase", "api_key", "apikey", "secret_key", "access_key"),
+    *("private_key", "client_secret", "secret_value", "api_token", "auth_token", "access_token"),
+    "refresh_token",
+)
+_HEADERS = ("authorization", "auth", "auth_header")
+_KEYS = (*_PASSWORDS, *_HEADERS, "token", "secret", "hmac_key", "subscription_key")
+_URLS = ("url", "uri", "dsn", "connection_string")
+_CURSOR = re.compile("page|next|continuation|sync")  # as in ``next_page_token``
+# The last letters of all those names, which rule out most texts at little cost.
+_ENDINGS = frozenset(
+    ending
+    for name in (*_KEYS, *_URLS)
+    for text in (name[-3:], name[-3:].upper(), name[-3:].title())
+    for ending in (text, text.encode())
+)
+
+_LINE = re.compile(rf"{PREFIX}[\w-]{{80}}".encode())
+_KEY = re.compile(r"(?=.*\d|.*[a-z][A-Z])(?=.*[A-Za-z])[\w+][\w+/=.:~-]{15,}", re.ASCII)
+_IDENTIFIER = re.compile(r"(0x)?[\da-fA-F-]+")  # data sets call their hashes and UUIDs "token"
+_HEADER = re.compile(r"(?i:bearer|basic|token|bot|(api-?)?key) \S+$|\S+ (\w+=|\S*\d\S{8})")
+_LOGIN = re.compile(r"://[^/:@]*:[^/@]+@|[?&;](api[_-]?key|access_token|password|pwd)=[^&;]", re.I)
+_NOT_THE_SECRET = ("_NAME", "_ID", "_ARN", "_FILE", "_PATH", "_DIR", "_URL")  # as in SECRET_NAME
+_PLAIN = frozenset((str, bytes, tuple, list, dict))
+
+
+def credential_in(dump: Dump) -> str:
+    """Describe a credential in the pickle, without its value; empty if there is none."""
+    if PREFIX.encode() in dump.stream and _LINE.search(dump.stream):
+        return "the credentials of a tiercluster client"
+    for name, value in os.environ.items():
+        if _is_secret_variable(name, value) and os.fsencode(value) in dump.stream:
+            return f"the value of ${name}"
+    name = _named_credential(dump)
+    return name and f"a credential under the name {name!r}"
+
+
+def _is_secret_variable(name: str, value: str) -> bool:
+    """Return False for a password like "postgres", which a result may hold for other reasons."""
+    if not _KEY.fullmatch(value) or name.endswith(_NOT_THE_SECRET):
+        return False
+    return is_secret(name, value) and not os.path.exists(value)
+
+
+def _named_credential(dump: Dump) -> str:
+    likely = {text for text in dump.texts if text[-3:] in _ENDINGS and len(text) <= MAX_NAME_CHARS}
+    names = {text: name for text in likely if (name := _credential_name(text))}
+    if not names:
+        return ""
+    suspects = set()
+    for text, value in _entries(dump.objects, names.keys()):
+        if _has_form_of_credential(names[text], _text(value)):
+            return _text(text)
+        if _is_credential_as_attribute(names[text], value):
+            suspects.add((text, id(value)))
+    return _attribute_among(suspects, dump.objects) if suspects else ""
+
+
+def _credential_name(text: str | bytes) -> str:
+    """Return the text as our lists would spell it; empty unless it ends with one of their names."""
+    name = _text(text).lower().replace("-", "_")
+    is_listed = name.isidentifier() and name.endswith((*_KEYS, *_URLS))
+    return name if is_listed and not _CURSOR.search(name) else ""
+
+
+def _entries(objects: Sequence[Any], names: Collection[Any]) -> Iterator[tuple[Any, Any]]:
+    """Yield each name with its value, from dicts and from pairs. A header may have two spellings
+    of its name before the value."""
+    for item in objects:
+        kind = type(item)
+        if kind is tuple or kind is list:
+            if 2 <= len(item) <= 3 and type(item[0]) in (str, bytes) and item[0] in names:
+                yield item[0], item[-1]
+        elif kind is not str and issubclass(kind, dict):
+            for name in dict.keys(item) & names:
+                yield name, dict.get(item, name)
+
+
+def _has_form_of_credential(name: str, value: str) -> bool:
+    if name.endswith(_HEADERS) and _HEADER.match(value):
+        return True
+    if name.endswith("token") and not name.endswith(_PASSWORDS) and _IDENTIFIER.fullmatch(value):
+        return False
+    return name.endswith(_KEYS) and bool(_KEY.fullmatch(value))
+
+
+def _is_credential_as_attribute(name: str, value: object) -> bool:
+    if name.endswith(_URLS):
+        return bool(_LOGIN.search(_text(value)))
+    if name.endswith(_HEADERS):  # a user and a password
+        return type(value) is tuple and [*map(type, value)] == [str, str]
+    return name.endswith(_PASSWORDS) and bool(_text(value))
+
+
+def _attribute_among(suspects: set[tuple[Any, int]], objects: Sequence[Any]) -> str:
+    """Return the name of a suspect that is an attribute. Each is a name and the id of a value."""
+    for item in objects:
+        if type(item) not in _PLAIN and not issubclass(type(item), type):
+            for name, value in attributes(item).items():
+                if (name, id(value)) in suspects:
+                    return name
+    return ""
+
+
+def _text(value: object) -> str:
+    if type(value) is bytes:
+        return value[:MAX_VALUE_CHARS].decode("latin-1")
+    return value[:MAX_VALUE_CHARS] if type(value) is str else ""
