@@ -14,6 +14,7 @@ from tiercluster.cli.main import cli
 from tiercluster.client.setup import connection_of
 from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
 from tiercluster.common.credentials import MAX_LINE_CHARS, VARIABLE, parse_line
+from tiercluster.contrib.settings import client_arguments
 from tiercluster.node.access.security import load_node_keys
 
 from .conftest import Run
@@ -71,6 +72,15 @@ def test_all_lines_share_one_secret_for_pickles_which_no_node_gets(
     monkeypatch.setenv(HMAC_KEY, "the team's own secret")
     assert secrets_of(Client(credentials=web)) == (b"the team's own secret",)
     assert parse_line(make_line()).hmac_key == b"the team's own secret"
+
+
+def test_an_adapter_signs_with_the_secret_of_its_line(make_line: MakeLine) -> None:
+    line = make_line()
+    ways = {"credentials": line}, {"url": f"tier://a:1?credentials={line}"}
+    expected = client_arguments({"hmac_key": parse_line(line).hmac_key}, "")["serializer"]
+    for options in ways:
+        codec = client_arguments(options, "")["serializer"]
+        assert codec.encode("value", b"key") == expected.encode("value", b"key")
 
 
 def test_a_secret_that_is_too_long_for_a_line_is_refused(

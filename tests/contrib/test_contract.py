@@ -265,6 +265,16 @@ def test_the_first_secret_signs_and_all_are_accepted(adapter: Adapter) -> None:
     assert _is_refused(adapter(hmac_key=OTHER_KEY), "old")
 
 
+def test_the_secret_of_the_environment_counts_like_the_option(
+    adapter: Adapter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    adapter(persist=False).write("unsigned")  # with equal options, Django would keep its client
+    adapter(hmac_key=KEY).write("signed")
+    monkeypatch.setenv("TIERCLUSTER_HMAC_KEY", KEY)
+    assert _is_refused(adapter(), "unsigned")
+    assert adapter().read("signed")
+
+
 def test_a_weak_secret_is_refused(adapter: Adapter) -> None:
     for weak in ("", "short", [], [KEY, "short"], 2**200):
         with pytest.raises(ValueError, match="at least 16 bytes"):

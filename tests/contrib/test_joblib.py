@@ -13,7 +13,7 @@ import pytest
 
 from tests.harness.cluster import wait_until
 from tests.harness.persistence import persistence
-from tiercluster import Client
+from tiercluster import Client, local
 from tiercluster.errors import SerializationError
 
 joblib = pytest.importorskip("joblib")
@@ -167,6 +167,39 @@ def test_with_a_secret_a_strangers_pickle_is_not_loaded(nodes: str, client: Clie
     assert count() == 2
     with pytest.raises(SerializationError, match="cannot be pickled"):
         pickle.dumps(memory)
+
+
+def test_the_secret_of_a_given_client_counts(nodes: str, client: Client) -> None:
+    with Client(nodes, namespace=client.namespace, hmac_key=SECRET, timeout=30.0) as given:
+        count = counted(TierclusterMemory(given, verbose=0))
+        assert count() == count() == 1
+        client.set(entry(client, "output"), pickle.dumps("planted"))
+        assert count() == 2
+        given.set(entry(client, "metadata"), b'{"time": 0}')  # the client itself signs nothing
+        assert count() == count() == 3
+
+
+def test_a_copy_needs_the_secret_in_its_own_environment(
+    nodes: str, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TIERCLUSTER_HMAC_KEY", SECRET)
+    memory = TierclusterMemory(nodes, namespace=client.namespace, verbose=0)
+    sent = pickle.dumps(counted(memory).call_and_shelve())
+    assert SECRET.encode() not in sent
+    assert pickle.loads(sent).get() == 1
+    client.set(entry(client, "output"), pickle.dumps("planted"))
+    monkeypatch.delenv("TIERCLUSTER_HMAC_KEY")
+    with pytest.raises(SerializationError, match="TIERCLUSTER_HMAC_KEY"):
+        pickle.loads(sent).get()
+
+
+@pytest.mark.slow
+def test_a_local_cache_signs_with_the_users_secret(tmp_path: Path) -> None:
+    with local(tmp_path, linger=0) as client:
+        count = counted(TierclusterMemory(client, verbose=0))
+        assert pickle.loads(pickle.dumps(count.call_and_shelve())).get() == 1
+        client.set(entry(client, "output"), pickle.dumps("planted"))
+        assert count() == 2
 
 
 def test_with_on_error_miss_functions_run_without_a_cluster() -> None:

@@ -38,7 +38,7 @@ from tiercluster.memoize import catalog
 from tiercluster.memoize.fingerprints import StandsFor
 from tiercluster.memoize.reports import FUNCTION_HEADINGS, FunctionStats, Table, summary_html
 from tiercluster.values.keys import Space, encode_namespace
-from tiercluster.values.serialization import TTL, Serializer
+from tiercluster.values.serialization import TTL, Serializer, ValueCodec
 from tiercluster.values.signed import HmacKey, secret_of
 
 from .background import (
@@ -379,6 +379,17 @@ def twin_of(client: Handle[Any], kind: type[H]) -> H:
     twin._connection = twin._connect(client._options, client._connection.keys)
     twin._background.follow(twin._connection)
     return twin
+
+
+def with_codec(client: H, codec: ValueCodec) -> H:
+    """Return a client with another codec, which shares the connections as `namespaced` does. It
+    has no near cache, because that decodes by itself."""
+    values = codec.with_limit(client._options.values.max_entry_bytes)
+    serializer: Any = codec
+    options = replace(client._options, values=values, serializer=serializer, near_cache=0)
+    other = client.namespaced(client.namespace)
+    other._setup(options, client._swallowed, client._api.space.name, None)
+    return other
 
 
 def disconnect_near_cache(client: Handle[Any]) -> None:

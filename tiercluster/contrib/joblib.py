@@ -21,7 +21,7 @@ from joblib._store_backends import CacheWarning, StoreBackendBase
 
 from tiercluster import Client
 from tiercluster.client.setup import api_of
-from tiercluster.errors import TierclusterError
+from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize.reach import fingerprint
 from tiercluster.memoize.single_flight import single_flight_lock
 
@@ -152,7 +152,10 @@ class ResultStore:
     def find(self, call_id: CallId) -> dict[str, Any]:
         """The metadata of a result that is there, else {}. Metadata that has outlived its output is
         deleted, or `once` would take it for a result."""
-        if (item := self._client.gets(_key(call_id, METADATA))) is None:
+        item = None
+        with suppress(SerializationError):  # not signed with our secret; `once` replaces it
+            item = self._client.gets(_key(call_id, METADATA))
+        if item is None:
             return {}
         if (metadata := _parsed(item.value)) and self._client.exists(_key(call_id, OUTPUT)):
             return metadata
@@ -178,7 +181,9 @@ class ResultStore:
             warnings.warn(f"the result was not cached: {error!r}", CacheWarning, stacklevel=2)
 
     def get_metadata(self, call_id: CallId) -> dict[str, Any]:
-        return _parsed(self._client.get(_key(call_id, METADATA)))
+        with suppress(SerializationError):
+            return _parsed(self._client.get(_key(call_id, METADATA)))
+        return {}
 
     def store_metadata(self, call_id: CallId, metadata: dict[str, Any]) -> None:
         with suppress(TierclusterError):  # the caller must get its result

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import inspect
+import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tiercluster import Client
+from tiercluster.client.setup import api_of, with_codec
 from tiercluster.cluster.options import arguments_of_url
+from tiercluster.common.credentials import hmac_key_in
 from tiercluster.values.serialization import Serializer
+from tiercluster.values.signed import secret_of
 
 from .signing import SignedCodec
 
@@ -19,7 +23,7 @@ BULK_TIMEOUT_S = 10.0  # the default of adapters that move megabytes in one call
 def client_arguments(
     options: Mapping[str, Any], namespace: str, serializer: str | Serializer = "pickle"
 ) -> dict[str, Any]:
-    """Read the arguments of `Client`, ``url`` (their text form) and ``hmac_key``.
+    """Read the arguments of `Client`, and ``url`` (their text form). With a secret, all is signed.
 
     An option counts before the URL, and the URL before the adapter's ``namespace`` and
     ``serializer``. ``nodes`` may be a URL too. Empty ``nodes``, ``url``, ``namespace`` and
@@ -34,15 +38,17 @@ def client_arguments(
         given["url"] = given.pop("nodes")
     from_url = _without_blanks(arguments_of_url(given.pop("url"))) if "url" in given else {}
     arguments = {"namespace": namespace, "serializer": serializer, **from_url, **given}
-    if (secrets := arguments.pop("hmac_key", None)) is not None:
-        arguments["serializer"] = SignedCodec(secrets, arguments["serializer"])
+    of_line = hmac_key_in(os.fsdecode(arguments.get("credentials", "")))
+    if secret := secret_of(arguments.pop("hmac_key", None), os.environ, of_line):
+        arguments["serializer"] = SignedCodec(secret, arguments["serializer"])
     return arguments
 
 
 def client_for_bytes(
     nodes: str | Sequence[str] | Client | None, options: Mapping[str, Any], namespace: str
 ) -> Client:
-    """The client that was given in place of ``nodes``, or a new one: see `client_arguments`."""
+    """The client that was given in place of ``nodes``, or a new one: see `client_arguments`.
+    Either signs all values if it has a secret."""
     if not isinstance(nodes, Client):
         arguments = client_arguments({"nodes": nodes, **options}, namespace, "bytes")
         return Client(**{"timeout": BULK_TIMEOUT_S, **arguments})
@@ -50,7 +56,10 @@ def client_for_bytes(
         raise TypeError(
             f"{min(options)!r} cannot be combined with an existing client: set it on the client"
         )
-    return nodes
+    given = api_of(nodes).options
+    if given.secret is None or given.values.signs:
+        return nodes
+    return with_codec(nodes, SignedCodec(given.secret, given.serializer))
 
 
 def split(options: Mapping[str, Any], *own: str) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -13,9 +13,12 @@ Why this is a codec and no serializer: docs/decisions/0032-adapters.md.
 from __future__ import annotations
 
 import hmac
+import os
 from collections.abc import Collection, Iterable, Sequence
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
+from tiercluster.client.local.secret import LocalSecret
+from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import SerializationError
 from tiercluster.values.sections import ALIGNMENT, Buffer
 from tiercluster.values.serialization import (
@@ -27,7 +30,7 @@ from tiercluster.values.serialization import (
     ValueCodec,
     as_entry,
 )
-from tiercluster.values.signed import checked_secrets
+from tiercluster.values.signed import VARIABLE, Secret, checked_secrets, secret_of
 
 K = TypeVar("K")
 SIGNATURE_BYTES = 32
@@ -43,23 +46,28 @@ class SignedCodec(ValueCodec):
     signs = True
 
     def __init__(self, secrets: Any, serializer: str | Serializer) -> None:
-        """ValueError unless ``secrets`` is a valid ``hmac_key``."""
-        self._secrets = checked_secrets(secrets)
+        """ValueError unless ``secrets`` is a `Secret` or a valid ``hmac_key``."""
+        self._secret = secrets if isinstance(secrets, Secret) else Secret(checked_secrets(secrets))
         self._serializer, self._plain = serializer, ValueCodec(serializer)
         self.max_entry_bytes = self._plain.max_entry_bytes
         self.name = f"signed {self._plain.name}"
 
     def __copy__(self) -> SignedCodec:
-        return SignedCodec(self._secrets, self._serializer)
+        return SignedCodec(self._secret, self._serializer)
 
-    def __reduce__(self) -> NoReturn:
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle where a copy finds the secret: on its machine, or in its environment."""
+        if isinstance(self._secret, LocalSecret | _InheritedSecret):
+            return SignedCodec, (self._secret, self._serializer)
+        if self._secret.keys() == _inherited_keys():
+            return SignedCodec, (_InheritedSecret(), self._serializer)
         raise SerializationError(
             "a client with hmac_key cannot be pickled, because that would expose the secret: "
-            "create it in each process"
+            f"create it in each process, or put the secret in {VARIABLE}"
         )
 
     def with_serializer(self, serializer: str | Serializer) -> ValueCodec:
-        return SignedCodec(self._secrets, serializer)
+        return SignedCodec(self._secret, serializer)
 
     def encode(self, value: Any, encoded_key: bytes = b"") -> tuple[bytes | Large, int]:
         return as_entry(*self.encode_buffers(value, encoded_key), self.max_entry_bytes)
@@ -69,7 +77,7 @@ class SignedCodec(ValueCodec):
         if flags == INT:  # its owner must be able to increment it
             return buffers, flags
         body = (bytes((flags,)).ljust(_start_of_value(flags), b"\0"), *buffers)
-        return (_signature(self._secrets[0], encoded_key, body), *body), int(Encoding.CUSTOM)
+        return (_signature(self._secret.keys()[0], encoded_key, body), *body), int(Encoding.CUSTOM)
 
     def encode_many(
         self, values: Collection[Any], encoded_keys: Sequence[bytes]
@@ -81,7 +89,8 @@ class SignedCodec(ValueCodec):
         if flags == INT:
             return self._plain.decode(data, flags)
         signature, body = data[:SIGNATURE_BYTES], memoryview(data)[SIGNATURE_BYTES:]
-        for secret in self._secrets:
+        secrets = self._secret.keys()
+        for secret in secrets:
             if hmac.compare_digest(signature, _signature(secret, encoded_key, (body,))):
                 return self._plain.decode(body[_start_of_value(body[0]) :], body[0])
         raise SerializationError("the value was not signed for this key with any hmac_key")
@@ -94,6 +103,24 @@ class SignedCodec(ValueCodec):
         encoded_keys: Sequence[bytes],
     ) -> Iterable[tuple[K, Any]]:
         return self._decode_each(keys, datas, flags, encoded_keys)
+
+
+class _InheritedSecret(Secret):
+    """The secret of a copy. If its environment has none, the copy neither reads nor writes."""
+
+    def keys(self) -> tuple[bytes, ...]:
+        self._keys = self._keys or _inherited_keys()
+        if not self._keys:
+            raise SerializationError(f"this copy of a client that signs needs {VARIABLE}")
+        return self._keys
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _InheritedSecret, ()
+
+
+def _inherited_keys() -> tuple[bytes, ...]:
+    secret = secret_of(None, os.environ, hmac_key_in(credentials_in(os.environ)))
+    return secret.keys() if secret else ()
 
 
 def _start_of_value(flags: int) -> int:

@@ -17,7 +17,7 @@ import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib import import_module
 from itertools import chain
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple
 
 from tiercluster.errors import SerializationError
 
@@ -63,7 +63,7 @@ class Secret:
         """The first one signs, and all are accepted. SerializationError if they cannot be had."""
         return self._keys
 
-    def __reduce__(self) -> NoReturn:
+    def __reduce__(self) -> tuple[Any, ...]:
         raise SerializationError("a secret cannot be pickled")
 
 

@@ -11,7 +11,7 @@ import stat
 import tempfile
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from tiercluster.cluster.local_directory import LocalDirectory, default_parent
 from tiercluster.errors import SerializationError
@@ -38,6 +38,10 @@ class LocalSecret(Secret):
             except (OSError, ValueError) as error:
                 raise SerializationError(f"the secret {path} cannot be used: {error}") from None
         return self._keys
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Leave the secret out: a copy reads the file of its own machine."""
+        return LocalSecret, (self._directory,)
 
 
 def existing_keys(directory: LocalDirectory | None) -> tuple[bytes, ...]:
