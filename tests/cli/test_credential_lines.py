@@ -185,3 +185,25 @@ def test_a_line_in_place_of_an_address_is_refused_and_not_shown(
         said = [run("status", "--cluster", address).err, run("start", "--join", address).err]
         assert all("credentials, not an address" in text for text in said)
         assert not any(line[20:40] in text for text in (*said, str(raised.value)))
+
+
+def test_a_full_rotation_replaces_the_secret_for_pickles_once(
+    make_line: MakeLine, run: Run
+) -> None:
+    old = parse_line(make_line()).hmac_key
+    assert "computed again" in run("keygen", "--out=keys", "--rotate=start").err
+    new = parse_line(make_line()).hmac_key
+    assert new != old
+    for step in ("start", "switch", "finish"):
+        run("keygen", "--out=keys", f"--rotate={step}")
+        assert parse_line(make_line()).hmac_key == new
+
+
+def test_a_rotation_says_which_secret_for_pickles_it_leaves(
+    make_line: MakeLine, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = parse_line(make_line()).hmac_key
+    assert "pickles stays" in run("keygen", "--out=keys", "--rotate=start", "--client=web").err
+    assert parse_line(make_line()).hmac_key == old
+    monkeypatch.setenv(HMAC_KEY, "the team's own secret")
+    assert f"replace {HMAC_KEY}" in run("keygen", "--out=keys", "--rotate=start").err

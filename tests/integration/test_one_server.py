@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.cluster import wait_until
 from tests.harness.pages import left_to
 from tests.harness.process import WAIT_TIMEOUT_S, environment, output_of
 from tiercluster import Client
@@ -81,7 +82,9 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 def test_the_guide_leads_to_a_hit_and_to_three_voters(machines: Machines, tmp_path: Path) -> None:
-    begin, job, export, join, wait = left_to("test_the_guide_leads_to_a_hit_and_to_three_voters")
+    begin, job, export, join, wait, leave = left_to(
+        "test_the_guide_leads_to_a_hit_and_to_three_voters"
+    )
     keygen, start = begin.splitlines()
     line = machines.sh("n1", f"{keygen} 2>log").strip()
     first = machines.start("n1", start)
@@ -94,6 +97,14 @@ def test_the_guide_leads_to_a_hit_and_to_three_voters(machines: Machines, tmp_pa
     assert machines.python("mine", WITH_A_WORKER, line) == "computing\na model\n"
     assert machines.python("colleague", WITH_A_WORKER, line) == "a model\n"
     assert "single point of failure" in machines.sh("mine", doctor, TIERCLUSTER_CREDENTIALS=line)
+
+    old = line
+    line = machines.sh("n1", f"exec 2>log\n{leave}").split()[-1]
+    first.send(signal.SIGHUP)
+    wait_until(lambda: "keys_renewed" in (tmp_path / "n1.err").read_text(), "the reload")
+    assert machines.python("gone", job, old) == f"computing\n{REPORT}"
+    assert machines.python("colleague", job, line) == REPORT
+    assert machines.python("colleague", WITH_A_WORKER, line) == "computing\na model\n"
 
     values = {f"small {n}": b"%d" % n for n in range(200)} | {"large": bytes(20 * 2**20)}
     nodes = machines.here("10.0.0.1:7701,10.0.0.2:7701,10.0.0.3:7701")

@@ -274,6 +274,8 @@ def _rotate(
     try:
         if step == START:
             changed = _start_rotation(out, _stems(out, nodes, clients))
+            if changed:
+                _rotate_hmac_key(out, is_full=out / SERVER in changed)
         elif step == SWITCH:
             changed = _switch_keys(out)
         else:
@@ -293,6 +295,24 @@ def _rotate(
         print_note("then replace every client's --line: those from before fail after the switch")
     if step == FINISH:
         print_note("replace each node's directory: copying over it would keep the old keys valid")
+
+
+def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
+    """Discard the secret for pickles, so that the next line gets a new one. The old one is not
+    accepted for a while, as keys are: whoever has it may already have stored a pickle."""
+    file = out / HMAC_KEY
+    if not is_full:
+        if file.exists():
+            print_note("the secret for pickles stays; if a line has leaked, rotate all credentials")
+        return
+    if secret_of(None, os.environ) is not None:
+        print_note("replace TIERCLUSTER_HMAC_KEY yourself, or new lines keep the old secret")
+    if file.exists():
+        file.unlink()
+        print_note(
+            "new lines get a new secret for pickles: pickled results are computed again, and web "
+            "adapters need a new namespace; all other values stay"
+        )
 
 
 def _export(out: Path, target: Path) -> None:
