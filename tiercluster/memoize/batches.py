@@ -218,9 +218,7 @@ class BatchedCalls(CachedCalls):
 
     def _results(self, given: Given, mode: str) -> Procedure[Any]:
         """Run the call item by item if that gives what the function would return, or else whole."""
-        if names := self._parameters.doubtful(given):
-            self.caveats.add(*map(_doubt_about, names))
-        elif given.items:  # otherwise only the function knows the type of its empty result
+        if (yield from shielded(self._can_split(given), self.caveats, nothing)):
             try:
                 return (yield from self._by_item(given, mode))
             except Unsplittable as error:
@@ -229,6 +227,13 @@ class BatchedCalls(CachedCalls):
                 if error.result is not None and rows.count_of(error.result) == len(given.items):
                     return error.result  # its one batch was the whole call
         return (yield Compute(given.applied_to(self._function)))
+
+    def _can_split(self, given: Given) -> Procedure[bool]:
+        """Return False also without items: only the function knows the type of its empty result."""
+        yield from ()
+        names = self._parameters.doubtful(given)
+        self.caveats.add(*map(_doubt_about, names))
+        return bool(given.items) and not names
 
     def _look_up(self, given: Given, mode: str) -> Procedure[_Lookup | None]:
         """Derive the keys and read the rows; None if the items have no keys."""

@@ -115,6 +115,11 @@ def test_a_trace_that_cannot_be_checked_is_no_hit(
     assert capsys.readouterr().out == "1 1 "
 
 
+def test_a_batch_whose_arguments_cannot_be_judged_runs_whole(cache: Client, plant: Plant) -> None:
+    plant("memoize.batch_arguments.BatchParameters.doubtful")
+    assert cache.batched(doubled)([1, 2]) == [2, 4]
+
+
 def test_a_refresh_leaves_no_old_result(cache: Client, plant: Plant) -> None:
     function = cache.cached(doubled)
     function([1])
