@@ -86,6 +86,9 @@ def package_of(frame: FrameType) -> str:
 class System(ModuleType):
     """The module `sys`, whose platform depends on who asks."""
 
+    def __new__(cls, name: str) -> ModuleType:
+        return ModuleType(name)  # importlib makes every module with `type(sys)`
+
     @property
     def platform(self) -> str:
         actual = vars(self)["platform"]
