@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Mapping
 from datetime import datetime, time
 from decimal import Decimal
 from functools import WRAPPER_ASSIGNMENTS, lru_cache, partial
+from ipaddress import IPv6Address
 from types import FunctionType, MappingProxyType, MethodType, SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -42,6 +43,11 @@ _FORWARDING = ("__class__", "__getattr__", "__setattr__")
 _CODE = (FunctionType, MethodType, partial)
 # An address in the vectorizers of scikit-learn, and what a sparse matrix has noted about itself.
 _NOTES = ("_stop_words_id", "_has_sorted_indices", "_has_canonical_format")
+
+# Python 3.11.2 pickles fe80::1%eth0 as fe80::1, so both would have one key, and a pickled result
+# would lose its zone. This is the method of later versions.
+if "__reduce__" not in vars(IPv6Address):
+    copyreg.pickle(IPv6Address, lambda address: (type(address), (str(address),)))
 
 
 class State(NamedTuple):
