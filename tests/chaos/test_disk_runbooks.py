@@ -279,6 +279,7 @@ class SlowSyncs(Site):
         return super().environment(node) | self.disks[node].env()
 
 
+@pytest.mark.linux
 @pytest.mark.skipif(not shutil.which("gcc"), reason="the shim is compiled")
 def test_a_slow_disk_returns_with_its_data_when_it_is_as_fast_as_the_others(tmp_path: Path) -> None:
     with SlowSyncs(tmp_path) as site, site.client() as client:

@@ -277,6 +277,7 @@ class OneWrongClock(ClusterUnderTest):
         return super().environment(node) | (self.clock.env() if node == "n2" else {})
 
 
+@pytest.mark.linux
 @pytest.mark.skipif(not shutil.which("gcc"), reason="the shim is compiled")
 def test_a_wrong_clock_is_named_and_set_right_without_a_restart(tmp_path: Path) -> None:
     with OneWrongClock(tmp_path) as cluster, cluster.client() as client:

@@ -28,6 +28,7 @@ class OneSickJournal(ClusterUnderTest):
 
 
 @pytest.mark.alone
+@pytest.mark.linux
 @pytest.mark.skipif(not shutil.which("gcc"), reason="the shim is compiled")
 def test_a_member_whose_journal_hangs_learns_what_the_others_decide(tmp_path: Path) -> None:
     with OneSickJournal(tmp_path) as cluster, cluster.client(timeout=5.0) as client:

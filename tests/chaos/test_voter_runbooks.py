@@ -112,6 +112,7 @@ class OneSickDisk(ClusterUnderTest):
         return super().environment(node) | (self.disk.env() if node == "n3" else {})
 
 
+@pytest.mark.linux
 @pytest.mark.skipif(not shutil.which("gcc"), reason="the shim is compiled")
 def test_voters_change_beside_a_disk_that_hangs_but_never_rely_on_it(tmp_path: Path) -> None:
     with OneSickDisk(tmp_path) as cluster:

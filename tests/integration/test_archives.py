@@ -188,6 +188,7 @@ def test_results_go_from_a_laptop_to_a_server_and_back(
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_a_large_value_is_streamed_and_a_terminal_shows_progress(tmp_path: Path) -> None:
     file, source, target = (str(tmp_path / name) for name in ("large.zip", "source", "target"))
     with local(source, linger=0) as cache, cache.open("large", "wb") as writer:

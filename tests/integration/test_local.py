@@ -457,6 +457,7 @@ def swap(place: Path) -> Path:
     return other.path.rename(home)
 
 
+@pytest.mark.linux
 def test_a_node_refuses_a_directory_that_was_swapped_after_its_client_has_checked_it(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -101,6 +101,7 @@ def commands(keys: str, tmp_path: Path) -> list[tuple[str, ...]]:
     ]
 
 
+@pytest.mark.linux
 def test_no_secret_is_shown_by_a_running_cluster_or_its_commands(
     cluster: ClusterUnderTest, keys: Path, tmp_path: Path
 ) -> None:

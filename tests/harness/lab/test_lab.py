@@ -88,6 +88,7 @@ needs_gcc = pytest.mark.skipif(
 )
 
 
+@pytest.mark.linux
 @needs_gcc
 def test_a_sick_disk_fails_only_the_calls_that_it_was_told_to(
     disk: SickDisk, tmp_path: Path
@@ -106,6 +107,7 @@ def test_a_sick_disk_fails_only_the_calls_that_it_was_told_to(
     assert touched(tmp_path / "sick" / "d", disk.env()) == healthy
 
 
+@pytest.mark.linux
 @needs_gcc
 def test_a_slow_disk_takes_its_time(disk: SickDisk, tmp_path: Path) -> None:
     disk.set(DiskCall.SYNC, delay_s=0.3)
@@ -125,6 +127,7 @@ for call in (lambda: os.fsync(fd), lambda: os.pread(fd, 10**6, 0)):
 """
 
 
+@pytest.mark.linux
 @needs_gcc
 def test_syncs_and_reads_go_at_the_bandwidth_of_the_disk(tmp_path: Path) -> None:
     disk = SickDisk(tmp_path / "control", tmp_path, bytes_per_s=5 * 10**6)
@@ -132,6 +135,7 @@ def test_syncs_and_reads_go_at_the_bandwidth_of_the_disk(tmp_path: Path) -> None
     assert [float(took_s) >= 0.2 for took_s in out.split()] == [True, True]
 
 
+@pytest.mark.linux
 @needs_gcc
 def test_a_wrong_clock_leaves_the_monotonic_one_alone(tmp_path: Path) -> None:
     clock = WrongClock(tmp_path / "clock")
