@@ -660,7 +660,12 @@ class _Walk:
             return None
         for part in handed_on(value, use):
             inner = partial(_attribute_of, getter, part)
-            self._variable(owner, use.name, f"{part.strip('_')} of the {label}", inner, context)
+            inner_label = f"{part.strip('_')} of the {label}"
+            self._variable(owner, use.name, inner_label, inner, context)
+            if inner() is MISSING and context.unknown is not Unknown.PASS:
+                remedy = "List that in depends_on="
+                warning = Caveat(_UNNOTICED, f"the {inner_label}", remedy, use.name)
+                self._found.warnings.append(warning)
         is_log = use.access is Access.LOG
         if (
             use.joined

@@ -22,6 +22,7 @@ RECORDERS = ("append", "appendleft", "extend", "add", "update", "clear")  # thes
 _READERS = ("get", "items", "keys", "values", "copy", "index", "count")
 _NAMES = ("__name__", "__qualname__", "__module__", "__doc__", "__class__")  # read for messages
 _POOLS = ("multiprocessing.pool:Pool", "concurrent.futures._base:Executor")
+_WORKER_CONTEXT = "_create_worker_context"  # since Python 3.14, a closure holds the initializer
 _LOOKUPS = ("globals", "eval", "exec", "__import__")
 _LOADERS = frozenset(
     (
@@ -70,7 +71,10 @@ def handed_on(value: Any, use: Use) -> Iterator[str]:
     if not use.path and derives_from(type(value), "tqdm.std:tqdm"):
         yield "iterable"
     if any(derives_from(type(value), one) for one in _POOLS):
-        yield from ("_initializer", "_initargs")
+        if static_attribute(value, (_WORKER_CONTEXT,)) is MISSING:
+            yield from ("_initializer", "_initargs")
+        else:
+            yield _WORKER_CONTEXT
 
 
 def written_parts(code: Code, closure: Mapping[str, Any]) -> dict[str, set[str]]:

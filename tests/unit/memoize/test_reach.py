@@ -652,3 +652,11 @@ def test_what_a_function_from_a_library_holds_unseen_is_named(
     library = LIBRARIES | {"kit.py": "def load(model): return lambda: bool(model)"}
     project.load(program("import kit\npredict = kit.load(iter([]))", "predict()"), library).f()
     assert "untracked=['model']" in caplog.text
+
+
+def test_a_pool_whose_initializer_cannot_be_read_causes_a_warning(
+    project: Project, caplog: pytest.LogCaptureFixture
+) -> None:
+    pool = "from concurrent.futures import Executor\nPOOL = Executor()\n"
+    project.load(f"{HEAD}{pool}@cache.cached\ndef f(): return bool(POOL)").f()
+    assert "will not notice changes of the initializer of the global app.POOL" in caplog.text
