@@ -176,7 +176,7 @@ def _checkout(module: str, file: str) -> str:
     for _ in module.split("."):
         root = os.path.dirname(root)
     above = os.path.dirname(root)
-    if not is_project(root) and (root.endswith("/src") or is_project(above)):
+    if not is_project(root, file) and (root.endswith("/src") or is_project(above, file)):
         root = above
     return "" if root == os.sep else root + os.sep
 

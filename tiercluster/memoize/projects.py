@@ -1,5 +1,7 @@
 """The project that a script or notebook belongs to, by a name that is the same in all checkouts.
 
+Git's files are only read. The program ``git`` would run commands that a repository's settings name.
+
 See docs/decisions/0087-colleagues-and-laptops.md.
 """
 
@@ -7,18 +9,21 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
+import stat
 import tomllib
 from contextlib import suppress
 from functools import lru_cache
+from hashlib import sha256
 from pathlib import Path
 from typing import Final, NamedTuple
 
 MAX_HOMES: Final = 256  # that are remembered
-GIT_S: Final = 5.0
+MAX_CLONES: Final = 8  # in a chain of checkouts, each a clone of the next
+NAME_CHARS: Final = 12  # of a hash that names a repository
 
 _PROJECT_FILES = (".git", "pyproject.toml", "setup.py")
-_ORIGIN = re.compile(r'^\[remote "origin"\]\n(?:[^\[\n].*\n|\n)*?\s*url *= *(.+)', re.MULTILINE)
+_REMOTE = re.compile(r'^\[remote "(.+)"\]\n(?:[^\[\n].*\n|\n)*?\s*url *= *(.+)', re.MULTILINE)
+_LOG_ENTRY = re.compile(r"[0-9a-f]+ ([0-9a-f]+) ")  # the commits before and after
 
 
 class Home(NamedTuple):
@@ -36,11 +41,13 @@ class Home(NamedTuple):
 @lru_cache(MAX_HOMES)
 def home_at(path: str) -> Home:
     """``path``: the absolute one of a script, or of a notebook's working directory."""
-    folders = [one for one in (Path(path), *Path(path).parents) if one.name and is_project(one)]
+    above = [one for one in (Path(path), *Path(path).parents) if one.name]
+    folders = [one for one in above if is_project(one, path)]
     # A pyproject.toml without a name mostly configures a tool for a part of a repository.
     for folder in folders:
-        if name := _declared_name(folder) or _repository_name(folder):
-            return _within(folder, name, path)
+        for file, name_of in (("pyproject.toml", _declared_name), (".git", _repository_name)):
+            if _is_trusted(folder / file, path) and (name := name_of(folder)):
+                return _within(folder, name, path)
     return _within(folders[0], folders[0].name, path) if folders else Home(path)
 
 
@@ -48,8 +55,24 @@ def _within(folder: Path, name: str, path: str) -> Home:
     return Home(name + path.removeprefix(str(folder)), f"{folder}{os.sep}")
 
 
-def is_project(folder: str | Path) -> bool:
-    return any(os.path.exists(os.path.join(folder, name)) for name in _PROJECT_FILES)
+def is_project(folder: str | Path, code: str) -> bool:
+    """Whether the folder is a project to which the file or directory ``code`` may belong."""
+    return any(_is_trusted(Path(folder, name), code) for name in _PROJECT_FILES)
+
+
+def _is_trusted(file: Path, code: str) -> bool:
+    """Whether the file exists, and has an owner who could edit the code anyway.
+
+    In a shared folder such as /tmp, anybody can put a ``.git`` above the scripts of others."""
+    try:
+        status = os.lstat(file)
+        if status.st_uid in (0, os.geteuid()):
+            return True
+        of_code = os.lstat(os.path.realpath(code))
+    except (OSError, ValueError):
+        return False
+    is_of_group = status.st_gid == of_code.st_gid and bool(of_code.st_mode & stat.S_IWGRP)
+    return status.st_uid == of_code.st_uid or is_of_group
 
 
 def _declared_name(folder: Path) -> str:
@@ -62,16 +85,21 @@ def _declared_name(folder: Path) -> str:
 
 def _repository_name(folder: Path) -> str:
     """Only the end of the origin's URL counts: it is the same for SSH, HTTPS and forks."""
-    if not os.path.exists(folder / ".git"):
-        return ""
-    repository = _repository_of(folder)
-    found = _ORIGIN.search(_text_of(repository / "config"))
-    origin = found[1].strip('" ').rstrip("/").removesuffix("/.git") if found else ""
-    if origin and not os.path.exists(folder / origin / ".git"):  # else it is another checkout
-        return re.split("[/:]", origin)[-1].removesuffix(".git").lower()
-    if origin:
-        repository = _repository_of(folder / origin)
-    return _first_commit(repository) or repository.parent.name
+    for _ in range(MAX_CLONES):
+        repository = _repository_of(folder)
+        if not (origin := _origin_of(repository)):
+            break
+        folder /= origin
+        if not os.path.exists(folder / ".git"):  # else it is another checkout
+            return re.split("[/:]", origin)[-1].removesuffix(".git").lower()
+    return _name_without_origin(repository)
+
+
+def _origin_of(repository: Path) -> str:
+    """The URL of the remote "origin", or else of the first remote. Empty if there is none."""
+    urls: dict[str, str] = dict(_REMOTE.findall(_text_of(repository / "config")))
+    url = urls.get("origin") or next(iter(urls.values()), "")
+    return url.strip('" ').rstrip("/").removesuffix("/.git")
 
 
 def _repository_of(folder: Path) -> Path:
@@ -81,17 +109,17 @@ def _repository_of(folder: Path) -> Path:
     return Path(os.path.normpath(own / _text_of(own / "commondir").strip()))
 
 
-def _first_commit(repository: Path) -> str:
-    """Empty if there is none yet, or no git."""
-    command = ["git", f"--git-dir={repository}", "rev-list", "--max-parents=0", "HEAD", "--"]
-    with suppress(OSError, subprocess.SubprocessError):
-        found = subprocess.check_output(command, stderr=subprocess.DEVNULL, timeout=GIT_S)
-        return found.decode().strip().rpartition("\n")[2][:12]
-    return ""
+def _name_without_origin(repository: Path) -> str:
+    """The oldest commit in its reflog, or else its location; before any commit, its folder."""
+    if oldest := _LOG_ENTRY.match(_text_of(repository / "logs/HEAD")):
+        return oldest[1][:NAME_CHARS]
+    if any(os.path.exists(repository / name) for name in ("index", "packed-refs")):
+        return sha256(os.fsencode(os.path.realpath(repository))).hexdigest()[:NAME_CHARS]
+    return repository.parent.name
 
 
 def _text_of(path: Path) -> str:
     """Empty unless it is a file that can be read."""
     with suppress(OSError, ValueError):
-        return path.read_text("utf-8") if path.is_file() else ""
+        return path.read_text("utf-8", "replace") if path.is_file() else ""
     return ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import runpy
 import shutil
@@ -103,10 +104,43 @@ def test_a_repository_without_an_origin_has_one_name_in_its_clones_worktrees_and
         git(f"init -q {place}/shop")
         git(f"-C {place}/shop commit -q --allow-empty -m {place}")
     git("clone -q a/shop clone")
+    git("clone -q -o upstream clone second")
+    git("-C a/shop commit -q --allow-empty -m later")
     git("-C a/shop worktree add -q ../../tree")
     shutil.copytree(tmp_path / "a/shop", tmp_path / "copy")
-    (name,) = {name_in(tmp_path / one) for one in ("a/shop", "clone", "tree", "copy")}
+    (name,) = {name_in(tmp_path / one) for one in ("a/shop", "clone", "second", "tree", "copy")}
     assert name != name_in(tmp_path / "b/shop")
+
+
+def test_no_program_is_run_to_name_a_repository(tmp_path: Path, monkeypatch: Patch) -> None:
+    monkeypatch.delattr(subprocess, "Popen")
+    log = f"{'0' * 40} {'1' * 40} Ada <a@b> 1 +0000\tcommit (initial): a\n"
+    assert name_in(write(tmp_path, {".git/logs/HEAD": log})) == "111111111111/jobs/train.py"
+
+
+def test_repositories_without_a_log_are_not_known_by_their_folders_name(tmp_path: Path) -> None:
+    folders = [write(tmp_path / one / "shop", {".git/packed-refs": one}) for one in "ab"]
+    assert name_in(folders[0]) != name_in(folders[1])
+
+
+@pytest.mark.parametrize("files", [NAMED, origin("git@host:shop.git")])
+@pytest.mark.parametrize("owns_script", [False, True])
+def test_a_project_of_another_user_counts_only_for_their_scripts(
+    files: dict[str, str], owns_script: bool, tmp_path: Path, monkeypatch: Patch
+) -> None:
+    script = write(tmp_path, files | {"jobs/train.py": ""}) / "jobs/train.py"
+    lstat = os.lstat
+
+    def of_stranger(path: str) -> os.stat_result:
+        status = lstat(path)
+        if Path(path) == script and not owns_script:
+            return status
+        return os.stat_result((*status[:4], status.st_uid + 1, status.st_gid + 1, *status[6:]))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "lstat", of_stranger)
+        name = name_in(tmp_path)
+    assert name == ("shop/jobs/train.py" if owns_script else str(script))
 
 
 # --- results --------------------------------------------------------------------------------------
