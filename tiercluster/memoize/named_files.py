@@ -27,6 +27,7 @@ from .origins import is_users
 
 MAX_SEARCHED: Final = 1000  # items of a value that may be names, and places that may be directories
 MAX_NAME_CHARS: Final = 1024
+MIN_SECRET_CHARS: Final = 8  # a shorter secret may be a part of a name by chance
 MAX_GUESSED: Final = 100  # matches of a helper's f-string; of more, the call's arguments choose
 
 _NAMELESS = (float, int, bool, type(None))
@@ -55,7 +56,7 @@ _WRITER = re.compile(
 )
 _OF_DIRECTORY = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute"))
 _OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))  # these are seen
-_EXISTENCE_TESTS = frozenset(("exists", "isfile", "is_file"))  # these raise no audit event
+_EXISTENCE_TESTS = frozenset(("exists", "isfile", "is_file"))
 _FILE_NAME = re.compile(r"[^\n\0]*[^\n\0/.]\.[A-Za-z\d][\w-]{0,11}|[^\s\0]*/[^\s\0]+")
 _SUFFIX = re.compile(r"(\.\w{1,11}){1,2}")
 _QUOTED = re.compile(r"""['"]([^'"\n]{1,255})['"]""")  # as a file in a query
@@ -133,13 +134,11 @@ class Guess(NamedTuple):
 
     Attributes:
         listings: What would name more files, if there were more.
-        absent: If there are no files, where one would be.
     """
 
     extent: Extent
     files: Sequence[str]
     listings: Sequence[Listing] = ()
-    absent: Sequence[str] = ()
 
 
 class Names:
@@ -313,25 +312,7 @@ class Names:
         return self._matching(template)
 
     def _exactly(self, name: str) -> Guess:
-        paths = self._in_places(name)
-        if found := list(filter(os.path.isfile, paths)):
-            return Guess(Extent.ONE, found)
-        if not self.tests_existence or not name.isprintable() or self._may_be_secret(name):
-            return Guess(Extent.ONE, [])
-        return Guess(Extent.ONE, [], absent=[one for one in paths if not os.path.exists(one)])
-
-    def _may_be_secret(self, text: str) -> bool:
-        """Nothing shows that a string is the name of an absent file, and a trace has it in full."""
-        directory = os.path.dirname(text)
-        if directory.strip("/") and os.path.isdir(directory):
-            return False
-        return environment.may_be_credential(text) or text in self._secrets
-
-    @cached_property
-    def _secrets(self) -> set[str]:
-        named = (*self._arguments.items(), *os.environ.items())
-        texts = ((name, _text_of(value)) for name, value in named)
-        return _with_quoted([text for name, text in texts if environment.is_secret(name, text)])
+        return Guess(Extent.ONE, list(filter(os.path.isfile, self._in_places(name))))
 
     def _in_places(self, name: str) -> list[str]:
         name = _expanded(name)
@@ -352,6 +333,27 @@ class Names:
         return "**" not in listing.pattern or self.can_search(listing.directory)
 
     # --- for the trace --------------------------------------------------------------------------
+
+    def shows_secret(self, name: str) -> bool:
+        """Whether this name holds a credential, as when code accepts a key or the path of one."""
+        return any(
+            one in name if len(one) >= MIN_SECRET_CHARS else one == name for one in self._secrets
+        )
+
+    @cached_property
+    def _secrets(self) -> set[str]:
+        named = [*self._arguments.items(), *os.environ.items()]
+        for value in self._arguments.values():
+            named += islice(value.items(), MAX_SEARCHED) if type(value) is dict else ()
+        texts = ((_text_of(name), _text_of(value)) for name, value in named)
+        found = [text for name, text in texts if environment.is_secret(name, text)]
+        found += filter(environment.may_be_credential, self._given)
+        # One that begins with a directory is only the path of a credential.
+        return {
+            os.path.normpath(one)
+            for one in found
+            if not os.path.isdir(os.path.dirname(one).rstrip("/"))
+        }
 
     def variables(self) -> list[str]:
         """The words in its strings that may be environment variables."""

@@ -134,6 +134,7 @@ class Recording:
                 self._add_read(path, read)
         self._add_listings()
         self._add_guesses()
+        self._add_absent()
         self._add_outputs(result)
         hashed = (self._absolute(one.name) for one in self._files.values() if one.kind is Kind.FILE)
         self._states = files.states(hashed)
@@ -173,6 +174,24 @@ class Recording:
         self._files[path] = File(read.name, (ABSENT,) if is_optional else ())
         if read.is_database:
             self._add_side_files(self._files[path])
+
+    def _add_absent(self) -> None:
+        """Add what the run has looked for in vain, and has not made since.
+
+        A library looks for its own files, and tries whether a text that it gets is a path."""
+        for name, reader in list(self._watch.absent.items()):
+            path = os.path.realpath(self._absolute(name))
+            is_users = reader is Reader.USER or (
+                self._is_near(path) and self._names.is_in_code(name)
+            )
+            is_own = os.path.exists(path) or path in self._watch.written or path in self._watch.made
+            if (
+                is_users
+                and not is_own
+                and self._counts(path)
+                and not self._names.shows_secret(name)
+            ):
+                self._files.setdefault(path, File(name))
 
     def _is_near(self, path: str) -> bool:
         return path.startswith((f"{self._watch.directory}/", self._surroundings.project or "\0"))
@@ -307,9 +326,6 @@ class Recording:
         for path, name in paths.items():
             if self._counts(path) and not (self._is_output(path) or self._is_log(path)):
                 self._add_side_files(self._files.setdefault(path, found._replace(name=name)))
-        for name in guess.absent:
-            if self._counts(path := os.path.realpath(name)) and not self._is_output(path):
-                self._files.setdefault(path, File(name))
 
     def _counts(self, path: str) -> bool:
         is_own = path in self._keyed or (self._is_made(path) and os.path.exists(path))

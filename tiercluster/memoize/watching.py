@@ -1,8 +1,8 @@
 """Watches a running function for the files, directories and environment variables that it uses.
 
-Python's audit hooks report files, listings and programs. They report neither the reading of a
-variable nor work that goes to another thread, so those methods are wrapped. All this is installed
-at the first miss, and does nothing outside a watched run.
+Python's audit hooks report files, listings and programs. They do not report a test for a file, the
+reading of a variable or work that goes to another thread, so those functions are wrapped. All this
+is installed at the first miss, and does nothing outside a watched run.
 
 Native code and other processes open files unseen; `named_files` guesses those.
 """
@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import IntEnum
-from functools import cache, partial, wraps
+from functools import cache, partial, update_wrapper, wraps
 from types import FrameType
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
@@ -35,6 +35,7 @@ _MACHINERY = ("<frozen importlib", "/importlib/metadata/", "/linecache.py", "/zm
 _EVENT_LOOP = "/asyncio/events.py"  # the frames above this one say nothing about a task
 _LOOKUPS = ("get", "__contains__")  # the methods of a mapping that no copy uses
 _GLOBS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursive_step")
+_RESOLVERS = ("realpath", "resolve")  # these give the same path whether or not a file is there
 
 
 class Reader(IntEnum):
@@ -78,6 +79,7 @@ class Watch:
         appended: Those in ``written`` whose old contents it has kept.
         rewritten: Those in ``read`` that it has then written.
         read_back: Those in ``written`` that it has then read, with their names.
+        absent: The names at which it has looked for a file or a directory, and found none.
         made: The directories that it has created.
         listings: What it has found in directories.
         variables: The value of each variable when it was first read.
@@ -99,6 +101,7 @@ class Watch:
         self.appended: set[str] = set()
         self.rewritten: set[str] = set()
         self.read_back: dict[str, str] = {}
+        self.absent: dict[str, Reader] = {}
         self.made: set[str] = set()
         self.listings: dict[Listing, Listed] = {}
         self.variables: dict[str, Variable] = {}
@@ -144,6 +147,11 @@ class Watch:
             self.written.add(path)
             if is_append:
                 self.appended.add(path)
+
+    def note_absent(self, name: str, reader: Reader) -> None:
+        name = self._from_start(name)
+        if name in self.absent or self._has_room(len(self.absent)):
+            self.absent[name] = max(reader, self.absent.get(name, reader))
 
     def note_directory(self, name: str) -> None:
         if not os.path.exists(name) and self._has_room(len(self.made)):
@@ -279,9 +287,10 @@ def _is_standard(file: str) -> bool:
     return file.startswith((STANDARD_LIBRARY, "<frozen")) and "-packages/" not in file
 
 
-def _is_in_glob(frame: FrameType | None) -> bool:
+def _is_within(frame: FrameType | None, functions: Sequence[str]) -> bool:
+    """Whether the frame works for one of these functions of the standard library."""
     while frame is not None and _is_standard(frame.f_code.co_filename):
-        if frame.f_code.co_name in _GLOBS:
+        if frame.f_code.co_name in functions:
             return True
         frame = frame.f_back
     return False
@@ -325,7 +334,7 @@ def _on_mkdir(frame: FrameType, path: Any, *options: object) -> None:
 
 
 def _on_listdir(frame: FrameType, path: Any) -> None:
-    if not _is_in_glob(frame):  # which cares only about the names that match
+    if not _is_within(frame, _GLOBS):  # which cares only about the names that match
         _note_listing(frame, Listing(os.fsdecode(path or "."), "*"))
 
 
@@ -419,6 +428,65 @@ def _audit_hook() -> Callable[[str, tuple[Any, ...]], None]:
 # --- what raises no event -------------------------------------------------------------------------
 
 
+class _WatchedLookup:
+    """`os.stat` or its like, on which all tests for a file in `os.path` and `pathlib` build.
+
+    Like the built-in function, it does not become a method in a class, and is pickled by name. It
+    equals that function, and so is found in `os.supports_fd` and the like."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._look_up = getattr(os, name)
+        self._is_finalizing = sys.is_finalizing
+        update_wrapper(self, self._look_up, updated=())
+        self.__module__ = "os"
+
+    def __call__(self, path: Any, *args: Any, **options: Any) -> Any:
+        try:
+            found = self._look_up(path, *args, **options)
+        except (FileNotFoundError, NotADirectoryError):
+            self._note_failure(path, options)
+            raise
+        if found is False:  # as from `os.access`
+            self._note_failure(path, options)
+        return found
+
+    def _note_failure(self, path: Any, options: dict[str, Any]) -> None:
+        if not self._is_finalizing() and _watches():
+            with suppress(TypeError, ValueError, OSError):  # as in the audit hook
+                _on_absent(sys._getframe(2), os.fsdecode(path), options.get("dir_fd"))
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or bool(self._look_up == other)
+
+    def __hash__(self) -> int:
+        return hash(self._look_up)
+
+    def __reduce__(self) -> str:
+        return self._name
+
+
+def _on_absent(frame: FrameType, name: str, descriptor: int | None) -> None:
+    if is_installed(name) or _is_within(frame, _GLOBS + _RESOLVERS):
+        return
+    if descriptor is not None and not os.path.isabs(name):
+        directory = _opened_as(descriptor)
+        name = directory and os.path.join(directory, name)
+    if name and (reader := _reader_at(frame)):
+        for watch in watches_of_file(name):
+            watch.note_absent(name, reader)
+
+
+def _opened_as(descriptor: int) -> str:
+    """The path of this open directory. Empty unless a watched run has opened it."""
+    status = os.fstat(descriptor)
+    for watch in _watches():
+        for path, read in list(watch.read.items()):
+            if read.status and os.path.samestat(read.status, status):
+                return path
+    return ""
+
+
 def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
     is_finalizing = sys.is_finalizing
 
@@ -485,6 +553,8 @@ def _watching_job(submit: Callable[..., Any]) -> Callable[..., Any]:
 def _install() -> None:
     """Two threads may both get here. Each event is then noted twice, which changes nothing."""
     sys.addaudithook(_audit_hook())
+    for name in ("stat", "lstat", "access"):
+        setattr(os, name, _WatchedLookup(name))
     environ: Any = os._Environ
     environ.__getitem__ = _watching_variable(environ.__getitem__)
     environ.__iter__ = _watching_copy(environ.__iter__)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pickle
 import shutil
 import sqlite3
 import subprocess
@@ -142,6 +143,11 @@ def test_other_files_do_not_count(project: Project, read: str) -> None:
         "with contextlib.suppress(OSError): return Path('data/new.csv').read_text()",
         "return os.path.exists('data/new.csv')",
         "return (DATA / 'new.csv').is_file()",
+        "return Path('vsc.wen/atad'[::-1]).exists()",
+        "return os.path.lexists(b'data/new.csv')",
+        "return os.access(path='data/new.csv', mode=os.R_OK)",
+        "with contextlib.suppress(OSError): return os.path.getsize('data/new.csv')",
+        "return os.access('new.csv', 0, dir_fd=(at := os.open('data', 0))), os.close(at)",
         "return sorted(glob.glob('data/*.csv'))",
         "return sorted(map(str, DATA.rglob('*.csv')))",
         "return sorted(os.listdir(DATA))",
@@ -280,6 +286,38 @@ def test_a_secret_is_not_taken_for_the_name_of_an_absent_file(
     monkeypatch.setattr(traces.Trace, "packed", lambda one: stored.append(one) or b"")
     cache.cached(lambda password="", text="": os.path.exists(""))(**arguments)
     assert stored == [traces.Trace()]
+
+
+@pytest.mark.parametrize(
+    ("body", "argument"),
+    [
+        ("os.path.exists('sales' + '.csv'.lower())", "marker-horse"),
+        ("Path('offline.flag').exists()", {"Authorization": "Bearer marker.abc"}),
+        ("Path('offline.flag').exists(), Path(n).resolve().name", "marker, see clinic.org"),
+        ("os.path.isfile(n)", "postgres://ada:marker@host/shop"),
+        ("os.path.isfile(f'data/{n}.json')", "marker-of-variable"),
+        ("os.path.isfile(n['api_key'])", {"api_key": "marker-horse"}),
+    ],
+)
+def test_a_private_argument_is_not_stored_as_a_name(
+    project: Project, monkeypatch: Patch, body: str, argument: object
+) -> None:
+    monkeypatch.setenv("DB_PASSWORD", "marker-of-variable")
+    stored: list[traces.Trace] = []
+    monkeypatch.setattr(traces.Trace, "packed", lambda one: stored.append(one) or b"")
+    defined(project, f"return {body}").f(argument)
+    assert stored
+    assert "marker" not in repr(stored)
+
+
+def test_the_watched_lookups_can_be_used_like_the_plain_ones(project: Project, caplog: Log) -> None:
+    defined(project, "return 1").f()
+    assert os.stat in os.supports_fd & os.supports_dir_fd & os.supports_follow_symlinks
+    assert os.access in os.supports_effective_ids
+    assert pickle.loads(pickle.dumps(os.lstat)) is os.lstat
+    assert type("Accessor", (), {"stat": os.stat})().stat("data") == os.stat("data")
+    app = defined(project, "return stat('data').st_ino", above="from os import stat")
+    assert (app.f(), app.RUNS, caplog.messages) == (app.f(), [1], [])
 
 
 def test_a_function_that_deletes_its_working_directory_still_returns(project: Project) -> None:
