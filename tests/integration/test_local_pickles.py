@@ -19,7 +19,7 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tests.unit.memoize.test_pickled_results import LOADED, SECRET, Box, Canary, Counted
 from tiercluster import Client, local
-from tiercluster.client.local.secret import LocalSecret, secret_path
+from tiercluster.calls.local_secret import LocalSecret, secret_path
 from tiercluster.cluster.local_directory import LocalDirectory
 from tiercluster.errors import SerializationError
 

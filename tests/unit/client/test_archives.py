@@ -21,9 +21,9 @@ from tests.harness.served_cluster import ServedCluster
 from tests.unit.memoize.test_pickled_results import LOADED, SECRET, Box, Canary
 from tiercluster import AsyncClient, Client, Imported, export_archive, import_archive
 from tiercluster.calls import scans
+from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.archives import container, exports, imports
 from tiercluster.client.archives.container import Batch, Entry, Note, Retention
-from tiercluster.client.local.secret import LocalSecret
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.local_directory import LocalDirectory
 from tiercluster.cluster.protocol.messages import Kind

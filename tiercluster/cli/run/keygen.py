@@ -20,10 +20,10 @@ from pathlib import Path
 import click
 import zmq
 
+from tiercluster.calls.local_secret import read_or_create
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.options import Location, file_name, json_flag
 from tiercluster.cli.rendering import print_json
-from tiercluster.client.local.secret import read_or_create
 from tiercluster.cluster.net.curve_keys import (
     CLIENT,
     GENERATIONS,

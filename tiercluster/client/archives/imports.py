@@ -21,8 +21,8 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import NO_ROOM, Api
+from tiercluster.calls.local_secret import existing_keys
 from tiercluster.client.client import Client
-from tiercluster.client.local.secret import existing_keys
 from tiercluster.cluster.protocol.messages import UNSTORED, Mode
 from tiercluster.cluster.session.operations import OnceStoreOp
 from tiercluster.cluster.session.steps import Procedure

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypedDict, Unpack
 
+from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.client import Client
 from tiercluster.client.setup import Handle
 from tiercluster.cluster.local_directory import LocalDirectory
@@ -23,7 +24,6 @@ from tiercluster.values.serialization import TTL, Serializer
 from tiercluster.values.signed import HmacKey
 
 from .node import LINGER_S, LocalNode, Size, sleep
-from .secret import LocalSecret
 
 TIMEOUT_S = 10.0  # a call may have to start the node, on a machine that is busy computing
 MAX_ENTRY_BYTES = 2**20  # a larger value is always a file; for smaller ones see `large.thresholds`
