@@ -120,7 +120,7 @@ class Description(NamedTuple):
 class Api:
     """The calls for one namespace."""
 
-    _accepts: Callable[[bytes], Procedure[bool]] | None = None
+    _accepts: Callable[[bytes, bytes], Procedure[bool]] | None = None
 
     def __init__(
         self,
@@ -158,9 +158,9 @@ class Api:
         other.near = near
         return other
 
-    def with_trace_check(self, accepts: Callable[[bytes], Procedure[bool]]) -> Api:
+    def with_trace_check(self, accepts: Callable[[bytes, bytes], Procedure[bool]]) -> Api:
         """The same calls, but a value with a trace reads as absent unless ``accepts`` takes that.
-        It is asked before a large value is downloaded."""
+        It gets the encoded key and the trace, before a large value is downloaded."""
         other = copy(self)
         other._accepts = accepts
         return other
@@ -276,7 +276,8 @@ class Api:
         valid = yield from self.tags.valid(sealed, read.until)
         if self._accepts is not None:
             for index, one in list(valid.items()):
-                if one.metadata.trace and not (yield from self._accepts(one.metadata.trace)):
+                trace = one.metadata.trace
+                if trace and not (yield from self._accepts(read.keys[index], trace)):
                     del valid[index]
         metadata = {index: one.metadata for index, one in valid.items() if one.flags != MANIFEST}
         for index in metadata:

@@ -17,6 +17,7 @@
       named_files     the files that its strings name for native code; `environment` for variables
       recording       which of those are inputs
       traces          those inputs, stored with the result and checked at a hit
+      trust           what the trace of a writer without the reader's secret may ask about
       slots           several results of one call, for colleagues whose inputs differ
     catalog         a record of each result (`records`), and the counters that `hits` adds to
     explanations    why a call misses; `reports` has the types that users see

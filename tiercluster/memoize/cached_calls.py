@@ -56,7 +56,7 @@ from .reach import Tracking
 from .reports import RESULT_HEADINGS, CachedResult, Explanation, Table
 from .result_codec import api_for_results
 from .results import Computed, Results
-from .runs import Run, accepts, completed
+from .runs import Run, completed
 from .single_flight import (
     RENEWED_LOCK,
     Fate,
@@ -68,6 +68,7 @@ from .single_flight import (
     single_flight_lock,
     try_lock,
 )
+from .trust import Trust
 from .watching import note_files
 
 T = TypeVar("T")
@@ -211,17 +212,19 @@ class CachedCalls:
             has_ttl=caching.ttl is not DEFAULT and self._ttl_s is not None,
         )
         api = api_for_results(api, self._keys.caveats)
-        api = api.with_trace_check(partial(accepts, self._keys))
+        trust = Trust(api, self._keys)
+        api = api.with_trace_check(trust.accepts)
         self._api = api
-        self._explainer, self._hits = Explainer(api, self._keys), hits or Hits()
+        self._explainer = Explainer(api, self._keys, trust)
+        self._hits = hits or Hits()
         self._catalog = self._explainer.catalog
         self.caveats = self._keys.caveats
         given = Metadata(
             keeps_cost=caching.fresh.early > 0, is_optional=True, persist=caching.persist
         )
         hashed = tuple(self.tracking.hash_by) if caching.previews else None
-        results = Results(api, self._keys, self._explainer, given, hashed)
-        self._parts = Parts(api, function, caching, self._keys, self._catalog, results)
+        results = Results(api, self._keys, trust, self._explainer, given, hashed)
+        self._parts = Parts(api, function, caching, self._keys, self._catalog, results, trust)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
 
@@ -502,6 +505,7 @@ class Parts(NamedTuple):
     keys: FunctionKeys
     catalog: Catalog
     results: Results
+    trust: Trust
 
 
 class CallLoader:
@@ -614,7 +618,9 @@ def objection(parts: Parts, value: Any, is_unchanged: bool) -> str:
 def _in_chosen_slot(parts: Parts, call: Call) -> Procedure[Call]:
     if (default := parts.keys.default) is None or not default.has_outdated:
         return call
-    return (yield from parts.api.or_recompute(slots.chosen(parts.api, default, call))) or call
+    return (
+        yield from parts.api.or_recompute(slots.chosen(parts.api, parts.trust, default, call))
+    ) or call
 
 
 def _with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:

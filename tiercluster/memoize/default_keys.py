@@ -22,7 +22,7 @@ from inspect import Parameter
 from pathlib import PurePath
 from types import MappingProxyType
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
@@ -37,6 +37,7 @@ from .changes import Fingerprint, is_changed, note_fills
 from .fingerprints import LEAVES, Description, HashBy, Labels
 from .imports import import_ahead
 from .models import torch_mode
+from .named_files import Names, strings_in
 from .origins import checkout_of, globals_in, innermost, is_users, module_name, portable
 from .outside import Dependency, Outside
 from .reach import INTROSPECTED, Reach, Tracking, UnknownVariable, log_parameters, reach_of
@@ -179,7 +180,8 @@ def listed(names: Sequence[str]) -> str:
 class DefaultKeys:
     """Derives the default keys of one function. ``options``: the fingerprints of those options of
     the decorator that belong to its version. ``checkout``: that of its `Home`, if it has one.
-    ``has_outdated``: a read has met a result whose trace has failed."""
+    ``has_outdated``: a read has met a result whose trace has failed. ``calls``: those in
+    progress, among which `Trust` finds the one that a read is for."""
 
     def __init__(
         self,
@@ -199,6 +201,7 @@ class DefaultKeys:
         self._seeds = seed_parameters(inner) - tracking.untracked
         self.surroundings = Surroundings(self._checkout, tracking.untracked, self._settings)
         self.has_outdated = False
+        self.calls: set[ref[Call]] = set()  # a `WeakSet` would slow each hit down
         self._caveats = caveats
         self._current: tuple[Reach, str] | None = None
         self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)
@@ -237,6 +240,23 @@ class DefaultKeys:
             for name, value in self._parameters.by_name(call.args, call.kwargs).items()
             if issubclass(type(value), str | PurePath) and str(value) not in ("", ".")
             if name in self._tracking.ignored or issubclass(type(value), hashed)
+        )
+
+    def names_of(self, call: Call, others: Sequence[Any]) -> Names:
+        """What a call says about files. ``others``: the values that it has besides arguments."""
+        code = getattr(innermost(self.function), "__code__", None)
+        paths = {path for reach in call.reaches for path in reach.paths | reach.directories}
+        written = {text for reach in call.reaches for text in reach.strings}
+        written.update(one for one in call.absent if "*" in one or one[:1] == "~")  # readers expand
+        values = (*others, *(one.value for one in call.arguments))
+        given = {text for value in values for text in strings_in(value)}
+        return Names(
+            words={word for reach in call.reaches for word in reach.words},
+            written=written,
+            own=analyze(code).strings if code else (),
+            arguments={one.name: one.value for one in call.arguments},
+            given=given,
+            paths=sorted({*paths, *call.paths}),
         )
 
     def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -295,6 +315,7 @@ class DefaultKeys:
         slot = [call.slot] if call.slot else []
         everything = digest_of([*own, sorted(call.inputs.items()), *slot])
         call.key = f"{call.group}:{call.version}:{everything.hex()}"
+        self.calls.add(ref(call, self.calls.discard))
         return call
 
     def in_slot(self, call: Call, slot: int) -> Call:
@@ -316,7 +337,7 @@ class DefaultKeys:
     def with_imports(self, call: Call, noted: Sequence[str]) -> Call:
         """Import the modules that such a call has imported before, and derive its key again. Only
         those that its code names: any writer of the cache can forge a note."""
-        waiting = list(noted)
+        waiting = list(dict.fromkeys(noted))
         while name := next(filter(call.awaited_modules.__contains__, waiting), None):
             waiting.remove(name)
             with suppress(Exception):  # the function will find out
@@ -370,6 +391,7 @@ class DefaultKeys:
             call.arguments = [*call.arguments, *others]
             call.reaches = [*shared.reaches, *call.reaches]
             call.inputs = {**shared.inputs, **call.inputs}
+            self.calls.add(ref(call, self.calls.discard))
 
     def _add_item(
         self, call: Call, shared: str, name: str, item: Any, *, is_for_key: bool = True

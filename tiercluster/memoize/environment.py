@@ -31,6 +31,10 @@ _OF_SESSION = frozenset(
         *("TMPDIR", "LINES", "COLUMNS", "_"),
     )
 )
+# The standard library reads these for the user's code.
+OF_PYTHON: Final = re.compile(
+    r"HOME|PATH|TZ|LANG(UAGE)?|LC_\w+|COLUMNS|LINES|SSLKEYLOGFILE|REQUEST_METHOD|_?PYTHON\w+"
+)
 # `tempfile` reads these for the user's code, and a scheduler sets them anew for each job.
 OF_TEMPFILE: Final = ("TMPDIR", "TEMP", "TMP")
 

@@ -32,7 +32,8 @@ from .function_keys import FunctionKeys
 from .records import Digests, Record
 from .reports import Explanation, Reason, visible
 from .result_codec import ResultCodec
-from .traces import Input, unpacked
+from .traces import unpacked
+from .trust import Trust
 from .versions import python_of
 
 MAX_COMPARED: Final = 100  # records among which the most similar call is sought
@@ -72,7 +73,8 @@ class Stored(NamedTuple):
 class Explainer:
     """Records the results of one function, and explains its calls by those records."""
 
-    def __init__(self, api: Api, keys: FunctionKeys) -> None:
+    def __init__(self, api: Api, keys: FunctionKeys, trust: Trust) -> None:
+        self._trust = trust
         self._api, self._keys = api, keys
         self.catalog = Catalog(api, keys.prefix)
         self._recent: deque[Record] = deque(maxlen=MAX_COMPARED)  # saves a scan at each miss
@@ -111,18 +113,23 @@ class Explainer:
         self._unstored.put(key, "")
         return self.catalog.add_version(record, symbols, flags)
 
-    def _outdated(self, entry: Envelope | None) -> Procedure[list[str]]:
+    def _outdated(self, call: Call, entry: Envelope | None) -> Procedure[list[str]]:
         """The inputs that have changed since this result was stored."""
-        if (default := self._keys.default) is None or entry is None or not entry.metadata.trace:
+        if self._keys.default is None or entry is None or not entry.metadata.trace:
             return []
         if (trace := unpacked(entry.metadata.trace)) is None:
             return ["the format of its trace"]
-        changed: list[Input] = yield FileWork(partial(default.surroundings.changed, trace.inputs))
-        return list(dict.fromkeys(one.label for one in changed))
+        check = partial(self._trust.objections, call, entry.metadata.trace, trace)
+        objections: list[str] = yield FileWork(check)
+        return objections
 
     def explain(self, call: Call) -> Procedure[Explanation]:
         default = self._keys.default
-        used = call if default is None else (yield from slots.chosen(self._api, default, call))
+        used = (
+            call
+            if default is None
+            else (yield from slots.chosen(self._api, self._trust, default, call))
+        )
         if not (yield from self.would_hit(used)):
             return (yield from self.miss(call))
         record = yield from self.catalog.record(used.key)
@@ -133,7 +140,7 @@ class Explainer:
         downloaded only if it is a pickle."""
         encoded_key = self._api.space.encode_key(call.key)
         entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
-        if entry is None or (yield from self._outdated(entry)):
+        if entry is None or (yield from self._outdated(call, entry)):
             return False
         if not isinstance(self._api.values, ResultCodec):
             return True
@@ -152,7 +159,7 @@ class Explainer:
         if why := self._unstored.get(call.key):
             return self.said("not stored", why)
         entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
-        if changed := (yield from self._outdated(entry)):
+        if changed := (yield from self._outdated(call, entry)):
             return self.said("changed", listed(changed), changed)
         records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
         if is_invalidated:

@@ -42,6 +42,7 @@ _NATIVE_READERS = {
     ("cv2", "torchvision", "soundfile"): (".png", ".jpg", ".jpeg", ".mp4", ".wav", ".flac"),
     ("safetensors", "onnxruntime", "xgboost"): _WEIGHTS,
 }
+NATIVE_SUFFIXES: Final = frozenset(chain.from_iterable(_NATIVE_READERS.values()))
 _WORKERS = r"|Pool|Process\w*Executor|Parallel"  # in other processes, which may do anything
 _READER = re.compile(
     r"(read|scan|load|open)_\w+|imread|sql|execute|File|\w*[dD]ataset|from_pretrained|parquet"
@@ -191,7 +192,12 @@ class Names:
 
     def covers(self, path: str) -> bool:
         """Whether a string names this absolute path, or a directory above it."""
-        return self.spells_out(path) or f"{path}/".startswith(self._starts)
+        return self.spells_out(path) or bool(self.directory_above(path))
+
+    def directory_above(self, path: str) -> str:
+        """The nearest named directory that is or holds this absolute path, with a final slash.
+        Empty if there is none."""
+        return max(filter(f"{path}/".startswith, self._starts), default="")
 
     def spells_out(self, path: str) -> bool:
         """Whether a string ends with the name of this file."""
@@ -336,9 +342,17 @@ class Names:
 
     def shows_secret(self, name: str) -> bool:
         """Whether this name holds a credential, as when code accepts a key or the path of one."""
+        if name.startswith(self._logins):
+            return True
         return any(
             one in name if len(one) >= MIN_SECRET_CHARS else one == name for one in self._secrets
         )
+
+    @cached_property
+    def _logins(self) -> tuple[str, ...]:
+        """Its strings that have the form of a credential."""
+        found = filter(environment.may_be_credential, self.texts)
+        return tuple(os.path.normpath(one) for one in found if not _is_in_directory(one))
 
     @cached_property
     def _secrets(self) -> set[str]:
@@ -347,17 +361,28 @@ class Names:
             named += islice(value.items(), MAX_SEARCHED) if type(value) is dict else ()
         texts = ((_text_of(name), _text_of(value)) for name, value in named)
         found = [text for name, text in texts if environment.is_secret(name, text)]
-        found += filter(environment.may_be_credential, self._given)
-        # One that begins with a directory is only the path of a credential.
-        return {
-            os.path.normpath(one)
-            for one in found
-            if not os.path.isdir(os.path.dirname(one).rstrip("/"))
-        }
+        return {os.path.normpath(one) for one in found if not _is_in_directory(one)}
 
     def variables(self) -> list[str]:
         """The words in its strings that may be environment variables."""
         return sorted({name for text in self.texts for name in _VARIABLE.findall(text)})
+
+    def spellings(self) -> set[str]:
+        """Its strings and paths, and what its arguments make of its f-strings and suffixes. ``{}``
+        stands for what is unknown."""
+        templates = sorted(filter(_FIELD.search, self._written))
+        filled = (
+            _FIELD.sub("{}", template).replace("{}", text)
+            for template, text in islice(product(templates, sorted(self._given)), MAX_SEARCHED)
+        )
+        return {
+            *self.texts,
+            *self._paths,
+            *self._with_suffixes(),
+            *filled,
+            *(_FIELD.sub(how, one) for one in templates for how in ("{}", self._filled)),
+            *("{}" + one for one in self._written if _SUFFIX.fullmatch(one)),
+        }
 
     def fixed_starts(self, project: str) -> tuple[str, ...]:
         """The absolute paths that the key spells out, and that are thus the same for everybody. It
@@ -399,6 +424,11 @@ def read_natively(paths: Iterable[str], *, only_weights: bool = False) -> dict[s
         if (suffix := os.path.splitext(path)[1]) in suffixes and os.path.isfile(path):
             found.setdefault(suffix, []).append(path)
     return found
+
+
+def _is_in_directory(text: str) -> bool:
+    """Whether it begins with a directory that exists, and so is a path and no credential."""
+    return os.path.isdir(os.path.dirname(text).rstrip("/"))
 
 
 def _expanded(name: str) -> str:

@@ -28,6 +28,7 @@ from .explanations import Explainer, Stored, preview
 from .function_keys import FunctionKeys
 from .named_files import strings_in
 from .single_flight import Fate, Outcome, Turn
+from .trust import Trust
 
 SEE_THE_LOG: Final = "it ran, but its result could not be stored; see the logger tiercluster"
 
@@ -53,12 +54,14 @@ class Results:
         self,
         api: Api,
         keys: FunctionKeys,
+        trust: Trust,
         explainer: Explainer,
         given: Metadata,
         hashed: tuple[type, ...] | None,
     ) -> None:
         self._api = api
         self._keys = keys
+        self._trust = trust
         self._explainer = explainer
         self._given = given
         self._hashed = hashed
@@ -130,7 +133,7 @@ class Results:
         if (default := self._keys.default) is not None:
             buffers = data.buffers if isinstance(data, Large) else [data]
             trace = default.surroundings.tied(metadata.trace, strings_in(value), buffers)
-            metadata = metadata._replace(trace=trace)
+            metadata = metadata._replace(trace=trace and self._trust.signed(call, trace))
         data, flags = api.entry(data, flags, metadata)
         stored = Stored(call, size_bytes, flags, metadata, ttl_s, began_at)
         record, note_stored = self._explainer.record_of(stored, arguments)

@@ -17,17 +17,15 @@ from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 
 from . import environment
-from .bytecode import analyze
 from .catalog import Catalog
 from .caveats import Caveat
 from .default_keys import Call, DefaultKeys, ImportedLate, listed
 from .function_keys import FunctionKeys
 from .imports import Workers
-from .named_files import Names, strings_in
-from .origins import globals_in, innermost, is_users
+from .origins import globals_in, is_users
 from .reach import OWN_CHANGE
 from .recording import Recording
-from .traces import MAX_CAVEATS, Input, Kind, Root, Trace, unpacked
+from .traces import MAX_CAVEATS, Input, Kind, Root, Trace
 from .watching import MAX_WATCHED, Reader, Watch
 
 _FRESH_POSITION: Final = 623  # in the state of NumPy's generator, when it has just been imported
@@ -123,7 +121,7 @@ class Run:
             return [b""] * max(len(items), 1)
         self._caveats += self._findings(default, after)
         keyed = after.keyed_paths
-        names = _names_of(default.function, after, (*items, *self._settings()))
+        names = default.names_of(after, (*items, *self._settings()))
         recording = Recording(self._watch, names, default.surroundings, keyed, self._began_ns)
         inputs: list[list[Input]] = yield FileWork(partial(recording.inputs, result, items))
         self._caveats += default.check_memos(after, recording.guessed(), recording.seen())
@@ -156,43 +154,11 @@ class Run:
                 yield value
 
 
-def accepts(keys: FunctionKeys, data: bytes) -> Procedure[bool]:
-    """Whether a result with this trace is a hit. If so, do what its run would have done: warn, and
-    let the enclosing runs see its inputs."""
-    if keys.default is None or (trace := unpacked(data)) is None:
-        return False
-    surroundings = keys.default.surroundings
-    if trace.inputs and (yield FileWork(partial(surroundings.changed, trace.inputs))):
-        keys.default.has_outdated = True
-        return False
-    surroundings.pass_on(trace.inputs)
-    keys.caveats.add(*(one for one in trace.caveats if one.name not in surroundings.untracked))
-    return True
-
-
 def completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:
     """Read the files and URLs of a call that has no key yet, without blocking an event loop."""
     if not call.key and keys.default is not None:
         yield FileWork(partial(keys.default.complete, call))
     return call
-
-
-def _names_of(function: Callable[..., Any], call: Call, others: Sequence[Any]) -> Names:
-    """``others``: the values that it has got besides its arguments."""
-    code = getattr(innermost(function), "__code__", None)
-    paths = {path for reach in call.reaches for path in reach.paths | reach.directories}
-    written = {text for reach in call.reaches for text in reach.strings}
-    written.update(one for one in call.absent if "*" in one or one[:1] == "~")  # readers expand
-    values = (*others, *(one.value for one in call.arguments))
-    given = {text for value in values for text in strings_in(value)}
-    return Names(
-        words={word for reach in call.reaches for word in reach.words},
-        written=written,
-        own=analyze(code).strings if code else (),
-        arguments={one.name: one.value for one in call.arguments},
-        given=given,
-        paths=sorted({*paths, *call.paths}),
-    )
 
 
 # --- global random generators ---------------------------------------------------------------------

@@ -15,26 +15,26 @@ from tiercluster.cluster.session.steps import FileWork, Procedure
 
 from .default_keys import Call, DefaultKeys
 from .traces import unpacked
+from .trust import Trust
 
 SLOTS: Final = 4
 
 
-def chosen(api: Api, default: DefaultKeys, call: Call) -> Procedure[Call]:
+def chosen(api: Api, trust: Trust, default: DefaultKeys, call: Call) -> Procedure[Call]:
     """The call in the slot whose result is a hit here. Without one, in the slot for a new result:
     that of an earlier one from this place, or a free one, or else one that the place decides, so
     that the results of hosts that are gone do not stay for ever."""
     calls = [default.in_slot(call, slot) for slot in range(SLOTS)]
     yield (read := GetOp(api.space.encode_keys([one.key for one in calls])))
     entries = yield from api.valid_entries(read, read.until)
-    surroundings = default.surroundings
-    place = surroundings.place()
+    place = default.surroundings.place()
     own = []
     for slot in sorted(entries):
         if not (data := entries[slot].metadata.trace):
             return calls[slot]
         if (trace := unpacked(data)) is None:
             continue
-        if not (yield FileWork(partial(surroundings.changed, trace.inputs))):
+        if not (yield FileWork(partial(trust.objections, calls[slot], data, trace))):
             return calls[slot]
         own += [slot] if trace.place == place else []
     free = [slot for slot in range(SLOTS) if slot not in entries]

@@ -35,7 +35,8 @@ from .outside import NoValidator
 from .watching import Reader
 
 STATE_BYTES: Final = 8
-MAX_TRACE_BYTES: Final = MAX_VALUE_BYTES // 2  # compressed
+SIGNATURE_BYTES: Final = 16  # after the compressed trace; see `trust`
+MAX_TRACE_BYTES: Final = MAX_VALUE_BYTES // 2  # compressed and signed
 MAX_PLAIN_BYTES: Final = 16 * MAX_TRACE_BYTES
 MAX_ITEMS: Final = 2**22  # in its CBOR: an input has about seven
 MAX_CAVEATS: Final = 1000
@@ -98,7 +99,7 @@ class Trace:
             return b""
         plain = codec.dumps(codec.to_plain(self))
         data = zlib.compress(plain)
-        if len(data) > MAX_TRACE_BYTES or len(plain) > MAX_PLAIN_BYTES:
+        if len(data) + SIGNATURE_BYTES > MAX_TRACE_BYTES or len(plain) > MAX_PLAIN_BYTES:
             raise SerializationError(
                 f"the names of its {len(self.inputs):,} inputs are too long to be stored; list "
                 "their directory in untracked=, and a file that changes with them in depends_on="
