@@ -453,7 +453,7 @@ class _WatchedLookup:
 
     def _note_failure(self, path: Any, options: dict[str, Any]) -> None:
         if not self._is_finalizing() and _watches():
-            with suppress(TypeError, ValueError, OSError):  # as in the audit hook
+            with _deferring_bugs(), suppress(TypeError, ValueError, OSError):  # as for audits
                 _on_absent(sys._getframe(2), os.fsdecode(path), options.get("dir_fd"))
 
     def __eq__(self, other: object) -> bool:

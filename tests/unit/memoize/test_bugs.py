@@ -26,6 +26,7 @@ PLACES = (
     "memoize.results.preview",
     "memoize.watching._install",
     "memoize.watching.Watch.note_read",
+    "memoize.watching.Watch.note_absent",
     "memoize.watching.Watch.note_variable",
     "memoize.watching.Watch.note_iteration",
     "memoize.runs.Run.traces",
@@ -49,6 +50,7 @@ def doubled(items: list[int]) -> list[int]:
     Path(__file__).read_bytes()
     os.environ.get("SHOP")
     iter(os.environ)
+    Path("absent").exists()
     return [2 * item for item in items]
 
 
