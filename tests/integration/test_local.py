@@ -311,6 +311,7 @@ for _, port in listening:
 
 
 @needs_root
+@pytest.mark.linux
 def test_another_user_gets_nothing_from_its_files_or_its_ports(shared: tuple[Path, Client]) -> None:
     place, cache = shared
     cache.set("mine", "a secret")

@@ -62,6 +62,7 @@ def test_the_locks_on_a_file_outlast_its_key(cache: Client, file: Path, way: str
         )
 
 
+@pytest.mark.linux
 def test_a_name_means_what_it_does_in_the_program(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,7 +26,7 @@ SECRET = "the secret of the team"
 @pytest.fixture
 def person(served: ServedCluster, tmp_path: Path, monkeypatch: Patch) -> Iterator[Person]:
     """Become the user of this name, and connect. All users have the same files."""
-    for name in ("private/a.csv", "own.csv", "shop/data/a.csv", "shop/data/.key", "shop/notes"):
+    for name in ("personal/a.csv", "own.csv", "shop/data/a.csv", "shop/data/.key", "shop/notes"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("1")
     monkeypatch.chdir(tmp_path / "shop")
@@ -65,15 +65,15 @@ def of_variable(name: str, count: int = 1) -> list[Input]:
 
 
 RIGHT_GUESSES: dict[str, Callable[[], list[Input]]] = {
-    "a file outside": lambda: of_file("../private/a.csv"),
+    "a file outside": lambda: of_file("../personal/a.csv"),
     "a file in the home": lambda: of_file("../own.csv"),
     "a file in the checkout": lambda: of_file("notes"),
     "a hidden file": lambda: of_file("data/.key"),
-    "an absent file": lambda: of_file("../private/b"),
-    "a detour": lambda: of_file("../private/../shop/data/a.csv"),
+    "an absent file": lambda: of_file("../personal/b"),
+    "a detour": lambda: of_file("../personal/../shop/data/a.csv"),
     "a device": lambda: of_file("/dev/zero"),
     "an outline": lambda: guess(Kind.OUTLINE, "notes", files.outline("notes")),
-    "a directory": lambda: of_listing("../private", "*", "a.csv"),
+    "a directory": lambda: of_listing("../personal", "*", "a.csv"),
     "the home": lambda: of_listing("..", "*.csv", "own.csv"),
     "a first letter": lambda: of_listing("data", "a*", "a.csv"),
     "a deep pattern": lambda: of_listing(".", "*/" * 2000 + "x"),
@@ -108,12 +108,12 @@ def test_a_stranger_may_ask_about_what_the_call_names(person: Person) -> None:
 @pytest.mark.parametrize(
     ("read", "argument"),
     [
-        (lambda name: Path(name).read_text(), "../private/a.csv"),
-        (lambda name: Path(f"../private/{name}.csv").read_text(), "a"),
+        (lambda name: Path(name).read_text(), "../personal/a.csv"),
+        (lambda name: Path(f"../personal/{name}.csv").read_text(), "a"),
         (lambda name: Path("../" + name + ".csv").read_text(), "own"),
         (lambda name: [one.read_text() for one in Path(name).rglob("*.csv")], "."),
         (lambda name: [one.read_text() for one in Path("data").glob(f"{name}*.csv")], "a"),
-        (lambda command: os.system(command), "test -s ../private/a.csv"),
+        (lambda command: os.system(command), "test -s ../personal/a.csv"),
         (lambda name: Path(os.environ[name], "flag").exists(), "MODEL"),
     ],
 )

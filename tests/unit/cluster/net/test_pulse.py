@@ -122,6 +122,7 @@ def test_handshakes_that_lead_nowhere_stop_counting_as_progress() -> None:
     assert wire.connect(0.1).pulse.shaken_at > last
 
 
+@pytest.mark.linux
 def test_the_kernel_counts_the_bytes_of_a_real_connection() -> None:
     server = socket.create_server(("127.0.0.1", 0))
     with server, socket.create_connection(server.getsockname()) as near, server.accept()[0] as far:

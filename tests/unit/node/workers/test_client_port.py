@@ -85,6 +85,7 @@ def test_a_connection_is_clogged_until_it_has_read(world: World) -> None:
     assert not world.unread.is_clogged(b"c")
 
 
+@pytest.mark.linux
 def test_a_client_to_which_bytes_are_still_leaving_is_only_slow(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

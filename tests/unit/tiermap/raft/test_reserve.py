@@ -35,6 +35,8 @@ def journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Journal
 
     def pwrite(fd: int, data: Any, at: int) -> int:
         nonlocal held
+        if os.path.samestat(os.fstat(fd), (tmp_path / RESERVE_FILE).stat()):
+            return real(fd, data, at)  # on macOS, the reserve grows by writes
         if len(data) > held - reserved(tmp_path):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         held = reserved(tmp_path)
