@@ -55,6 +55,7 @@ def test_a_peer_that_provokes_alerts_and_reads_none_is_hung_up_on(tmp_path: Path
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     ours, peer = socket.socketpair()
     with ours, peer:
+        ours.setblocking(False)  # as every connection that a node accepts
         stream = TlsStream(ours, context)
         requests = records(shake_hands(peer, stream, tmp_path / "keys"), EMPTY_HELLO * 400)
 
