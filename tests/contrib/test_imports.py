@@ -8,6 +8,7 @@ import re
 import pytest
 
 from tests import ROOT
+from tests.harness.budgets import ATTEMPTS
 from tests.harness.process import python_output
 
 FRAMEWORKS = {
@@ -28,8 +29,15 @@ FRAMEWORKS = {
     "fsspec",
     "langchain_core",
 }
-MAX_IMPORT_S = 0.1
-TRIES = 3  # the fastest counts: caches may be cold, and processors shared
+IMPORT_BUDGET = 5  # times the reference work
+IMPORT_COST = """
+import time
+began = time.thread_time()
+import tiercluster
+taken_s = time.thread_time() - began
+from tests.harness.budgets import reference_s
+print(taken_s / reference_s())
+"""
 
 
 def test_the_clients_import_no_framework() -> None:
@@ -49,12 +57,10 @@ def test_the_blocking_client_needs_no_asyncio() -> None:
     )
 
 
-def test_the_import_takes_less_than_a_tenth_of_a_second() -> None:
-    """Measures CPU time, so that a busy machine does not fail the test."""
-    code = (
-        "import time; t = time.process_time(); import tiercluster; print(time.process_time() - t)"
-    )
-    assert min(float(python_output("-c", code)) for _ in range(TRIES)) < MAX_IMPORT_S
+@pytest.mark.alone
+def test_the_import_stays_within_its_budget() -> None:
+    costs = [python_output("-c", IMPORT_COST, PYTHONPATH=str(ROOT)) for _ in range(ATTEMPTS)]
+    assert min(map(float, costs)) < IMPORT_BUDGET
 
 
 PAGE = (ROOT / "docs" / "frameworks.md").read_text()

@@ -15,14 +15,18 @@ from tiercluster.cli.main import main
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.workers.poller import Poller
 
+from .budgets import reference_s
+
 VARIABLE = "MEASURED_TURNS"
 # The most seconds that one turn has taken: as a whole, outside the core, and in it.
 WHOLE, PORTS, CORE = range(3)
+# The seconds of the reference work. If the test sets it to zero, the next turn measures it again.
+REFERENCE = 3
 
 
 def mapped(path: Path) -> memoryview[float]:
     with path.open("a+b") as file:
-        file.truncate(3 * 8)
+        file.truncate((REFERENCE + 1) * 8)
         return memoryview(mmap.mmap(file.fileno(), 0)).cast("d")
 
 
@@ -35,6 +39,8 @@ def measure(longest: memoryview[float]) -> None:
         whole = time.thread_time() - began
         for at, taken in enumerate((whole, whole - in_core, in_core)):
             longest[at] = max(longest[at], taken)
+        if not longest[REFERENCE]:
+            longest[REFERENCE] = reference_s()
         began, in_core = time.thread_time(), 0.0
         return wait(poller, seconds)
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
+from tests.harness.budgets import assert_within
 from tiercluster.calls.scans import Pattern
 from tiercluster.errors import InvalidKey
 
@@ -82,8 +81,11 @@ def test_an_invalid_pattern_is_an_error(glob: str) -> None:
         Pattern(glob)
 
 
+@pytest.mark.alone
 def test_no_pattern_backtracks_for_long() -> None:
     """With plain backtracking this takes longer than the universe is old."""
-    began = time.process_time()
-    assert not Pattern("*a" * 400 + "*b").matches("a" * 1024)
-    assert time.process_time() - began < 30
+
+    def work() -> None:
+        assert not Pattern("*a" * 400 + "*b").matches("a" * 1024)
+
+    assert_within(1000, work)

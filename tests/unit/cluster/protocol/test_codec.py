@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from dataclasses import replace
 from itertools import product
 from typing import Annotated, Any, get_origin
@@ -14,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.fuzz.fields import Field, fields_of
+from tests.harness.budgets import assert_within
 from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.codec import (
     decode_reply,
@@ -207,6 +207,7 @@ def test_every_list_in_a_message_has_a_limit() -> None:
             assert not field.is_list or get_origin(annotation) is Annotated, cls
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize(
     "hostile",
     [
@@ -230,11 +231,12 @@ def test_every_list_in_a_message_has_a_limit() -> None:
     ],
 )
 def test_hostile_headers_cost_nothing_and_are_a_wire_error(hostile: bytes) -> None:
-    start = time.process_time()
-    for decode in (decode_request, decode_reply):
-        with pytest.raises(WireError):
-            decode([hostile, b""])
-    assert time.process_time() - start < 0.5
+    def work() -> None:
+        for decode in (decode_request, decode_reply):
+            with pytest.raises(WireError):
+                decode([hostile, b""])
+
+    assert_within(25, work)
 
 
 def request_of(fields: list[Any], kind: int = Kind.GET, body: bytes = b"") -> list[bytes]:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
+from tests.harness.budgets import assert_within
 from tiercluster.node.redis.arguments import matcher, prefix_of
 
 
@@ -45,11 +44,14 @@ def test_patterns_match_as_in_redis(pattern: str, key: str, is_match: bool) -> N
     assert bool(matcher(pattern.encode()).fullmatch(key.encode())) is is_match
 
 
+@pytest.mark.alone
 def test_a_pattern_of_many_stars_does_not_backtrack() -> None:
     match = matcher(b"a*" * 500 + b"b").fullmatch
-    began = time.process_time()
-    assert not match(b"a" * 1023 + b"c")
-    assert time.process_time() - began < 1
+
+    def work() -> None:
+        assert not match(b"a" * 1023 + b"c")
+
+    assert_within(50, work)
 
 
 def test_the_literal_prefix_of_a_pattern_is_found() -> None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import gc
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 
 import pytest
 from lupa.lua51 import LuaRuntime
 
+from tests.harness.budgets import assert_within
 from tiercluster.node.redis import lua_compiler, lua_sandbox
 from tiercluster.node.redis.lua_compiler import MAX_SCRIPT_BYTES, ScriptCache, compile_script
 from tiercluster.node.redis.lua_sandbox import MAX_DEPTH, MAX_ERROR_BYTES, MAX_MEMORY_BYTES
@@ -17,17 +17,19 @@ from tiercluster.node.redis.resp import Answer, CommandError
 
 from .lua_attacks import ATTACKS, MiB, Spent, run
 
-MAX_S = 0.15  # of CPU; a slow host needs a multiple of the budget, a hole in it seconds
+BUDGET = 10  # times the reference work; a hole in the sandbox's limits would take hundreds
 
 # --- time and memory ------------------------------------------------------------------------------
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("name", ATTACKS)
 def test_a_script_that_wants_too_much_is_stopped_in_time(name: str) -> None:
-    began = time.thread_time()
-    with pytest.raises(Spent):
-        run(*ATTACKS[name])
-    assert time.thread_time() - began < MAX_S
+    def work() -> None:
+        with pytest.raises(Spent):
+            run(*ATTACKS[name])
+
+    assert_within(BUDGET, work)
 
 
 def test_a_script_that_ends_at_the_limit_of_the_allocator_does_not_end_the_process(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import gc
 import shlex
-import time
 from dataclasses import replace
 
 import pytest
 
+from tests.harness.budgets import assert_within
 from tests.integration.redis_port.examples import examples
 from tests.unit.node import core_world
 from tests.unit.node.redis_world import RedisWorld
@@ -17,7 +17,7 @@ from tiercluster.node.redis import batches, scripts
 from tiercluster.node.redis.table import TABLE, find
 from tiercluster.values.keys import SCRIPTS
 
-from .test_lua import MAX_S
+from .test_lua import BUDGET
 
 INCR = "return redis.call('incr', KEYS[1])"
 WRITES = "redis.call('set', KEYS[1], 'new') redis.call('del', KEYS[2]) "
@@ -148,6 +148,7 @@ def test_no_command_takes_a_script_beyond_its_keys(world: RedisWorld, name: str)
     assert world.play("GET other") == "7"
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize(
     "body",
     [
@@ -159,10 +160,11 @@ def test_no_command_takes_a_script_beyond_its_keys(world: RedisWorld, name: str)
     ],
 )
 def test_the_commands_of_a_script_count_as_its_work(world: RedisWorld, body: str) -> None:
-    began = time.thread_time()
-    answer = evaluate(world, f"local k = KEYS[1] while true do {body} end", "k")
-    assert "too much work" in str(answer)
-    assert time.thread_time() - began < MAX_S
+    def work() -> None:
+        answer = evaluate(world, f"local k = KEYS[1] while true do {body} end", "k")
+        assert "too much work" in str(answer)
+
+    assert_within(BUDGET, work)
 
 
 def test_keys_of_several_slots_are_refused_with_advice(world: RedisWorld) -> None:
