@@ -15,8 +15,8 @@ from tiercluster.errors import NoQuorum
 NO_QUORUM_S = 2.0
 
 
-def quorum_lost(tmp_path: Path) -> float:
-    """Seconds until a drain was refused."""
+@pytest.mark.alone
+def test_without_a_quorum_calls_say_so_and_a_drain_is_refused_in_time(tmp_path: Path) -> None:
     oracle = Oracle()
     with (
         ClusterUnderTest(tmp_path) as cluster,
@@ -45,13 +45,4 @@ def quorum_lost(tmp_path: Path) -> float:
     assert drain.code == 3, (drain.out, drain.err)
     assert "quorum" in drain.err
     assert oracle.is_kept
-    return drain.seconds
-
-
-def test_without_a_quorum_calls_say_so_and_a_drain_is_refused(tmp_path: Path) -> None:
-    quorum_lost(tmp_path)
-
-
-@pytest.mark.alone
-def test_without_a_quorum_a_drain_is_refused_within_two_seconds(tmp_path: Path) -> None:
-    assert quorum_lost(tmp_path) <= NO_QUORUM_S
+    assert drain.seconds <= NO_QUORUM_S

@@ -75,6 +75,7 @@ def test_locate_and_the_client_agree(shell: Shell) -> None:
     assert document["tiers"] == {"hot": "n3/hot", "warm": "n3/warm", "cold": "n3/cold"}
 
 
+@pytest.mark.alone
 def test_no_reachable_member_exits_3_in_time(shell: Shell) -> None:
     began = time.monotonic()
     for command in (["status"], ["get", "k", "--timeout", "1"], ["tier", "drain", "n1/cold"]):
@@ -84,6 +85,7 @@ def test_no_reachable_member_exits_3_in_time(shell: Shell) -> None:
     assert time.monotonic() - began < 6
 
 
+@pytest.mark.alone
 def test_no_quorum_exits_3_within_two_seconds(shell: Shell) -> None:
     for node in shell.cluster.nodes.values():
         node.script(Kind.PROPOSE, lambda _: (Status.NO_QUORUM, Refusal("1 of 3 voters"), b""))

@@ -118,6 +118,7 @@ def test_faults_and_probes_go_to_their_node(triple: ServedCluster, admin: Admin)
         admin.fault("n2", "cold", "eio", 0, 1)
 
 
+@pytest.mark.alone
 def test_watch_waits_for_a_newer_map(triple: ServedCluster, admin: Admin) -> None:
     version = triple.map.version
     assert admin.watch(version - 1, 5).version == version

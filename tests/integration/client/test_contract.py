@@ -196,9 +196,8 @@ def test_a_ttl_of_zero_or_less_is_gone_at_once(client: Any, ttl: Any) -> None:
 
 def test_an_entry_expires(client: Any) -> None:
     client.set("k", 1, ttl=0.05)
-    until = time.monotonic() + 3
-    while client.get("k") is not None:
-        assert time.monotonic() < until
+    time.sleep(0.1)
+    assert client.get("k") is None
     assert client.ttl("k") is None
 
 

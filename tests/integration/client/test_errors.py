@@ -88,6 +88,7 @@ def test_an_undecodable_reply_fails_the_call_but_not_the_client(single: ServedCl
         assert client.get("k") == 1
 
 
+@pytest.mark.alone
 def test_a_node_of_another_version_is_an_error_that_says_which_side_to_upgrade(
     single: ServedCluster,
 ) -> None:

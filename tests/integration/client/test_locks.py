@@ -11,6 +11,8 @@ import pytest
 from tests.harness.cluster import wait_until
 from tiercluster import Client, errors
 
+SOON_S = 0.02  # a busy host cannot grant so short a lock in time, but it can shorten one to this
+
 
 def test_a_lock_has_one_holder(client: Any) -> None:
     first, second = client.lock("l", ttl=30), client.lock("l", ttl=30, wait=0)
@@ -39,28 +41,31 @@ def test_the_fence_of_a_lock_grows(client: Any) -> None:
 
 
 def test_a_lock_that_expired_is_lost(client: Any) -> None:
-    lost = client.lock("l", ttl=0.02)
+    lost = client.lock("l", ttl=600)
     assert lost.acquire() is True
-    assert client.lock("l", wait=3).acquire() is True
+    lost.extend(SOON_S)
+    assert client.lock("l", wait=30).acquire() is True
     assert lost.extend() is False
     assert lost.release() is False
 
 
 def outlive(client: Any, name: str) -> Any:
     """Hold a lock until another has it."""
-    with client.lock(name, ttl=0.02) as lock:
+    with client.lock(name, ttl=600) as lock:
+        lock.extend(SOON_S)
         assert client.lock(name, wait=30).acquire() is True
         return lock.extend()
 
 
 def outlive_and_fail(client: Any) -> None:
-    with client.lock("m", ttl=0.02):
+    with client.lock("m", ttl=600) as lock:
+        lock.extend(SOON_S)
         assert client.lock("m", wait=30).acquire() is True
         raise KeyError("of the block")
 
 
 def test_a_with_block_raises_if_its_lock_expired_inside_it(client: Any) -> None:
-    with pytest.raises(errors.LockLost, match=r"ttl=0\.02"):
+    with pytest.raises(errors.LockLost, match="ttl=600"):
         outlive(client, "l")
     with pytest.raises(KeyError, match="of the block"):
         outlive_and_fail(client)
@@ -103,5 +108,5 @@ def test_a_client_that_is_dropped_with_a_lock_leaves_no_thread(
 
     before = set(threading.enumerate())
     assert is_taken()
-    wait_until(has_ended, "its thread has ended", 10)
+    wait_until(has_ended, "its thread has ended")
     assert not is_taken()

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from tests.harness.memory_cluster import failed
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, errors
 from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Status
@@ -72,6 +73,7 @@ def test_a_write_that_failed_while_the_node_was_away_is_not_delivered_later(
         assert single["n1"].asked(Kind.STORE) == []
 
 
+@pytest.mark.alone
 def test_a_call_fails_at_once_if_no_member_is_reachable() -> None:
     cluster = ServedCluster(2)
     addresses = cluster.address
@@ -116,7 +118,7 @@ def test_a_cluster_recreated_at_the_same_address_is_accepted(
 
 
 def eventually(call: Callable[[], object]) -> object:
-    until = time.monotonic() + 5
+    until = time.monotonic() + WAIT_TIMEOUT_S
     while True:
         try:
             return call()
@@ -208,6 +210,7 @@ def test_a_map_of_another_cluster_is_ignored_while_ours_lives(
     assert caller.stats().map_version == triple.map.version
 
 
+@pytest.mark.alone
 def test_the_newest_map_is_fetched_when_an_answer_is_ahead(
     triple: ServedCluster, caller: Client
 ) -> None:

@@ -96,6 +96,7 @@ def test_a_node_that_restarted_ends_the_copies(single: ServedCluster, near: Clie
     wait_until(lambda: near.get("k") is None, "the copy is gone")
 
 
+@pytest.mark.alone
 def test_copies_end_when_their_node_stops_granting_leases(
     single: ServedCluster, near: Client
 ) -> None:

@@ -55,6 +55,7 @@ def test_a_silent_node_is_asked_again_with_the_same_id(single: ServedCluster) ->
     assert second.deadline_ms <= first.deadline_ms
 
 
+@pytest.mark.alone
 def test_the_deadline_is_the_callers_whatever_the_node_does(single: ServedCluster) -> None:
     single["n1"].script(Kind.GET, lambda _: None)
     for timeout in (0.05, 0.3):
@@ -65,6 +66,7 @@ def test_the_deadline_is_the_callers_whatever_the_node_does(single: ServedCluste
             assert timeout * 0.9 < monotonic() - client_start < timeout + 0.2
 
 
+@pytest.mark.alone
 def test_requests_carry_the_deadline_on_the_nodes_clock() -> None:
     with ServedCluster(1, skew_s=5000) as cluster, Client(cluster.address, timeout=0.5) as client:
         for i in range(10):

@@ -231,6 +231,7 @@ def test_client_caching_is_accepted_only_in_its_tracking_mode(
     assert "supports only the options" in str(wire.ask("CLIENT TRACKING ON BCAST"))
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize(
     "sent",
     [

@@ -43,6 +43,7 @@ def test_a_closed_inbox_refuses() -> None:
     assert not inbox.tell(1)
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("timeout_s", [None, LONG_S])
 def test_a_waiting_reader_is_woken_by_another_thread(timeout_s: float | None) -> None:
     inbox: Inbox[str] = Inbox(1)
@@ -68,6 +69,7 @@ def hit_another_thread() -> None:
     signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
 
 
+@pytest.mark.alone
 def test_a_waiting_reader_is_woken_by_a_signal_that_another_thread_took() -> None:
     inbox: Inbox[int] = Inbox(1)
     began = time.monotonic()
