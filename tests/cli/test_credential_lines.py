@@ -97,6 +97,7 @@ def test_a_line_is_for_one_client(run: Run, tmp_path: Path, flags: tuple[str, ..
     assert "--line" in run("keygen", f"--out={tmp_path}").err
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "damage",
     [

@@ -76,6 +76,7 @@ def test_stdin_and_stdout_carry_bytes_exactly(run: Run, client: Client) -> None:
     assert run("get", "blob", "-").raw == content
 
 
+@pytest.mark.slow
 def test_a_large_value_is_streamed_in_and_out(run: Run, client: Client) -> None:
     content = bytes(range(251)) * (MAX_VALUE_BYTES // 200)
     assert run("set", "blob", "-", "--ttl", "60", stdin=content).code == 0
@@ -84,6 +85,7 @@ def test_a_large_value_is_streamed_in_and_out(run: Run, client: Client) -> None:
     assert (ran.raw == content, ran.err) == (True, "")
 
 
+@pytest.mark.slow
 def test_a_terminal_is_shown_the_progress_of_a_large_value(
     run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -37,6 +37,7 @@ PROPOSALS = (
 )
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("command", ADMIN_COMMANDS, ids=" ".join)
 def test_no_reachable_member_exits_3(
     run: Run, cluster: StagedCluster, command: tuple[str, ...]

@@ -95,6 +95,7 @@ def modules_after(statement: str) -> set[str]:
 ROOMS = tuple(f"tiercluster.cli.{room}" for room in ("data", "admin", "run", "lab"))
 
 
+@pytest.mark.slow
 def test_help_imports_neither_sockets_nor_tables() -> None:
     script = """
 from tiercluster.cli.main import cli
@@ -108,8 +109,8 @@ except SystemExit:
     assert not {name for name in imported if name.startswith(ROOMS)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["get", "set", "delete"])
-@pytest.mark.slow_after_first
 def test_the_data_path_imports_neither_consensus_nor_tables(name: str) -> None:
     script = f"""
 from tiercluster.cli.main import load
@@ -119,11 +120,13 @@ load(COMMANDS[{name!r}])
     assert not modules_after(script) & {"rich", "pysyncobj", "prometheus_client", "structlog"}
 
 
+@pytest.mark.slow
 def test_help_imports_no_client() -> None:
     imported = modules_after("import tiercluster.cli.main")
     assert not imported & {"zmq", "asyncio", "cbor2", "xxhash"}
 
 
+@pytest.mark.slow
 def test_the_package_imports_its_clients_on_demand() -> None:
     script = (
         "from tiercluster import *; import tiercluster; Client, AsyncClient, tiercluster.errors"
@@ -131,6 +134,7 @@ def test_the_package_imports_its_clients_on_demand() -> None:
     assert {"zmq", "cbor2"} <= modules_after(script)
 
 
+@pytest.mark.slow
 def test_the_collector_rests_while_a_command_is_imported_and_not_while_it_runs() -> None:
     script = """
 import gc, sys, click

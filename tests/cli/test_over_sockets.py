@@ -32,6 +32,7 @@ def shell() -> Iterator[Shell]:
         yield Shell(cluster)
 
 
+@pytest.mark.slow
 def test_a_value_is_set_read_and_deleted(shell: Shell) -> None:
     assert shell("set", "greeting", "hello", "--ttl", "60") == (0, "", "")
     assert shell("get", "greeting") == (0, "hello\n", "")
@@ -43,6 +44,7 @@ def test_a_value_is_set_read_and_deleted(shell: Shell) -> None:
     assert shell("get", "greeting")[0] == 1
 
 
+@pytest.mark.slow
 def test_keys_are_deleted_by_a_prefix_that_is_not_empty(shell: Shell) -> None:
     for key in ("cart:1", "cart:2", "carton"):
         shell("set", key, "x")
@@ -52,12 +54,14 @@ def test_keys_are_deleted_by_a_prefix_that_is_not_empty(shell: Shell) -> None:
     assert shell("scan", "cart")[1] == "carton\n"
 
 
+@pytest.mark.slow
 def test_any_one_reachable_member_is_enough(shell: Shell) -> None:
     only = f"127.0.0.1:1,{shell.cluster['n2'].address}"
     assert shell("set", "a", "1", at=only)[0] == 0
     assert shell("status", "--json", at=only)[0] == 0
 
 
+@pytest.mark.slow
 def test_status_shows_what_each_node_says(shell: Shell) -> None:
     key = shell.cluster.key_of("n1")
     shell("set", key, "v")
@@ -104,6 +108,7 @@ def test_a_refusal_by_the_guard_reaches_the_user(shell: Shell) -> None:
     assert (code, err) == (6, "error: refused by the guard: too many\n")
 
 
+@pytest.mark.slow
 def test_nodes_understand_the_other_admin_requests(shell: Shell) -> None:
     assert shell("tier", "probe", "n1/hot")[0] == 0
     assert shell("events")[0] == 0

@@ -79,6 +79,7 @@ def test_a_node_whose_log_cannot_be_written_serves_all_the_same(tmp_path: Path) 
             node.wait()
 
 
+@pytest.mark.slow
 def test_a_command_without_standard_streams_does_its_work() -> None:
     command = f"{sys.executable} -m tiercluster keygen --help"
     shell = subprocess.run(
@@ -106,6 +107,7 @@ def test_a_port_that_is_lost_at_the_last_moment_is_reported_in_one_line(tmp_path
     assert said[0].startswith(f"error: cannot listen on localhost:{port}: Address already in use")
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 def test_an_error_that_cannot_be_written_ends_with_its_own_code() -> None:
     with open("/dev/full", "wb") as full:

@@ -48,6 +48,7 @@ def test_the_clients_import_no_framework() -> None:
     assert not FRAMEWORKS & set(python_output("-c", code).split())
 
 
+@pytest.mark.slow
 def test_the_blocking_client_needs_no_asyncio() -> None:
     assert (
         python_output(

@@ -35,6 +35,7 @@ def test_every_process_is_gone_when_the_block_is_left(tmp_path: Path) -> None:
     assert not any(map(exists, pids))
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 def test_no_thread_of_a_frozen_node_still_runs(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
@@ -64,6 +65,7 @@ def test_a_node_does_not_outlive_tests_that_were_killed(tmp_path: Path) -> None:
     wait_until(lambda: not exists(int(done.stdout)), "the node is gone")
 
 
+@pytest.mark.slow
 def test_a_killed_node_starts_again_with_the_same_flags(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, program=FAKE) as cluster:
         before = cluster.processes["n1"].said()

@@ -14,6 +14,7 @@ TOLERANCE = 0.01
 RECORD = f"./dev python -m {bytecodes.__name__} --record"
 
 
+@pytest.mark.alone  # on a busy host, a late reply sends the client down its slower path
 @pytest.mark.linux
 def test_the_frequent_calls_run_the_recorded_number_of_instructions() -> None:
     """A count far below its record fails too, because that record would hide the next increase."""

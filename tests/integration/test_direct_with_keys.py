@@ -170,6 +170,7 @@ def test_an_application_may_do_no_more_there_than_its_key_allows(
         until_direct(drain, over_zeromq)
 
 
+@pytest.mark.alone  # a reply that takes 0.1 s causes another retry
 def test_nothing_can_be_read_on_the_way_and_a_forgotten_connection_fails_no_call(
     cluster: Cluster, client: Any, over_zeromq: list[Kind], monkeypatch: pytest.MonkeyPatch
 ) -> None:

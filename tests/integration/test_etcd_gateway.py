@@ -63,6 +63,7 @@ def succeeds(action: Callable[[], Any]) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_a_node_authenticates_to_etcd_with_certificate_and_password(
     etcd: EtcdServer, directory: Path
 ) -> None:

@@ -329,6 +329,7 @@ def test_the_log_is_bounded(shared: tuple[Path, Client]) -> None:
     log.write_text(before)
 
 
+@pytest.mark.slow
 def test_the_clients_are_light() -> None:
     heavy = {"asyncio", "click", "pysyncobj", "rich", "structlog"}
     heavy |= {"tiercluster.node", "tiercluster.tiermap.commands"}

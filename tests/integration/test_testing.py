@@ -105,6 +105,7 @@ def test_only_the_fixtures_are_loaded(pytestconfig):
 """
 
 
+@pytest.mark.slow
 def test_a_run_without_the_fixtures_loads_the_plugin_once_and_nothing_else(tmp_path: Path) -> None:
     env = project(tmp_path, UNRELATED, 'pytest_plugins = ["tiercluster.testing"]')
     assert passed(tmp_path, env, "-p", "tiercluster.testing") == 1

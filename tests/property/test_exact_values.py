@@ -170,6 +170,7 @@ STORABLE = values(LEAVES, WRAPPINGS)
 ANY = values(LEAVES | st.sampled_from(UNSTORABLE), [*WRAPPINGS, lambda x: Rows([x])])
 
 
+@pytest.mark.slow
 @given(STORABLE)
 @settings(max_examples=200)
 def test_every_type_that_the_docs_list_comes_back_as_it_was(value: Any) -> None:
@@ -177,6 +178,7 @@ def test_every_type_that_the_docs_list_comes_back_as_it_was(value: Any) -> None:
     assert seen(codec.decode(*codec.encode(value))) == seen(value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("serializer", ["cbor", "json"])
 @given(ANY)
 @settings(max_examples=150)
@@ -194,6 +196,7 @@ def assert_long_list_comes_back(common: Any, odd: Any, at: int = -1) -> None:
     assert seen(codec.decode(*codec.encode(items))) == seen(items)
 
 
+@pytest.mark.slow
 @given(STORABLE, STORABLE, st.lists(st.sampled_from(WRAPPINGS), max_size=2), st.integers(-1, 0))
 @settings(max_examples=100)
 def test_a_long_list_comes_back_as_it_was(common: Any, odd: Any, ways: list[Any], at: int) -> None:
@@ -215,6 +218,7 @@ NEARLY_ALIKE = [
 ]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("group", NEARLY_ALIKE, ids=lambda group: type(group[0]).__name__)
 def test_one_item_that_differs_from_the_others_stays_different(group: list[Any]) -> None:
     for common, odd in product(group, repeat=2):
@@ -270,10 +274,10 @@ def test_no_two_values_that_are_alike_share_a_key(template: str | None) -> None:
     assert_told_apart(template, [(a, 0) for a in (*ALIKE, *UNSTORABLE[:2], UNSTORABLE[3])])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("template", TEMPLATES)
 @given(STORABLE)
 @settings(max_examples=30)
-@pytest.mark.slow_after_first
 def test_calls_share_a_key_if_and_only_if_they_look_the_same(template: Any, value: Any) -> None:
     assert_told_apart(template, [(value, 0), *((way(value), 0) for way in WRAPPINGS)])
     keys = keys_of(template)

@@ -275,6 +275,7 @@ def test_in_whatever_order_commands_arrive_every_step_is_sound(
     check_all(state, shuffled)
 
 
+@pytest.mark.slow
 @several
 @given(STARTS, plans)
 def test_a_delta_turns_any_earlier_map_into_any_later_one(state: MapState, plan: Plan) -> None:

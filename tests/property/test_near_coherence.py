@@ -10,6 +10,7 @@ from tests.property.near_world import NearWorld
 STEPS = 6000
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(40))
 def test_no_copy_is_older_than_allowed(seed: int) -> None:
     world = NearWorld(seed)

@@ -36,6 +36,7 @@ def test_no_node_has_much_more_than_its_share(some: dict[str, float]) -> None:
         assert owned[node] <= 1.05 * SLOTS * weight / total + 1
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(nodes, weights)
 def test_a_node_that_joins_moves_few_slots_between_the_others(

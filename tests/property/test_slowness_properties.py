@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -77,6 +78,7 @@ class Cluster:
             )
 
 
+@pytest.mark.slow
 @given(st.integers(1, len(NODES)), seconds)
 def test_slow_tiers_are_taken_out_one_at_a_time_and_two_are_left(
     count: int, told: list[tuple[Pace, ...]]
@@ -90,6 +92,7 @@ def test_slow_tiers_are_taken_out_one_at_a_time_and_two_are_left(
             cluster.bring_back()
 
 
+@pytest.mark.slow
 @given(st.integers(1, len(NODES)), paces, st.integers(1, 60))
 def test_no_tier_is_taken_out_if_all_are_equally_slow(count: int, pace: Pace, long: int) -> None:
     cluster = Cluster(count)

@@ -60,6 +60,7 @@ STATES = [
 ]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("verb", "row", "column", "is_alone"), STATES)
 def test_a_transaction_has_the_outcome_of_the_verb_that_does_the_same(
     verb: str, row: str, column: str, is_alone: bool
@@ -237,6 +238,7 @@ class Trio:
         return len(names) - values.sizes.count(MISS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [2, 3])
 @pytest.mark.parametrize("has_arrived", [True, False])
 def test_a_retry_at_the_next_owner_is_applied_once(replicas: int, has_arrived: bool) -> None:
@@ -250,6 +252,7 @@ def test_a_retry_at_the_next_owner_is_applied_once(replicas: int, has_arrived: b
     assert trio.owner.ask(Get((key(A), key(B)))).body == b"2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dies", [True, False])
 def test_the_retry_of_a_transaction_with_a_long_answer_has_an_unknown_outcome(dies: bool) -> None:
     trio = Trio()
@@ -264,6 +267,7 @@ def test_the_retry_of_a_transaction_with_a_long_answer_has_an_unknown_outcome(di
     assert trio.owner.ask(Get((key(A), key(B)))).body == b"1"
 
 
+@pytest.mark.slow
 def test_a_replica_gets_all_keys_of_the_largest_transaction_or_none() -> None:
     trio, names = Trio(), [f"{{k}}{number}" for number in range(MAX_REQUEST_KEYS)]
     trio.lose_all_but_the_first()
@@ -276,6 +280,7 @@ def test_a_replica_gets_all_keys_of_the_largest_transaction_or_none() -> None:
     assert trio.count(names) == len(names)
 
 
+@pytest.mark.slow
 def test_a_new_owner_passes_on_a_transaction_in_one_piece(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream, "MESSAGE_OPS", 1)
     trio, sent = Trio(replicas=3), list[tuple[bytes, ...]]()
@@ -291,6 +296,7 @@ def test_a_new_owner_passes_on_a_transaction_in_one_piece(monkeypatch: pytest.Mo
     assert next(keys for keys in sent if key(A) in keys) == (key(A), key(B), key(A))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("comes_back", [False, True], ids=["at the next owner", "there and back"])
 def test_a_watch_does_not_outlive_a_move(comes_back: bool) -> None:
     trio, watch = Trio(), Transact((key(A),), (), 2, (0,))

@@ -69,6 +69,7 @@ def story(request: pytest.FixtureRequest) -> Iterator[Story]:
         yield story
 
 
+@pytest.mark.slow
 def test_an_owner_that_stops_while_its_replica_returns_excuses_nothing(story: Story) -> None:
     story.restart_n2()
     story.n1.stop()
@@ -76,6 +77,7 @@ def test_an_owner_that_stops_while_its_replica_returns_excuses_nothing(story: St
     assert (story.is_excused, story.slots_lost) == (False, 0)
 
 
+@pytest.mark.slow
 def test_an_owner_that_crashes_while_its_replica_returns_excuses_a_miss(story: Story) -> None:
     story.restart_n2()
     story.n1.crash()
@@ -83,6 +85,7 @@ def test_an_owner_that_crashes_while_its_replica_returns_excuses_a_miss(story: S
     assert story.is_excused
 
 
+@pytest.mark.slow
 def test_an_owner_that_is_voted_out_while_it_stops_is_out_through_a_fault(story: Story) -> None:
     story.restart_n2()
     story.n1.stop()
@@ -92,6 +95,7 @@ def test_an_owner_that_is_voted_out_while_it_stops_is_out_through_a_fault(story:
     assert story.is_excused
 
 
+@pytest.mark.slow
 def test_a_replica_that_is_marked_out_of_sync_while_it_stops_is_out(story: Story) -> None:
     story.world.network.cut("n1", "n2")
     story.world.network.cut("n2", "n1")
@@ -103,7 +107,7 @@ def test_a_replica_that_is_marked_out_of_sync_while_it_stops_is_out(story: Story
     assert story.is_excused
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("has_left_before", [False, True])
 def test_a_disk_that_is_lost_in_a_stop_of_all_excuses_a_miss_only_if_the_replica_had_left(
     story: Story, has_left_before: bool

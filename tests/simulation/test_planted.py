@@ -63,6 +63,7 @@ def _named_by(raised: ast.expr | None, module: str) -> list[str]:
     return [getattr(importlib.import_module(f".{module}", __package__), invariant.id)]
 
 
+@pytest.mark.slow
 def test_every_invariant_is_demanded_by_a_planted_bug() -> None:
     assert len(invariants()) >= 19
     assert invariants() == {

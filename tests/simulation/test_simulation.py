@@ -22,7 +22,6 @@ from .plan import ORDEALS, crashes_plan, plan_of
 from .run import KINDS
 from .world import World
 
-QUICK_KINDS = ("crashes", "large")
 ONCE_FAILED = [  # kinds and seeds
     ("large", 85000669),
     ("large", 92001812),
@@ -64,10 +63,9 @@ def run_kind(kind: str, seed: int) -> None:
         raise AssertionError(f"seed {seed}: {found}\n{again}") from found
 
 
-@pytest.mark.parametrize("seed", seeds(1, 6))
-@pytest.mark.parametrize(
-    "kind", [pytest.param(k, marks=() if k in QUICK_KINDS else pytest.mark.slow) for k in KINDS]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(0, 6))
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_cluster_keeps_its_promises_in_each_special_kind_of_world(kind: str, seed: int) -> None:
     run_kind(kind, seed)
 
@@ -118,6 +116,7 @@ def test_one_seed_is_one_history_whatever_the_order_of_sets() -> None:
     assert run(2).digest != run(3).digest
 
 
+@pytest.mark.slow
 def test_worlds_judge_many_calls_and_differ_from_each_other() -> None:
     judged = {seed: run(seed).judged for seed in range(4)}
     assert all(counts["get"] > 20 and counts["set"] > 10 for counts in judged.values())

@@ -47,6 +47,7 @@ def trouble(cluster: StagedCluster, what: str) -> None:
             cluster.trouble = Unauthorized("n1 does not accept this client's credentials")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("what", "arguments", "code", "text"),
     [
@@ -88,6 +89,7 @@ def test_a_drained_tier_is_listed_without_an_alarm(run: Run, cluster: StagedClus
     assert (ran.code, ran.out.partition(" | ")[0]) == (0, "TIERCLUSTER OK - n2/cold is DRAINED")
 
 
+@pytest.mark.slow
 def test_check_ends_within_its_timeout_if_a_call_hangs() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         where = f"127.0.0.1:{silent.getsockname()[1]}"

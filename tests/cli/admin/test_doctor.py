@@ -243,6 +243,7 @@ def test_a_wrong_setting_is_a_finding(run: Run, tmp_path: Path) -> None:
     assert "did you mean listen?" in ran.json[0]["text"]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("lines", "check", "text"),
     [

@@ -159,6 +159,7 @@ def is_done(command: str, cluster: StagedCluster) -> bool:
     return member.state is NodeState.LEFT or (runs and is_sound)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize("state", CODES)
@@ -190,6 +191,7 @@ VOTE_CODES = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("command", VOTE_COMMANDS)
 @pytest.mark.parametrize("has_vote", [False, True])
 @pytest.mark.parametrize("state", VOTE_CODES)

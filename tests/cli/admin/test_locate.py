@@ -46,6 +46,7 @@ def test_locate_prints_the_document_of_the_contract(run: Run, served: ServedClus
     }
 
 
+@pytest.mark.slow
 def test_locate_says_whether_the_key_exists_in_which_tier_and_on_which_replicas(
     run: Run, client: Client
 ) -> None:
@@ -62,6 +63,7 @@ def test_locate_says_why_a_tier_is_passed_over(run: Run) -> None:
     assert "DOWN: 15 of 15 operations failed: io_error" in out
 
 
+@pytest.mark.slow
 def test_locate_names_the_hosts_and_zones_of_the_holders(run: Run, served: ServedCluster) -> None:
     assert "ZONE" not in run("locate", KEY).out
     n3 = served.map.members[2]
@@ -72,6 +74,7 @@ def test_locate_names_the_hosts_and_zones_of_the_holders(run: Run, served: Serve
     assert ["n3", "h3", "z3"] in rows
 
 
+@pytest.mark.slow
 def test_locate_shows_the_size_of_a_value_that_it_cannot_decode(
     run: Run, served: ServedCluster
 ) -> None:

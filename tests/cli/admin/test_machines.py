@@ -57,6 +57,7 @@ def test_status_has_a_line_for_each_machine_with_its_zone_and_sums(run: Run) -> 
     assert (node["id"], node["host"], node["zone"]) == ("n1", "h1", "z1")
 
 
+@pytest.mark.slow
 def test_a_dead_machine_is_one_finding_and_one_line(run: Run, cluster: StagedCluster) -> None:
     change(cluster, shards("n2"), DOWN)
     assert texts(cluster) == ["n2 (all 32 shards) is DOWN: unreachable"]
@@ -64,6 +65,7 @@ def test_a_dead_machine_is_one_finding_and_one_line(run: Run, cluster: StagedClu
     assert "tiers_out=96" in run("check").out
 
 
+@pytest.mark.slow
 def test_a_dead_disk_is_one_finding_that_names_its_shards(run: Run, cluster: StagedCluster) -> None:
     change(cluster, shards("n3")[1::4], NO_DISK)
     (text,) = texts(cluster)
@@ -85,6 +87,7 @@ def test_the_figures_of_one_shard_are_not_given_as_those_of_all(cluster: StagedC
     )
 
 
+@pytest.mark.slow
 def test_status_limits_its_notes_and_the_tiers_that_it_lists(
     run: Run, cluster: StagedCluster
 ) -> None:
@@ -95,6 +98,7 @@ def test_status_limits_its_notes_and_the_tiers_that_it_lists(
     assert f"\nand {40 - MAX_EXCEPTIONS} more;" in out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["n1", "h1"])
 def test_a_machine_is_drained_and_restored_in_one_decision_by_its_id_or_its_host(
     run: Run, cluster: StagedCluster, name: str

@@ -55,6 +55,7 @@ def used() -> Iterator[ServedCluster]:
             yield cluster
 
 
+@pytest.mark.slow
 def test_everything_counts_once_and_for_the_namespace_of_its_user(used: ServedCluster) -> None:
     found = by_name(used)
     assert {name: (one["entries"], one["hits"], one["misses"]) for name, one in found.items()} == {
@@ -81,6 +82,7 @@ def test_the_table_has_the_largest_first_and_no_control_character(used: ServedCl
     ]
 
 
+@pytest.mark.slow
 def test_a_value_in_parts_is_one_large_key(used: ServedCluster) -> None:
     assert ran(used, "keys", "--big", "--limit", "2", "--json").json == {
         "keys": [
@@ -119,6 +121,7 @@ def test_a_node_that_counts_for_too_long_makes_the_figures_partial(used: ServedC
     assert "increase --timeout" in said.json["partial"][-1]
 
 
+@pytest.mark.slow
 def test_a_node_that_goes_down_meanwhile_leaves_its_entries_to_its_replicas() -> None:
     with ServedCluster(3, replicas=2) as cluster:
         with Client(cluster.address, timeout=WAIT_TIMEOUT_S) as client:
@@ -131,6 +134,7 @@ def test_a_node_that_goes_down_meanwhile_leaves_its_entries_to_its_replicas() ->
     assert said.json["partial"][0].startswith("n3: down")
 
 
+@pytest.mark.slow
 def test_a_quota_is_set_shown_and_removed(used: ServedCluster) -> None:
     assert ran(used, "namespace", "limit", "team", "200").code == 2
     assert "limited to 200 GiB" in ran(used, "namespace", "limit", "team", "200GiB").err

@@ -277,6 +277,7 @@ def test_a_node_that_is_busy_is_asked_again_but_not_for_long(
     assert run("voter", "add", "n3", "--json").json["voters"] == ["n1", "n2", "n3"]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("lack", [{"voting": False}, {"quorum": False}, {"serving": False}])
 @pytest.mark.parametrize("passes", [False, True])
 def test_a_recovery_waits_until_the_node_votes_and_serves(

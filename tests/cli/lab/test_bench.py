@@ -34,6 +34,7 @@ from tiercluster.cli.lab.measuring import GROWTH, Latencies
 from tiercluster.cluster.protocol.messages import Kind
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(min_value=1e-6, max_value=100), min_size=1, max_size=200))
 def test_a_percentile_is_never_too_low_and_at_most_a_bucket_too_high(took: list[float]) -> None:
     latencies = Latencies()
@@ -57,6 +58,7 @@ def test_merged_latencies_count_the_operations_of_both() -> None:
     assert (one.count, one.longest_s) == (4, 0.5)
 
 
+@pytest.mark.slow
 @given(st.text(min_size=1), st.integers(min_value=0, max_value=5000))
 def test_a_value_follows_from_its_key(key: str, size: int) -> None:
     assert value_of(key, size) == value_of(key, size)
@@ -142,6 +144,7 @@ def test_bench_reports_and_clears_its_keys(run: Run, client: Client) -> None:
     assert list(client.scan()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flag", "most", "requests"),
     [("--threads", MAX_THREADS, MAX_THREADS), ("--batch", MAX_BATCH, 1)],

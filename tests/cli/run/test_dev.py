@@ -52,6 +52,7 @@ def test_h19_default_ports_are_below_the_range_of_outgoing_connections() -> None
     assert max(map(int, named)) < 32768
 
 
+@pytest.mark.slow
 def test_a_data_directory_keeps_its_sizes_until_others_are_given(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

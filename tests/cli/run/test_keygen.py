@@ -199,6 +199,7 @@ def test_an_empty_directory_gets_the_default_nodes(run: Run, tmp_path: Path) -> 
     assert "nodes/n3" in run("keygen", "--out", str(out), "--json").json["made"]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("after", STEPS)
 def test_an_application_that_is_added_during_a_rotation_knows_the_nodes_throughout(
     run: Run, keys: Path, after: str

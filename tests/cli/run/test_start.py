@@ -175,6 +175,7 @@ def test_a_port_in_use_is_reported_before_anything_is_started(run: Run, tmp_path
     assert ran.err == f"error: --listen {where}: address already in use; is another node running?\n"
 
 
+@pytest.mark.slow
 def test_a_second_node_on_the_same_data_is_refused(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

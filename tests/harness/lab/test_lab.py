@@ -88,6 +88,7 @@ needs_gcc = pytest.mark.skipif(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 @needs_gcc
 def test_a_sick_disk_fails_only_the_calls_that_it_was_told_to(

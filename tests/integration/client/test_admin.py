@@ -42,6 +42,7 @@ def test_no_member_is_unavailable() -> None:
         admin.hello()
 
 
+@pytest.mark.slow
 def test_a_command_arrives_unchanged(triple: ServedCluster, admin: Admin) -> None:
     decided = admin.propose(COMMAND)
     assert (decided.code, decided.version) == ("done", triple.map.version)
@@ -50,6 +51,7 @@ def test_a_command_arrives_unchanged(triple: ServedCluster, admin: Admin) -> Non
     assert decode_command(asked.fields.command) == COMMAND
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("status", "error"),
     [
@@ -90,6 +92,7 @@ def test_a_member_that_sheds_is_passed_over(triple: ServedCluster, admin: Admin)
     assert admin.propose(COMMAND).code == "done"
 
 
+@pytest.mark.slow
 def test_status_of_an_unreachable_member_is_none(triple: ServedCluster, admin: Admin) -> None:
     status = admin.status_of(triple["n2"].address)
     assert status is not None

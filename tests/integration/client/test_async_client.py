@@ -260,6 +260,7 @@ def test_only_one_of_many_tasks_computes_the_value(triple: ServedCluster) -> Non
     run(triple, test)
 
 
+@pytest.mark.slow
 def test_events_reach_coroutine_functions(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         told: asyncio.Queue[Event] = asyncio.Queue()

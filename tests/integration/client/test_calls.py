@@ -116,6 +116,7 @@ def test_a_pattern_finds_and_deletes_the_same_keys_as_in_redis(client: Any) -> N
     assert list(client.scan()) == ["b"]
 
 
+@pytest.mark.slow
 def test_more_keys_than_a_page_are_deleted_by_pattern(client: Any) -> None:
     client.set_many({f"k{i}": i for i in range(2500)})
     assert client.delete_pattern("*[0-4]") == 1250

@@ -243,6 +243,7 @@ def test_keys_that_are_no_text_come_back_from_a_scan_and_can_be_used(client: Any
     assert client.get(key) == 1
 
 
+@pytest.mark.slow
 def test_delete_prefix_and_clear_count(make: Make, namespace: str) -> None:
     client, other = make(), make(namespace=f"{namespace}2")
     client.set_many({f"a{i}": i for i in range(50)} | {"b": 1})
@@ -266,6 +267,7 @@ def test_namespaces_keep_their_keys_apart(make: Make, namespace: str) -> None:
     assert other.namespace == f"{namespace}/x"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("serializer", ["json", "bytes", "pickle", "cbor"])
 def test_each_serializer_reads_what_it_wrote(make: Make, serializer: str) -> None:
     client = make(serializer=serializer)

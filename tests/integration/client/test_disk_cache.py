@@ -86,6 +86,7 @@ def failing(number: int) -> Callable[..., None]:
     return fail
 
 
+@pytest.mark.slow
 def test_copies_in_a_newer_format_are_left_alone(blocking: Client, tmp_path: Path) -> None:
     blocking.get("k")
     (copy,) = files_in(tmp_path)
@@ -107,6 +108,7 @@ def test_each_kind_of_read_uses_the_copy(reader: Any, downloads: list[bytes]) ->
         assert len(downloads) == count
 
 
+@pytest.mark.slow
 def test_files_and_unpickled_clients_share_the_copy(
     blocking: Client, downloads: list[bytes]
 ) -> None:
@@ -118,7 +120,7 @@ def test_files_and_unpickled_clients_share_the_copy(
     assert len(downloads) == 1
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_no_copy_outlives_its_value(reader: Any, make: Make, tmp_path: Path) -> None:
     writer = make()
     for end, after in (
@@ -136,12 +138,14 @@ def test_no_copy_outlives_its_value(reader: Any, make: Make, tmp_path: Path) -> 
         assert len(files_in(tmp_path)) == 1
 
 
+@pytest.mark.slow
 def test_a_signed_value_is_verified_in_its_copy(make: Make, tmp_path: Path) -> None:
     reader = make(disk_cache=tmp_path, serializer=SignedCodec("s" * 32, "cbor"))
     reader.set("k", LARGE)
     assert reader.get("k") == reader.get("k") == LARGE
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 def test_arrays_are_private_outlive_the_file_and_hold_no_descriptor(
     blocking: Client, tmp_path: Path
@@ -158,6 +162,7 @@ def test_arrays_are_private_outlive_the_file_and_hold_no_descriptor(
     assert str(tmp_path) not in Path("/proc/self/maps").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["first byte", "checksum", "cut", "empty", "another value"])
 def test_a_damaged_copy_is_reported_and_replaced(
     blocking: Client, tmp_path: Path, downloads: list[bytes], damage: str
@@ -181,6 +186,7 @@ def test_a_damaged_copy_is_reported_and_replaced(
     assert (len(downloads), blocking.stats().swallowed) == (3, FAILED_ONCE)
 
 
+@pytest.mark.slow
 def test_an_older_kernel_finds_a_bad_sector_by_reading(
     blocking: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,6 +196,7 @@ def test_an_older_kernel_finds_a_bad_sector_by_reading(
     assert (blocking.get("k"), blocking.stats().errors) == (LARGE, 2)  # the new copy, too
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["mkdir", "listdir", "pwrite", "rename"])
 def test_reads_go_to_the_cluster_while_the_directory_fails(
     blocking: Client, tmp_path: Path, call: str
@@ -201,6 +208,7 @@ def test_reads_go_to_the_cluster_while_the_directory_fails(
     assert (blocking.get("k"), len(files_in(tmp_path))) == (LARGE, 1)
 
 
+@pytest.mark.slow
 def test_a_copy_whose_time_of_use_cannot_be_set_is_served(
     blocking: Client, downloads: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,6 +217,7 @@ def test_a_copy_whose_time_of_use_cannot_be_set_is_served(
     assert (len(downloads), blocking.stats().swallowed) == (1, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails", [False, True], ids=["ends", "fails"])
 def test_a_read_succeeds_if_the_directory_is_removed_under_a_download_that(
     blocking: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: bool
@@ -240,6 +249,7 @@ def test_more_reads_than_there_are_threads_for_files_take_turns(
     assert (set(asyncio.run(main())), len(threads)) == ({LARGE}, MAX_FILE_THREADS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["copies", "copies/formats.new"])
 def test_a_link_in_the_directory_is_not_followed(
     blocking: Client, tmp_path: Path, name: str
@@ -252,6 +262,7 @@ def test_a_link_in_the_directory_is_not_followed(
     assert len(files_in(tmp_path)) == 1
 
 
+@pytest.mark.slow
 def test_a_directory_that_others_can_enter_is_not_used(
     blocking: Client, tmp_path: Path, downloads: list[bytes], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -280,6 +291,7 @@ def test_a_value_above_the_size_evicts_nothing(blocking: Client, tmp_path: Path)
     assert (len(files_in(tmp_path)), blocking.stats().swallowed) == (1, FAILED_ONCE)
 
 
+@pytest.mark.slow
 def test_copies_make_way_before_the_file_system_is_full(
     blocking: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -290,6 +302,7 @@ def test_copies_make_way_before_the_file_system_is_full(
     assert [path.read_bytes()[:100] for path in files_in(tmp_path)] == [OTHER[:100]]
 
 
+@pytest.mark.slow
 def test_the_download_of_a_dead_process_is_removed_and_other_files_stay(
     blocking: Client, tmp_path: Path
 ) -> None:
@@ -300,12 +313,14 @@ def test_the_download_of_a_dead_process_is_removed_and_other_files_stay(
     assert (blocking.get("k"), files_in(tmp_path)) == (LARGE, [path, other])
 
 
+@pytest.mark.slow
 def test_eight_readers_fetch_a_value_once(blocking: Client, downloads: list[bytes]) -> None:
     with ThreadPoolExecutor(8) as pool:
         assert set(pool.map(blocking.get, "k" * 8)) == {LARGE}
     assert (len(downloads), blocking.stats().errors) == (1, 0)
 
 
+@pytest.mark.slow
 def test_a_stopped_download_delays_one_read_only(
     blocking: Client, tmp_path: Path, stall: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -319,6 +334,7 @@ def test_a_stopped_download_delays_one_read_only(
     assert (len(files_in(tmp_path)), blocking.stats().swallowed) == (1, FAILED_ONCE)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("blocking")
 def test_a_slow_disk_blocks_no_other_task_and_a_cancelled_read_leaves_nothing(
     triple: ServedCluster, tmp_path: Path, stall: SimpleNamespace
@@ -344,6 +360,7 @@ def test_a_wrong_argument_is_named(wrong: dict[str, Any]) -> None:
         Client(**wrong)
 
 
+@pytest.mark.slow
 def test_the_file_of_a_reader_that_died_while_allocating_it_takes_no_room(
     blocking: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -110,6 +110,7 @@ def test_unreadable_stored_bytes_are_a_serialization_error(single: ServedCluster
         assert client.stats().swallowed == {"SerializationError": 1}
 
 
+@pytest.mark.slow
 def test_with_on_error_miss_a_failing_cluster_is_a_miss(
     triple: ServedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -31,6 +31,7 @@ def _small() -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow
 def test_large_values_of_each_kind_come_back_as_they_were(client: Any) -> None:
     for value in (LARGE, LARGE[: 9 * PIECE + 1], LARGE.hex(), {"a": [LARGE, 1]}):
         assert client.set("k", value)
@@ -42,7 +43,7 @@ def test_large_values_of_each_kind_come_back_as_they_were(client: Any) -> None:
     assert (found == array + 1).all()
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_the_calls_on_one_key_treat_a_large_value_like_any(client: Any) -> None:
     assert (client.replace("k", LARGE), client.add("k", LARGE, 100)) == (False, True)
     assert (client.add("k", OTHER), client.add("k", 1)) == (False, False)
@@ -58,6 +59,7 @@ def test_the_calls_on_one_key_treat_a_large_value_like_any(client: Any) -> None:
     assert (client.delete("k"), client.get("k")) == (True, None)
 
 
+@pytest.mark.slow
 def test_large_and_small_values_mix_in_the_calls_on_many_keys(caller: Client) -> None:
     values = {"a": LARGE, "b": 1, "c": OTHER}
     assert caller.set_many(values) == []
@@ -70,6 +72,7 @@ def test_large_and_small_values_mix_in_the_calls_on_many_keys(caller: Client) ->
     assert (sorted(caller.scan()), caller.clear()) == (["a", "b", "c", "d"], 4)
 
 
+@pytest.mark.slow
 def test_a_large_result_is_computed_once_until_its_tag_is_invalidated(make: Make) -> None:
     client, made = make(near_cache=10), []
     for _ in range(3):
@@ -85,6 +88,7 @@ def test_a_cached_function_keeps_a_large_result(caller: Client) -> None:
     assert (function(), function(), len(made)) == (LARGE, LARGE, 1)
 
 
+@pytest.mark.slow
 def test_an_overwrite_that_fails_in_silence_hides_the_old_value(triple: ServedCluster) -> None:
     with Client(triple.address, on_error="miss", timeout=0.1) as client:
         wait_until(lambda: client.set_many({"a": 1, "b": 2}) == [], "they are stored")
@@ -97,6 +101,7 @@ def test_an_overwrite_that_fails_in_silence_hides_the_old_value(triple: ServedCl
 # --- files ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [b"", b"small", OTHER[: 8 * PIECE], LARGE], ids=len)
 def test_a_file_is_the_same_value_as_bytes_are(caller: Client, content: bytes) -> None:
     with caller.open("k", "wb", 100, tags=["t"]) as file:
@@ -111,6 +116,7 @@ def test_a_file_is_the_same_value_as_bytes_are(caller: Client, content: bytes) -
         caller.open("k")
 
 
+@pytest.mark.slow
 def test_a_file_seeks_like_any_and_fetches_little_for_it(
     caller: Client, triple: ServedCluster
 ) -> None:
@@ -138,6 +144,7 @@ def test_libraries_write_and_read_through_files(caller: Client) -> None:
         assert (numpy.load(file) == array).all()
 
 
+@pytest.mark.slow
 def test_a_file_that_is_not_closed_in_good_order_stores_nothing(caller: Client) -> None:
     def fail(file: Any, content: Any) -> None:
         with file:
@@ -186,6 +193,7 @@ def test_a_file_whose_write_has_failed_cannot_be_stored(
         file.close()
 
 
+@pytest.mark.slow
 def test_only_plain_bytes_are_files(caller: Client, triple: ServedCluster) -> None:
     caller.set("k", LARGE.hex())
     with pytest.raises(errors.SerializationError, match="not bytes"):
@@ -199,6 +207,7 @@ def test_only_plain_bytes_are_files(caller: Client, triple: ServedCluster) -> No
         signing.open("k")
 
 
+@pytest.mark.slow
 def test_a_file_of_the_asyncio_client_is_written_and_read(triple: ServedCluster) -> None:
     async def use() -> None:
         async with AsyncClient(triple.address, timeout=5) as client:

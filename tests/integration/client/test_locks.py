@@ -95,6 +95,7 @@ def test_a_lock_that_a_failed_call_left_is_released_in_the_background(client: An
     wait_until(lambda: not lock.locked(), "the lock is released")
 
 
+@pytest.mark.slow
 def test_a_client_that_is_dropped_with_a_lock_leaves_no_thread(
     cluster_address: str, namespace: str
 ) -> None:

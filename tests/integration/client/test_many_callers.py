@@ -53,6 +53,7 @@ def test_200_threads_need_few_connections_and_do_not_wait_for_each_other(
     wait_until(lambda: descriptors() <= before, "all are given back")
 
 
+@pytest.mark.slow
 def test_many_loops_need_few_connections(triple: ServedCluster) -> None:
     client = AsyncClient(triple.address, timeout=60)
     with stuck(triple, 2 * MAX_SESSIONS, lambda key: asyncio.run(client.get(key))):

@@ -25,6 +25,7 @@ def lose_pushes(cluster: ServedCluster) -> None:
         lose(node, Kind.MAP_PUSH)
 
 
+@pytest.mark.slow
 def test_a_stale_map_is_replaced_and_the_request_planned_again(
     triple: ServedCluster, caller: Client
 ) -> None:
@@ -41,6 +42,7 @@ def test_a_stale_map_is_replaced_and_the_request_planned_again(
     assert stats.map_version == triple.map.version
 
 
+@pytest.mark.slow
 def test_a_write_that_waits_at_a_frozen_node_becomes_a_new_request_at_the_next_owner(
     triple: ServedCluster, caller: Client
 ) -> None:
@@ -148,6 +150,7 @@ def test_a_client_does_not_follow_one_member_into_a_new_cluster(triple: ServedCl
             assert not alone["n1"].asked(Kind.STORE)
 
 
+@pytest.mark.slow
 def test_a_whole_cluster_recreated_is_accepted(triple: ServedCluster) -> None:
     triple.commit(failed("n1/cold"))  # so that its map has a higher version than a new one
     with Client(triple.address, timeout=1) as client:
@@ -159,6 +162,7 @@ def test_a_whole_cluster_recreated_is_accepted(triple: ServedCluster) -> None:
             assert client.explain("k").version == new.map.version < triple.map.version
 
 
+@pytest.mark.slow
 def test_seeds_of_different_clusters_are_refused_until_one_is_left(triple: ServedCluster) -> None:
     with (
         ServedCluster(life="z") as other,
@@ -253,6 +257,7 @@ def test_events_are_delivered_in_order(triple: ServedCluster, caller: Client) ->
     assert [event.version for event in told] == [triple.map.version - 1, triple.map.version]
 
 
+@pytest.mark.slow
 def test_tiers_of_a_node_that_is_down_have_no_figures(
     triple: ServedCluster, caller: Client
 ) -> None:
@@ -263,6 +268,7 @@ def test_tiers_of_a_node_that_is_down_have_no_figures(
     assert len(tiers) == 9
 
 
+@pytest.mark.slow
 def test_a_scan_goes_on_when_a_node_goes_down(triple: ServedCluster, caller: Client) -> None:
     caller.set_many({f"k{i}": i for i in range(60)})
     triple["n2"].script(Kind.SCAN, lambda _: None)

@@ -45,6 +45,7 @@ def keep(client: Client, key: str) -> Any:
     return client.get(key)
 
 
+@pytest.mark.slow
 def test_a_repeated_read_asks_no_node(near: Client, writer: Client) -> None:
     writer.set("k", "v")
     assert keep(near, "k") == "v"
@@ -55,6 +56,7 @@ def test_a_repeated_read_asks_no_node(near: Client, writer: Client) -> None:
     assert after.near_hits == before.near_hits + 100
 
 
+@pytest.mark.slow
 def test_a_value_with_tags_is_never_kept(near: Client, writer: Client) -> None:
     """Otherwise it would be served until its node invalidates it; nodes know nothing of tags."""
     for turn in range(20):
@@ -93,6 +95,7 @@ def test_another_clients_write_invalidates_the_copy(
     assert stats.near_invalidations + stats.near_resets > 0
 
 
+@pytest.mark.slow
 def test_a_client_reads_its_own_writes(near: Client) -> None:
     near.set("k", 0)
     keep(near, "k")
@@ -206,6 +209,7 @@ def test_cached_functions_and_get_or_set_use_the_near_cache(near: Client) -> Non
     assert calls == [3, 3]
 
 
+@pytest.mark.slow
 def test_a_child_of_a_fork_begins_with_nothing(near: Client, writer: Client) -> None:
     writer.set("k", 1)
     keep(near, "k")

@@ -59,6 +59,7 @@ def test_nodes_without_near_cache_support_get_plain_reads(
     assert single["n1"].asked(Kind.WATCH_GET) == []
 
 
+@pytest.mark.slow
 def test_no_read_is_watched_unless_all_nodes_support_near_caches(
     triple: ServedCluster,
 ) -> None:

@@ -46,6 +46,7 @@ def store_in_every_way(client: Any, value: Any, **how: Any) -> str:
     return keys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("default", [None, True])
 def test_each_call_follows_its_argument_or_else_its_client(
     make: Make, cluster_address: str, default: bool | None
@@ -63,7 +64,7 @@ def test_each_call_follows_its_argument_or_else_its_client(
         assert client.get("a") == client.gets("a").value == "v"
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("persist", [None, False])
 def test_large_values_are_persistent_unless_that_is_turned_off(
     caller: Client, persist: bool | None
@@ -74,6 +75,7 @@ def test_large_values_are_persistent_unless_that_is_turned_off(
     assert persistence(caller, "small") == [False]
 
 
+@pytest.mark.slow
 def test_a_file_and_its_token_follow_the_same_rule(triple: ServedCluster, caller: Client) -> None:
     cases = (b"v", None), (b"v", True), (LARGE, None), (LARGE, False)
     for key, (value, persist) in zip("abcd", cases, strict=True):
@@ -106,12 +108,14 @@ def test_a_result_is_persistent_but_not_its_claim_lock_or_lease(
     assert len(records) == 2, "a record survives with its result"
 
 
+@pytest.mark.slow
 def test_a_near_cache_keeps_persistent_values(triple: ServedCluster) -> None:
     with Client(triple.address, persist=True, near_cache=10, timeout=10) as client:
         client.set("k", "v")
         wait_until(lambda: client.get("k") == "v" and client.stats().near_hits, "a near hit")
 
 
+@pytest.mark.slow
 def test_the_option_comes_from_text_and_goes_with_copies(
     triple: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-import time
 from functools import partial
 from typing import Any
 
@@ -13,6 +12,7 @@ import pytest
 
 from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import Answer, MemoryNode
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.cluster.protocol.messages import Count, Kind, Refusal, Request, Status, Values
@@ -82,13 +82,16 @@ def test_a_late_answer_is_ignored(single: ServedCluster) -> None:
     with Client(single.address, timeout=0.1) as client:  # too short for a busy machine
         wait_until(lambda: client.set("k", "right"), "it is stored")
 
+        has_given_up = threading.Event()
+
         def late(request: Request) -> Answer:
-            time.sleep(0.15)
+            has_given_up.wait(WAIT_TIMEOUT_S)
             return Status.OK, Values((5,), b"\1"), b"wrong"
 
         node.script(Kind.GET, late)
         with pytest.raises(errors.DeadlineExceeded):
             client.get("k")
+        has_given_up.set()
         node.script(Kind.GET, None)
         wait_until(lambda: client.get("k") == "right", "it is read")
         wait_until(lambda: client.stats().late_answers >= 1, "the late answer has come")
@@ -109,6 +112,7 @@ def test_all_parts_are_sent_before_any_answer_is_awaited(
     assert len(caller.get_many(keys)) == 3
 
 
+@pytest.mark.slow
 def test_many_keys_are_one_message_an_owner(triple: ServedCluster, caller: Client) -> None:
     caller.set_many({f"k{i}": i for i in range(1000)})
     assert len(caller.get_many([f"k{i}" for i in range(1000)])) == 1000
@@ -116,6 +120,7 @@ def test_many_keys_are_one_message_an_owner(triple: ServedCluster, caller: Clien
         assert len(node.asked(Kind.GET)) == len(node.asked(Kind.STORE)) == 1
 
 
+@pytest.mark.slow
 def test_more_keys_than_a_message_takes_are_split(triple: ServedCluster) -> None:
     keys = [f"k{i}" for i in range(25_000)]
     with Client(triple.address, timeout=60) as client:
@@ -169,6 +174,7 @@ def test_a_client_works_on_both_sides_of_a_fork(triple: ServedCluster, caller: C
     assert caller.get("child") == "parent"
 
 
+@pytest.mark.slow
 def test_a_closed_client_raises(triple: ServedCluster) -> None:
     client = Client(triple.address)
     client.set("k", 1)

@@ -118,6 +118,7 @@ def test_copies_with_other_settings_or_credentials_share_nothing(tmp_path: Path)
     assert len(set(map(connection_of, copies))) == len(settings) + 2
 
 
+@pytest.mark.slow
 def test_only_the_newest_connections_wait_for_another_task() -> None:
     clients = [Client(f"kept:{n + 1}") for n in range(MAX_KEPT + 1)]
     connections = [weakref.ref(connection_of(copied(one))) for one in clients]

@@ -76,6 +76,7 @@ def test_results_of_functions_are_cached(make: Make, request: pytest.FixtureRequ
     assert double.__doc__ == "Doubles."
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("on_error", ["raise", "miss"])
 @pytest.mark.parametrize("value", [bytes(2**30), object(), [(1, object())]], ids=type)
 @pytest.mark.parametrize("lock", [None, True])

@@ -67,6 +67,7 @@ def refusing(node: MemoryNode) -> Iterator[None]:
         node.script(kind, None)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("how", INVALIDATIONS)
 def test_an_unconfirmed_delete_reads_as_a_miss_and_is_retried_in_the_background(
     single: ServedCluster, lax: Any, other: Client, how: str
@@ -87,6 +88,7 @@ def test_an_unconfirmed_delete_reads_as_a_miss_and_is_retried_in_the_background(
     assert other.get("spared") == 1
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("how", ["delete", "prefix", "pattern"])
 def test_a_later_write_does_not_see_the_old_value_and_is_not_undone(
     single: ServedCluster, lax: Any, other: Client, how: str, monkeypatch: pytest.MonkeyPatch
@@ -155,8 +157,8 @@ def test_close_gives_up_in_the_end_and_logs_a_warning(
         lax.delete("other")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["", "client.close(); os._exit(0)", "del client"])
-@pytest.mark.slow_after_first
 def test_a_program_that_ends_tries_once_more(
     single: ServedCluster, other: Client, end: str
 ) -> None:

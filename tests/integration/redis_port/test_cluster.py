@@ -194,6 +194,7 @@ def test_a_new_certificate_and_password_are_used_without_a_restart(
         assert before.get("k") == b"1"  # existing connections stay open
 
 
+@pytest.mark.slow
 def test_a_node_refuses_to_start_with_an_unprotected_public_port(
     cluster: RedisClusterUnderTest, tmp_path: Path
 ) -> None:

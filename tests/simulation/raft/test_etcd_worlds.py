@@ -49,6 +49,7 @@ class Node:
         assert self.has_quorum == (self.well_at > 0 and not self.is_sick)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", seeds(3, 20))
 def test_barriers_and_health_are_reported_truly(seed: int) -> None:
     rng, etcd = random.Random(seed), FakeEtcd()

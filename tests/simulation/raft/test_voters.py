@@ -36,7 +36,7 @@ def live_through(seed: int, path: Path, patch: pytest.MonkeyPatch, steps: int = 
 SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed % 5 else ()) for seed in range(16)]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_command_is_lost_or_changed_while_the_voters_change(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -52,6 +52,7 @@ def test_nothing_is_lost_in_longer_worlds(
     live_through(seed, tmp_path, monkeypatch, steps=1000)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(("voters", "with_vote"), [(3, 1), (4, 2), (5, 2)])
 def test_new_voters_agree_although_too_few_of_them_begin_with_a_vote(
@@ -85,6 +86,7 @@ BUGS: dict[str, tuple[object, str, Callable[..., object], int]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUGS)
 def test_the_worlds_find_a_planted_bug(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -14,6 +14,7 @@ from .world import COMMANDS, DONE, FAULTS, NAMED, PAIRS, SAID, WELL, WordsWorld,
 MORE = 10  # worlds with the same command and fault, if the one that found a bug no longer does
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1, PAIRS))
 def test_what_the_commands_say_is_so(seed: int) -> None:
     try:

@@ -46,6 +46,7 @@ PIECES = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(PIECES, min_size=1, max_size=8), st.text("abc-.*\n", min_size=0, max_size=8))
 def test_a_pattern_matches_the_same_keys_as_in_redis(pieces: list[str], key: str) -> None:
     glob = "".join(pieces)

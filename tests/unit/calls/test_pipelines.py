@@ -33,6 +33,7 @@ def test_calls_of_a_kind_travel_together_and_each_key_keeps_its_order(memory: Me
     assert len(calls) == 0
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", seeds(10, 40))
 def test_a_pipeline_gives_the_same_results_as_single_calls(seed: int) -> None:
     chance = random.Random(seed)
@@ -80,6 +81,7 @@ def test_with_on_error_miss_an_unreadable_value_is_a_miss() -> None:
     assert memory.api.swallowed.counts() == {"SerializationError": 1}
 
 
+@pytest.mark.slow
 def test_wrong_arguments_are_named_when_the_call_is_collected(memory: Memory) -> None:
     calls = pipeline(memory)
     with pytest.raises(InvalidKey):

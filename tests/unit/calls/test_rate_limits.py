@@ -29,6 +29,7 @@ def allowed(memory: Memory, limit: int, seconds: int) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 def test_a_client_that_goes_on_asking_is_let_in_when_earlier_calls_are_old_enough(
     memory: Memory,
 ) -> None:

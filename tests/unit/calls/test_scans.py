@@ -162,14 +162,14 @@ CHANGES = {
 }
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_scan_lists_each_key_once_whenever_the_owners_change(change: str) -> None:
     for page in range(len(KEYS) // PAGE + 3):
         assert sorted(Owners(THREE, CHANGES[change], page).scan()) == sorted(KEYS), page
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_pattern_is_deleted_whenever_the_owners_change(change: str) -> None:
     for page in range(len(KEYS) // PAGE + 3):

@@ -73,6 +73,7 @@ def run_in_time(memory: Memory, procedure: Procedure[Any]) -> Any:
     return run(procedure, carry_out)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("name", CALLS)
 def test_the_code_of_the_application_does_not_use_up_the_timeout(memory: Memory, name: str) -> None:
     slow = Slow(memory)

@@ -183,7 +183,7 @@ def test_histories_of_all_operations_on_a_cache_are_judged_as_by_brute_force(see
     assert (check(history, cache, engine=jit) is None) == expected
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "step"), [(58, 1000), (20, 0)])
 def test_many_increments_of_unknown_outcome_do_not_make_the_search_explode(
     count: int, step: int

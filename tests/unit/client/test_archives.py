@@ -113,6 +113,7 @@ def write(file: Path, batch: Batch, **members: bytes) -> None:
 # --- what travels ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_result_hits_and_is_listed_explained_and_invalidated_in_the_target(
     source: Client, target: Client, file: Path
 ) -> None:
@@ -210,6 +211,7 @@ def test_a_node_that_is_down_is_reported(file: Path) -> None:
     assert gap.startswith("n3 is down")
 
 
+@pytest.mark.slow
 def test_many_small_values_take_few_requests(
     served: tuple[ServedCluster, ...], source: Client, target: Client, file: Path
 ) -> None:
@@ -296,6 +298,7 @@ def test_what_a_full_cache_has_evicted_again_is_not_counted_as_imported(
 # --- pickles --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 100_000])
 def test_a_signed_pickle_hits_under_the_same_secret_also_in_another_namespace(
     connect: Connect, namespace: str, file: Path, size: int
@@ -336,6 +339,7 @@ def test_a_strangers_pickle_is_left_out_unless_it_is_trusted_and_is_never_loaded
     assert target.cached(serializer="pickle")(canary)() == "planted"
 
 
+@pytest.mark.slow
 def test_no_change_to_a_signed_pickle_gets_a_signature(connect: Connect, file: Path) -> None:
     source, target = connect(0, hmac_key=SECRET), connect(1, hmac_key=SECRET)
     source.cached(boxed)(10_000)
@@ -498,6 +502,7 @@ def test_an_export_replaces_no_other_kind_of_file(source: Client, file: Path, is
     assert file.read_bytes() == old
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [1, MAX_VALUE_BYTES + 1])
 def test_an_export_replaces_an_empty_file_and_an_archive_even_if_it_is_cut(
     source: Client, file: Path, size_bytes: int
@@ -510,6 +515,7 @@ def test_an_export_replaces_an_empty_file_and_an_archive_even_if_it_is_cut(
     assert export_archive(source, file).values == 1
 
 
+@pytest.mark.slow
 def test_an_empty_export_does_not_replace_an_archive_with_values(
     source: Client, file: Path
 ) -> None:

@@ -119,6 +119,7 @@ def test_the_environment_names_everything(monkeypatch: pytest.MonkeyPatch) -> No
         AsyncClient.from_env()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_importing_the_client_imports_little() -> None:
     heavy = [

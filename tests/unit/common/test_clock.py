@@ -26,6 +26,7 @@ with ServedCluster(1) as cluster, Client(cluster.address, timeout=30) as client:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.linux
 def test_a_night_of_sleep_ends_a_ttl_of_an_hour() -> None:

@@ -66,6 +66,7 @@ def test_no_other_module_starts_python_by_itself() -> None:
     assert files == [PACKAGE / "common/interpreter.py"]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("position", [0, 1])
 @pytest.mark.parametrize(
     ("arguments", "given"),

@@ -47,6 +47,7 @@ from tiercluster.values.serialization import ENVELOPE, MANIFEST, NO_METADATA, RA
 # --- where parts are, and when they leave ---------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_parts_are_on_the_disks_of_all_nodes_and_never_in_memory(three: Nodes) -> None:
     three.set("k", value(1))
     for _ in range(4):
@@ -65,7 +66,7 @@ ENDS: dict[str, Callable[[Nodes], object]] = {
 }
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ENDS)
 def test_all_copies_of_the_parts_leave_however_their_value_ends(three: Nodes, end: str) -> None:
     three.set("k", value(1), None, "t")
@@ -79,6 +80,7 @@ def test_all_copies_of_the_parts_leave_however_their_value_ends(three: Nodes, en
     assert three.get("other") == value(2)
 
 
+@pytest.mark.slow
 def test_a_touch_prolongs_the_whole_value(three: Nodes) -> None:
     three.set("k", value(1), 0.5)
     three.run(three.api.touch("k", 60))
@@ -86,6 +88,7 @@ def test_a_touch_prolongs_the_whole_value(three: Nodes) -> None:
     assert three.get("k") == value(1)
 
 
+@pytest.mark.slow
 def test_a_value_leaves_all_nodes_when_its_only_copies_on_one_are_lost(make: Make) -> None:
     three = make(replicas=1)
     key = three.cluster.key_of("n1")
@@ -96,6 +99,7 @@ def test_a_value_leaves_all_nodes_when_its_only_copies_on_one_are_lost(make: Mak
     assert (three.get(key), three.run(three.api.exists(key))) == (None, False)
 
 
+@pytest.mark.slow
 def test_the_parts_of_a_writer_that_crashed_leave_after_its_lease(three: Nodes) -> None:
     def crash() -> None:
         raise GeneratorExit
@@ -209,6 +213,7 @@ def test_more_values_than_one_round_takes_leave_in_several(
 # --- faults ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_value_is_written_and_read_beside_a_disk_that_is_out(three: Nodes) -> None:
     three.set("before", value(1))
     three.cluster.commit(failed("n1/cold"))
@@ -257,6 +262,7 @@ def test_a_write_that_lost_a_part_on_the_way_is_not_acknowledged(three: Nodes) -
     assert three.api.swallowed.counts() == {"Unavailable": 1}
 
 
+@pytest.mark.slow
 def test_a_missing_part_is_a_miss_for_every_read_and_an_add_takes_its_place(three: Nodes) -> None:
     three.set("k", value(1))
     three.once_before(is_read, lambda: three.lose(three.sent_parts()[-1]))
@@ -304,6 +310,7 @@ def test_a_reader_finishes_the_value_that_it_began_or_gets_the_newer_one(three: 
     assert three.run(three.api.stored_once(Mode.CAS, "k", 1, None, item.version))
 
 
+@pytest.mark.slow
 def test_a_file_that_is_read_slowly_keeps_its_value_after_an_overwrite(three: Nodes) -> None:
     three.set("k", value(1))
     file = three.run(files.open_file(three.api, "k", "rb", None, (), 0))
@@ -314,7 +321,7 @@ def test_a_file_that_is_read_slowly_keeps_its_value_after_an_overwrite(three: No
     assert three.run(file.read(-1)) == value(1)[4:]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [Unavailable, CancelledError])
 def test_a_file_whose_read_has_failed_skips_nothing_and_goes_on_after_a_seek(
     three: Nodes, error: type[BaseException]
@@ -337,6 +344,7 @@ def test_a_file_whose_read_has_failed_skips_nothing_and_goes_on_after_a_seek(
     assert three.run(file.read(-1)) == value(1)
 
 
+@pytest.mark.slow
 def test_a_failed_read_leaves_no_exported_buffer_to_the_garbage_collector(three: Nodes) -> None:
     """Some versions of CPython crash on that, and others print a traceback."""
     closed: list[bool] = []
@@ -428,6 +436,7 @@ def test_only_so_many_detours_are_remembered() -> None:
     assert sum(detours.is_needed(node, 0.0) for node in nodes) <= MAX_DETOURS
 
 
+@pytest.mark.slow
 def test_one_silent_node_does_not_use_up_the_timeout(three: Nodes) -> None:
     def silent(operation: Operation) -> None:
         if operation.kind in (Kind.MOVE_PART, Kind.FIND_PARTS) and operation.node == "n2":
@@ -476,6 +485,7 @@ def test_a_value_whose_only_copy_is_damaged_is_a_miss(make: Make) -> None:
 # --- full disks -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_value_that_the_disks_could_never_hold_is_refused_unsent(make: Make) -> None:
     three = make(cold_bytes=MiB)
     three.set("k", "old")
@@ -577,6 +587,7 @@ def test_a_manifest_under_another_key_reads_nothing(three: Nodes) -> None:
     assert three.get("k") is None
 
 
+@pytest.mark.slow
 def test_a_manifest_that_lies_costs_little_and_spoils_no_other_value(three: Nodes) -> None:
     three.set("good", value(1))
     put_raw(
@@ -594,6 +605,7 @@ def test_a_manifest_that_lies_costs_little_and_spoils_no_other_value(three: Node
 # --- many uploads of one client -------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_uploads_beyond_the_limit_wait_in_order_while_others_make_progress(three: Nodes) -> None:
     sets = [three.api.set("k", value(1), None, (), None) for _ in range(MAX_UPLOADS + 2)]
     assert [isinstance(next(one), Pause) for one in sets] == [False] * MAX_UPLOADS + [True] * 2

@@ -16,6 +16,7 @@ from tiercluster.values.serialization import ValueCodec
 GRID = numpy.arange(4096.0).reshape(2048, 2)
 
 
+@pytest.mark.slow
 def test_tables_differ_from_each_other_but_not_from_what_is_read_back():
     codec, values = ValueCodec("cbor"), all_values()
     del values["pandas row by row"], values["arrow no chunks"]  # others have the same content

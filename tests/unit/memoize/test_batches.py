@@ -167,8 +167,8 @@ def test_a_refresh_on_a_dead_cluster_waits_for_only_one_delete() -> None:
         assert (f([1, 2, 3]), len(f.sent(DeleteOp))) == ([2, 4, 6], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"key": "n:{items}"}, {"tags": ["t"]}])
-@pytest.mark.slow_after_first
 def test_no_step_undoes_an_invalidation(options: Any) -> None:
     for steps in range(14):
         memory, price = Memory(), [1]

@@ -88,6 +88,7 @@ def test_arguments_files_and_variables_are_named(
         assert f.explain(2).reason == "bypassed"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("key", [None, "k:{x}", lambda x: f"{x}"])
 def test_it_tells_how_a_result_has_gone(cache: Client, key: Any) -> None:
     f = cache.cached(key=key, tags=["t"])(lambda x: x)
@@ -340,6 +341,7 @@ def test_a_record_counts_only_under_its_own_key(cache: Client) -> None:
     assert (len(f.results()), cache.functions()[0].results) == (1, 1)
 
 
+@pytest.mark.slow
 def test_large_entries_of_the_catalog_are_read_one_reply_at_a_time(cache: Client) -> None:
     """All at once, they would take more than a timeout, and as much memory as a writer likes."""
     cache.cached(lambda: 1)()

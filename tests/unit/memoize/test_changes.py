@@ -65,6 +65,7 @@ def shop(project: Project, use: str, *, is_library: bool = False) -> Any:
     return project.load(source, others)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_library", [False, True])
 @pytest.mark.parametrize("use", FILLS)
 def test_an_object_whose_cache_was_filled_keeps_its_key(
@@ -84,6 +85,7 @@ def test_so_does_a_library_s_object_in_a_global(project: Project, caplog: Log, u
     assert (app.RUNS, caplog.messages) == ([1, 2], [])
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_library", [False, True])
 @pytest.mark.parametrize(
     "use",
@@ -161,6 +163,7 @@ def test_a_stream_may_be_used_up_but_not_moved(cache: Client, size: int, is_stor
     assert bool(read.explain(io.BytesIO(b"ab"), size)) == is_stored
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["png", "jpg", "gif"])
 def test_an_image_may_be_loaded_but_not_painted(cache: Client, tmp_path: Path, suffix: str) -> None:
     Image.new("L", (2, 2)).save(path := tmp_path / f"dot.{suffix}")

@@ -146,6 +146,7 @@ def test_a_project_of_another_user_counts_only_for_their_scripts(
 # --- results --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("read", "data"),
     [
@@ -171,6 +172,7 @@ def test_another_checkout_hits_unless_its_data_differs(
     assert run_in("eve", "2") == (False, "2")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "read",
     [
@@ -238,6 +240,7 @@ def test_callers_in_several_places_compute_once_after_their_file_has_changed(
     assert len(locks) == 1
 
 
+@pytest.mark.slow
 def test_a_call_has_only_so_many_results_and_the_latest_is_among_them(
     run: Run, tmp_path: Path
 ) -> None:
@@ -285,6 +288,7 @@ def prune(served: ServedCluster, cache: Client) -> str:
     return CliRunner().invoke(cli, words).output.split()[-1]
 
 
+@pytest.mark.slow
 def test_two_projects_neither_share_nor_prune_the_results_of_their_scripts(
     run: Run, served: ServedCluster, cache: Client, tmp_path: Path
 ) -> None:
@@ -300,6 +304,7 @@ def test_two_projects_neither_share_nor_prune_the_results_of_their_scripts(
     assert [prune(served, cache), found[-1]["load"].prune()] == ["0", 0]
 
 
+@pytest.mark.slow
 def test_another_python_is_named_as_the_reason_for_a_miss_and_keeps_its_results(
     project: Project, served: ServedCluster, cache: Client, monkeypatch: Patch
 ) -> None:

@@ -75,6 +75,7 @@ def test_a_name_means_what_it_does_in_the_program(
         assert is_hashed_right(Path(f"/dev/fd/{opened.fileno()}"))
 
 
+@pytest.mark.slow
 def test_threads_get_their_own_answers(tmp_path: Path) -> None:
     paths = [tmp_path / str(n) for n in range(100)]
     for path in paths:
@@ -194,7 +195,7 @@ check()
 }
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("habit", HABITS)
 def test_files_are_hashed_for_a_program_that(habit: str, file: Path) -> None:
     assert not python_output("-c", PROGRAM + HABITS[habit], file)

@@ -79,6 +79,7 @@ def given(project: Project, value: str, above: str = "", body: str = "return 0")
     return project.load(program(f"import kit\n{above}\ngiven = {value}", body), LIBRARY)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("name", ["x", "given"])
 @pytest.mark.parametrize(
     ("above", "value"),
@@ -170,6 +171,7 @@ def clique(size: int) -> Node:
     return nodes[0]
 
 
+@pytest.mark.slow
 def test_cycles_chains_and_shared_parts_are_walked_once() -> None:
     def shapes(end: int) -> list[Any]:
         chain, nested, doubled, endless = Node(end), [end], [end], [end]

@@ -79,6 +79,7 @@ def fail(memory: Memory) -> None:
     memory.fails = dict.fromkeys(KINDS, DeadlineExceeded("silent"))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("step", range(12))
 @pytest.mark.parametrize("lock", [None, True])
 def test_one_request_fails_in_all_wherever_the_outage_begins(
@@ -196,6 +197,7 @@ MEANWHILE: dict[str, Callable[[Job], object]] = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("event", MEANWHILE)
 def test_no_result_is_served_that_an_invalidation_may_have_passed(
     memory: Memory, event: str

@@ -126,6 +126,7 @@ def test_what_the_safe_codec_knows_needs_no_secret_to_be_read(
         assert stranger.get("k") == {"a": (1, 2)}
 
 
+@pytest.mark.slow
 def test_batched_and_async_functions_pickle_too(served: ServedCluster, cache: Client) -> None:
     asked: list[int] = []
 
@@ -203,6 +204,7 @@ def test_a_pickle_of_another_secret_is_replaced(served: ServedCluster, cache: Cl
     assert_not_loaded(cache)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("options", [{}, {"serializer": "pickle"}, {"lock": True}, {"stale": 9}])
 @pytest.mark.parametrize("flags", [Encoding.PICKLE, Encoding.PICKLE_SECTIONS, SIGNED])
 def test_an_unsigned_pickle_is_replaced(cache: Client, flags: int, options: dict[str, Any]) -> None:
@@ -306,6 +308,7 @@ def closed_connection() -> sqlite3.Connection:
     return connection
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("make", "why"),
     [
@@ -370,6 +373,7 @@ class Resets(Box):
         self.held = None
 
 
+@pytest.mark.slow
 def test_an_object_that_is_not_restored_is_a_miss(cache: Client) -> None:
     function = Counted(cache, lambda: Resets(7))
     assert [function.call().held for _ in range(2)] == [7, 7]
@@ -431,6 +435,7 @@ def write(path: str, number: int) -> str:
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "refer",
     [Box, polars.scan_csv, lambda path: Box(Path(path).parent), lambda path: Box("out/*/*.csv")],
@@ -473,6 +478,7 @@ def with_library(project: Project, source: str) -> Any:
     return project.load(APP, {"shelf.py": source}, within="site-packages").f
 
 
+@pytest.mark.slow
 def test_another_version_of_a_library_is_a_quiet_miss(project: Project, caplog: Log) -> None:
     with_library(project, SHELF)()
     assert with_library(project, SHELF).explain()
@@ -491,6 +497,7 @@ def test_a_pickle_that_cannot_be_loaded_is_explained_and_replaced(project: Proje
     assert (renamed(), renamed.explain().reason) == (7, "hit")
 
 
+@pytest.mark.slow
 def test_a_record_of_a_library_that_the_function_imports_hits_before_that_import(
     project: Project,
 ) -> None:
@@ -521,6 +528,7 @@ class Words(set[str]):
         super().__init__(str(text).split())
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("value", [RefusedError("tea", 404), AbsentError(name="a"), Words("tea")])
 def test_a_constructor_is_not_called_with_the_arguments_of_its_base(
     cache: Client, value: Any
@@ -580,6 +588,7 @@ class Measured(numpy.ndarray[Any, Any]):
     channel: int
 
 
+@pytest.mark.slow
 def test_an_attribute_is_not_taken_for_an_equal_number_in_the_pickle(cache: Client) -> None:
     array = numpy.zeros(2).view(Measured)
     array.channel = 1

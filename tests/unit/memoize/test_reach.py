@@ -86,6 +86,7 @@ def test_an_edit_counts_and_a_docstring_does_not(project: Project, caplog: Log, 
     assert not caplog.messages
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("above", "body"),
     [
@@ -154,6 +155,7 @@ def test_an_installed_package_counts_by_name_unless_it_caches_its_own_functions(
     assert keys[0] == keys[1] != keys[2]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("above", "count"),
     [
@@ -177,6 +179,7 @@ def test_a_function_may_count_its_calls_in_a_global(
     assert not caplog.messages
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("above", "change"),
     [
@@ -220,6 +223,7 @@ def test_a_result_is_not_stored_if_others_changed_a_global_meanwhile(
     assert "global app.RATES changed while" in caplog.text
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("above", "read", "name"),
     [
@@ -289,6 +293,7 @@ def test_what_is_remembered_is_limited() -> None:
     assert list(map(recent.get, "abc")) == [2, None, 3]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("how", ["invalidate", "refresh", "clear"])
 def test_an_invalidation_reaches_all_versions(project: Project, cache: Client, how: str) -> None:
     old = project.load(program("N = 1", "return x + N"))
@@ -365,6 +370,7 @@ def test_what_another_cached_function_has_changed_is_an_input(project: Project) 
         assert app.f() == n
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("above", "read"),
     [
@@ -390,6 +396,7 @@ def test_what_is_read_indirectly_counts(
         assert (len(app.RUNS), caplog.messages) == (runs, [])
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("above", "read"),
     [

@@ -81,6 +81,7 @@ def test_a_large_result_is_a_file_unless_the_cluster_is_far(
     assert (Kind.MOVE_PART in requests_of(memory, calls, CLUSTER_FILE_BYTES + more)) == is_file
 
 
+@pytest.mark.slow
 def test_a_busy_disk_holds_up_one_result_and_is_tried_again_later(
     memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -148,6 +149,7 @@ def with_record(version: int, record: bytes = RECORD) -> Store:
     )
 
 
+@pytest.mark.slow
 def test_a_claim_and_a_record_outlast_their_owner() -> None:
     cluster = MemoryCluster([replace(joined(f"n{n}"), replicas=3) for n in (1, 2, 3, 4, 5)])
     (version,) = cluster[cluster.owner("{k}")].ask(Get((KEY,), claims=(7,))).fields.claimed

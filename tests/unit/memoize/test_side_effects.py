@@ -52,6 +52,7 @@ def with_rates(project: Project, source: str, n: int) -> Any:
     return project.load(source, {"rates.py": rates, **others})
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", SOMETIMES)
 def test_a_module_that_the_call_may_not_need_is_not_imported_and_still_counts(
     project: Project, kind: str
@@ -74,6 +75,7 @@ LEARNED = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", LEARNED)
 def test_a_call_that_imports_a_module_hits_in_the_next_process(project: Project, kind: str) -> None:
     for n, runs in ((1, [1, "import"]), (1, ["import"]), (2, ["import", 1]), (2, ["import"])):
@@ -107,6 +109,7 @@ def test_a_call_that_prepares_for_an_import_says_why_it_is_not_stored(project: P
     assert "it imported rates while it was running" in str(app.f.explain(1))
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("above", "body"),
     [

@@ -77,6 +77,7 @@ def test_only_one_caller_computes_a_value_that_takes_longer_than_the_timeout(
     assert len(memory.made) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("result", [RuntimeError("the database is away"), object()], ids=type)
 def test_waiting_callers_do_not_queue_behind_a_holder_that_left_no_value(
     memory: Memory, result: Any
@@ -178,6 +179,7 @@ def test_waiting_callers_sit_out_a_failover(memory: Memory, on_error: str) -> No
     assert len(memory.made) == 1
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("on_error", ["raise", "miss"])
 def test_a_function_that_ends_during_a_failover_runs_once(memory: Memory, on_error: str) -> None:
     def failover() -> Procedure[None]:

@@ -115,6 +115,7 @@ def test_a_file_counts_however_it_is_read(project: Project, caplog: Log, read: s
     assert (len(app.RUNS), caplog.messages) == (3, [])
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "read",
     [
@@ -137,6 +138,7 @@ def test_other_files_do_not_count(project: Project, read: str) -> None:
     assert app.f.explain()
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "body",
     [
@@ -450,6 +452,7 @@ def test_an_output_counts_if_a_hit_would_rely_on_it(project: Project, body: str)
     assert not app.f.explain()
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("pattern", ["a1.csv", "*.csv", "data/", "data/a*", "~/data"])
 def test_untracked_leaves_a_file_out_until_it_is_taken_back(project: Project, pattern: str) -> None:
     body = "return Path('data/a1.csv').read_text()"
@@ -469,6 +472,7 @@ def test_a_file_in_an_ignored_argument_is_no_input(cache: Client) -> None:
     assert read("data") == before
 
 
+@pytest.mark.slow
 def test_a_large_result_is_checked_before_it_is_read(project: Project) -> None:
     app = defined(project, "return Path('data/a1.csv').read_bytes() * 2**22")
     app.f(), app.f()
@@ -525,6 +529,7 @@ def test_a_variable_counts_however_it_is_read(
     assert len(found) == len(app.RUNS) == 3
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("name", "old", "new", "is_hit"),
     [
@@ -593,6 +598,7 @@ def test_what_a_memo_has_read_counts_for_later_calls(project: Project, caplog: L
 # --- warnings -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("body", "named"),
     [
@@ -702,6 +708,7 @@ def forged_traces() -> Iterator[bytes]:
         yield traces.Trace((traces.Input(kind, traces.Root.HOME, b"\0\xff", b"\0["),)).packed()
 
 
+@pytest.mark.slow
 def test_a_forged_trace_is_a_miss(cache: Client, monkeypatch: Patch) -> None:
     for at, data in enumerate(forged_traces()):
         draw = cache.cached(lambda n: os.urandom(8))

@@ -54,6 +54,7 @@ def test_lines_wait_for_a_disk_that_hangs_and_too_many_are_counted(
     assert disk.getvalue() == 'a\nb\nc\n{"event": "log_lines_dropped", "count": 2}\n'
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_process_ends_although_nobody_reads_its_log() -> None:
     program = (
@@ -67,6 +68,7 @@ def test_a_process_ends_although_nobody_reads_its_log() -> None:
         assert process.wait(FOREVER_S) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_every_line_is_json_whoever_logs_it() -> None:
     program = """
@@ -89,6 +91,7 @@ type("Dropped", (), {"__del__": lambda _: [][0]})()
     assert "IndexError" in dropped["exception"]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_traceback_of_the_cold_process_is_a_line_of_json() -> None:
     program = (

@@ -202,6 +202,7 @@ def test_a_frame_past_its_limit_is_not_even_looked_at(decode: object, limit: int
         decode(b"\x00" * (limit + 1))  # type: ignore[operator]
 
 
+@pytest.mark.slow
 def test_more_items_than_any_map_has_are_refused() -> None:
     many = b"\x9a" + struct.pack(">I", 2_000_000) + b"\x00" * 2_000_000
     with pytest.raises(ValueError, match="items"):
@@ -272,6 +273,7 @@ def test_a_map_out_of_order_is_refused(members: tuple[Member, ...]) -> None:
         decode_map(encode_map(TierMap(members=members)))
 
 
+@pytest.mark.slow
 def test_the_largest_state_fits_its_limit() -> None:
     text, facts = "x" * 512, (("k", "v" * 1023),)
     tiers = tuple(TierRecord(t, reason=text, by="b" * 128, evidence=facts) for t in TIERS)

@@ -315,6 +315,7 @@ def test_the_collisions_of_sets_within_sets_multiply() -> None:
     assert_refused_as_keys(sets, "colliding")
 
 
+@pytest.mark.slow
 def test_fewer_keys_may_have_one_hash_if_they_contain_large_sets() -> None:
     """Each comparison looks up every member, and members can be chosen to probe the same slots."""
     keys = [(frozenset(range(1000)), at * MODULUS) for at in range(33)]

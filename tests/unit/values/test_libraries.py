@@ -181,6 +181,7 @@ def test_an_image_that_would_change_is_refused_with_advice():
     assert back(image.copy()).getexif()[0x0112] == 3
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", ["PNG", "JPEG", "GIF", "TIFF", "WEBP", "BMP"])
 def test_an_opened_image_counts_by_its_file_and_then_by_its_pixels(kind):
     one, same, other = (image_file(kind, color) for color in ("red", "red", "blue"))

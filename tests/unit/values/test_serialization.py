@@ -39,6 +39,7 @@ def nested(one: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     )
 
 
+@pytest.mark.slow
 @given(nested(SCALARS | st.binary()))
 @settings(max_examples=100)
 @pytest.mark.parametrize("name", ["cbor", "pickle"])
@@ -49,6 +50,7 @@ def test_cbor_and_pickle_bring_back_what_they_were_given(name: str, value: Any) 
     assert type(found) is type(value)
 
 
+@pytest.mark.slow
 @given(nested(SCALARS))
 @settings(max_examples=60)
 def test_json_brings_back_what_it_was_given(value: Any) -> None:

@@ -177,6 +177,7 @@ def wrapped_in_long_lists(value: Any) -> Any:
     return value
 
 
+@pytest.mark.slow
 def test_a_deep_value_in_long_lists_can_be_read_or_is_not_written() -> None:
     value: Any = 1
     with suppress(CannotWrite):

@@ -189,12 +189,14 @@ def replies(draw: st.DrawFn) -> Reply:
     )
 
 
+@pytest.mark.slow
 @given(requests())
 @settings(max_examples=80)
 def test_a_request_comes_back_as_it_was(request: Request) -> None:
     assert decode_request(encode_request(request)) == request
 
 
+@pytest.mark.slow
 @given(replies())
 @settings(max_examples=80)
 def test_a_reply_comes_back_as_it_was(reply: Reply) -> None:
@@ -432,6 +434,7 @@ def test_numbers_are_finite_and_fit_into_64_bits(kind: Kind, fields: list[Any]) 
         decode_request(request_of(fields, kind))
 
 
+@pytest.mark.slow
 def test_a_header_of_millions_of_items_is_refused_before_they_are_built() -> None:
     with pytest.raises(WireError, match="items"):
         decode_request(request_of([[[]] * 1_000_000]))

@@ -18,6 +18,7 @@ FRAME = st.binary(min_size=1, max_size=40)
 MESSAGES = st.lists(st.lists(FRAME, min_size=1, max_size=2), max_size=6)
 
 
+@pytest.mark.slow
 @given(MESSAGES, st.lists(st.integers(0, 400), max_size=12))
 def test_messages_arrive_whole_and_in_order_whatever_the_pieces(
     messages: list[list[bytes]], cuts: list[int]

@@ -87,6 +87,7 @@ OUT_OF_SYNC_WITH_A_DEAD_OWNER = map_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(maps)
 @example(OUT_OF_SYNC_WITH_A_DEAD_OWNER)
@@ -98,6 +99,7 @@ def test_the_table_of_holders_agrees_with_the_rule_for_each_slot(tier_map: TierM
         assert table[slot] == holders_of(ring, tier_map, slot)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(maps)
 @example(OUT_OF_SYNC_WITH_A_DEAD_OWNER)

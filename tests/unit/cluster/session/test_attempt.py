@@ -215,6 +215,7 @@ EVENTS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(EVENTS)
 @settings(max_examples=150)
 def test_no_write_is_applied_twice_by_a_node_that_remembers_ids(events: Any) -> None:

@@ -104,6 +104,7 @@ for descriptor in taken[:24]:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_process_that_is_short_of_descriptors_is_not_aborted() -> None:
     subprocess.run([sys.executable, "-c", SHORT_OF_DESCRIPTORS], check=True, timeout=60)

@@ -22,6 +22,7 @@ from tiercluster.errors import Unavailable
 from .attempt_world import KEYS, World, incr, map_of
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.integers(0, 50), st.integers(0, 20), st.floats(0, 2)), min_size=1, max_size=80

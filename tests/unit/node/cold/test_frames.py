@@ -79,6 +79,7 @@ def test_more_blocks_than_one_system_call_takes_arrive_through_a_full_socket() -
     assert decode(frame) == message
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_cold_process_loads_neither_zeromq_nor_the_tier_map() -> None:
     program = (

@@ -88,6 +88,7 @@ def test_blocks_that_come_late_or_again_are_found_among_the_others(
     log.close()
 
 
+@pytest.mark.slow
 def test_the_oldest_segments_go_and_the_store_stays_within_its_capacity(
     log: BlockLog, tmp_path: Path
 ) -> None:

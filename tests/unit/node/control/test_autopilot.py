@@ -77,6 +77,7 @@ class Cluster:
                     self.commit(one.command)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("cluster", "voters"),
     [
@@ -113,6 +114,7 @@ def test_a_member_that_keeps_restarting_gets_no_vote_and_nor_does_the_other() ->
     assert cluster.counts == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", ["n2", "n3"])
 def test_there_are_never_two_voters_while_one_candidate_cannot_vote(node: str) -> None:
     cluster = Cluster()

@@ -242,6 +242,7 @@ def test_a_disk_saves_nothing_if_others_take_over_keys_that_were_not_handed_over
 # --- starting -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_start_waits_for_a_late_member_and_then_goes_on_without_it() -> None:
     world = World(state=after(stopped(running()), back("n2")), cold=DISK)
     world.others = ["n2"]
@@ -252,6 +253,7 @@ def test_a_start_waits_for_a_late_member_and_then_goes_on_without_it() -> None:
     assert [m.id for m in world.state.map.serving if not world.state.map.is_stopped] == ["n1", "n2"]
 
 
+@pytest.mark.slow
 def test_the_wait_for_late_members_begins_only_when_they_have_stopped() -> None:
     state = after(running(), command(StopCluster), command(NodeStopped, "n2"), back("n2"))
     world = World(state=state)
@@ -306,6 +308,7 @@ def test_the_last_member_keeps_its_keys_if_it_has_the_map_before_its_disk_is_ope
     assert member(world.state, "n1").disk_of == DISK.incarnation
 
 
+@pytest.mark.slow
 def test_new_members_do_not_make_the_few_many() -> None:
     world = World(state=after(stopped(running()), join("n4")), cold=DISK)
     world.others = ["n4"]

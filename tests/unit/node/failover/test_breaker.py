@@ -280,6 +280,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(STEPS)
 def test_a_breaker_trips_only_with_cause_and_never_gets_stuck(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -182,6 +183,7 @@ def test_a_suspect_tier_is_never_latched() -> None:
     assert len(world.recovered) == 4
 
 
+@pytest.mark.slow
 @given(st.floats(TICK, RULES.hold_down_s + RULES.stable_s - TICK))
 def test_a_suspect_tier_that_trips_is_held_down_from_then_on(suspect_s: float) -> None:
     world = World()
@@ -299,6 +301,7 @@ def test_successes_count_only_over_the_stable_time() -> None:
     assert len(world.recovered) == 1
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @example([("fail", 2.1), ("fail", 1.0)])
 @given(

@@ -288,7 +288,7 @@ def test_a_slow_tier_is_taken_out_with_the_figures_and_keeps_its_data() -> None:
     assert world.of(TierRecovered)[-1].keep
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_slow_probe_does_not_bring_a_slow_tier_back(restarts: bool) -> None:
     world = World("n2", "n3")
@@ -354,6 +354,7 @@ def test_a_slow_tier_is_held_to_the_bar_of_its_evidence_also_after_a_restart() -
     assert [bool(tiers.too_slow(Tier.COLD, took_s)) for took_s in (0.39, 0.41)] == [False, True]
 
 
+@pytest.mark.slow
 def test_a_slow_tier_returns_once_its_peers_are_as_slow() -> None:
     world = World("n2", "n3")
     send_latencies(world, SICK, FAST, FAST)

@@ -281,6 +281,7 @@ def stop_on_a_slow_disk() -> World:
     return world
 
 
+@pytest.mark.slow
 def test_a_stop_goes_on_beyond_its_grace_while_entries_move() -> None:
     world = stop_on_a_slow_disk()
     assert unsaved(world) == 0

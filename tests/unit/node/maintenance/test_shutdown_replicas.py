@@ -205,6 +205,7 @@ def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> by
     return reply.body if reply.fields.sizes[0] >= 0 else None
 
 
+@pytest.mark.slow
 def test_owned_entries_survive_a_clean_restart() -> None:
     """Without this, the other tests would prove nothing."""
     committed = Committed()
@@ -297,6 +298,7 @@ def test_while_the_store_is_closed_nothing_is_confirmed() -> None:
     assert found_after_a_start(committed, world.disk, name) == b"old"
 
 
+@pytest.mark.slow
 def test_a_copy_that_its_owner_changed_during_the_stop_is_not_adopted() -> None:
     committed = Committed()
     world = Shutdown(committed)
@@ -315,6 +317,7 @@ def test_a_copy_that_its_owner_changed_during_the_stop_is_not_adopted() -> None:
     assert found_after_a_start(committed, world.disk, name) is None
 
 
+@pytest.mark.slow
 def test_nor_is_such_a_copy_sent_to_the_replicas_because_it_was_unreplicated() -> None:
     committed = Committed()
     world = Shutdown(committed)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
@@ -55,6 +56,7 @@ def test_every_node_whose_figures_are_missing_is_named_and_another_ring_is_not_c
     ]
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=4) | st.sampled_from(NAMES), unique=True))
 def test_labels_are_visible_and_differ_as_their_namespaces_do(names: list[bytes | None]) -> None:
     labels = {label_of(name) for name in names}

@@ -41,6 +41,7 @@ def test_a_command_that_fails_for_the_type_of_a_value_changes_nothing(command: s
     assert (world.play("TYPE k"), world.play("TTL k")) == ("object", -1)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "command",
     [
@@ -88,6 +89,7 @@ def test_the_reads_of_a_batch_are_counted(world: RedisWorld) -> None:
     assert (world.server.hits, world.server.misses) == (sum(owner.hits), owner.misses) == (1, 1)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("short_replies", range(1, 4 + 2 * MAX_REREADS))
 def test_a_read_of_one_slot_that_is_cut_short_never_has_half_of_a_transaction(
     world: RedisWorld, monkeypatch: pytest.MonkeyPatch, short_replies: int
@@ -184,6 +186,7 @@ def test_ten_thousand_increments_of_one_counter_are_one_request(world: RedisWorl
     assert (len(world.core.replies), world.queue.held_bytes) == (1, 0)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "commands",
     [
@@ -283,6 +286,7 @@ def test_a_request_that_no_port_would_send_is_refused(
 # --- WATCH ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("before", "meanwhile", "runs"),
     [

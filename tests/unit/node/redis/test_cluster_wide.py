@@ -57,6 +57,7 @@ def ports() -> list[Port]:
     return ports
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_a_node", [False, True])
 def test_a_cursor_fits_a_float_and_any_node_goes_on_with_it(
     ports: list[Port], loses_a_node: bool
@@ -89,7 +90,7 @@ class PortThatLosesAMember(Port):
         return True
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "answer"), [("DBSIZE", len(KEYS)), ("KEYS key7", ["key7"])])
 def test_a_scan_goes_on_at_the_next_owners_if_the_member_that_it_asks_dies(
     ports: list[Port], command: str, answer: object
@@ -97,6 +98,7 @@ def test_a_scan_goes_on_at_the_next_owners_if_the_member_that_it_asks_dies(
     assert PortThatLosesAMember(ports[0].cluster, "n1").play(command) == answer
 
 
+@pytest.mark.slow
 def test_info_counts_the_keys_of_each_database_on_all_members(ports: list[Port]) -> None:
     assert ports[1].info()["db0"] == "keys=100,expires=0"
     for command in ("EXPIRE key1 100", "SELECT 12", "SET a 1 EX 100", "SET b 1"):
@@ -108,6 +110,7 @@ def test_info_counts_the_keys_of_each_database_on_all_members(ports: list[Port])
     }
 
 
+@pytest.mark.slow
 def test_info_waits_only_briefly_for_a_silent_member_and_says_that_it_is_missing(
     ports: list[Port],
 ) -> None:
@@ -118,6 +121,7 @@ def test_info_waits_only_briefly_for_a_silent_member_and_says_that_it_is_missing
     assert port.info()["tiercluster_uncounted_members"] == "1"
 
 
+@pytest.mark.slow
 def test_in_a_large_cluster_members_take_turns(
     ports: list[Port], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -30,6 +30,7 @@ def in_turns(world: RedisWorld, command: str) -> tuple[object, int, int]:
     return answer, turns, held
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
@@ -96,6 +97,7 @@ def test_the_number_of_options_is_limited(world: RedisWorld) -> None:
     assert "too many" in str(world.play("COMMAND INFO" + " get" * 1000))
 
 
+@pytest.mark.slow
 def test_a_scan_waits_until_a_crowded_slot_is_sorted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tiercluster.node.store.tiers.hot.CROWDED_KEYS", 2)
     monkeypatch.setattr("tiercluster.node.store.tiers.hot.DEALT_KEYS", 1)

@@ -32,6 +32,7 @@ def test_a_script_that_wants_too_much_is_stopped_in_time(name: str) -> None:
     assert_within(BUDGET, work)
 
 
+@pytest.mark.slow
 def test_a_script_that_ends_at_the_limit_of_the_allocator_does_not_end_the_process(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -33,6 +33,7 @@ def evaluate(world: RedisWorld, source: str, *keys: str) -> object:
     return world.play(["EVAL", source, str(len(keys)), *keys])
 
 
+@pytest.mark.slow
 def test_a_command_answers_a_script_as_it_answers_a_client() -> None:
     direct, scripted, compared = RedisWorld(), RedisWorld(), set()
     for words in (shlex.split(command) for command, _ in examples()):
@@ -124,6 +125,7 @@ def test_a_script_in_a_batch_has_only_its_own_keys_and_rights(world: RedisWorld)
     assert ("in KEYS" in str(refused), counted) == (True, 2)
 
 
+@pytest.mark.slow
 def test_the_scripts_of_a_batch_share_one_budget(world: RedisWorld) -> None:
     assert world.batch(*[["EVAL", INCR, "1", "n"]] * 100) == [*range(1, 101)]
     assert "too much work" in str(world.batch(*[["EVAL", INCR, "1", "n"]] * 500))
@@ -139,6 +141,7 @@ def test_a_script_that_the_owner_has_not_compiled_yet_has_the_whole_budget(
     assert world.batch(*calls) == [2, 3, 4]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("name", [name.decode() for name in TABLE])
 def test_no_command_takes_a_script_beyond_its_keys(world: RedisWorld, name: str) -> None:
     world.play("SET other 7")

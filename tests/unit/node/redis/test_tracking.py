@@ -162,6 +162,7 @@ def test_each_key_has_a_message_of_its_own() -> None:
 READ = "return redis.call('GET', KEYS[1])"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_in_batch", [False, True])
 @pytest.mark.parametrize(
     ("command", "is_tracked"),

@@ -68,6 +68,7 @@ def test_a_voter_tells_of_a_recovery_those_that_are_out_or_have_another_map(ahea
 AT = FORCED_RECONFIGURATION_GAP + 4
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_answer", [False, True])
 @pytest.mark.parametrize(
     ("told", "news"),

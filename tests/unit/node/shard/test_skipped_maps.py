@@ -80,7 +80,7 @@ class Cluster(MemoryCluster):
         return reply.body
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 2, 3])
 def test_nobody_serves_the_slots_of_an_owner_that_misses_the_map(replicas: int) -> None:
     cluster = Cluster(replicas)
@@ -97,7 +97,7 @@ def test_nobody_serves_the_slots_of_an_owner_that_misses_the_map(replicas: int) 
     assert cluster.read("n2") == b"value"
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 2, 3])
 def test_an_owner_that_was_out_in_the_maps_that_it_skipped_begins_anew(replicas: int) -> None:
     """n2 skips the map that gives its slot to n1, so it goes on without waiting for n1."""
@@ -119,6 +119,7 @@ def test_an_owner_that_was_out_in_the_maps_that_it_skipped_begins_anew(replicas:
     assert cluster.read("n1") != b"old"
 
 
+@pytest.mark.slow
 def test_a_replica_that_was_out_in_the_maps_that_it_skipped_begins_anew() -> None:
     cluster = Cluster(2)
     assert cluster.write("n1", b"old") is Status.OK

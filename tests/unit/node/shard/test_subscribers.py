@@ -49,7 +49,7 @@ class World:
         return [sent.identity for sent in self.outbox]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "recovered_in", "bases"),
     [

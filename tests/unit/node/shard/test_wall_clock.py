@@ -90,6 +90,7 @@ class Jumping(World):
             self._do(self.node.handle(heard, self.now, next(cycle(JUMPS))))
 
 
+@pytest.mark.slow
 def test_nobody_is_voted_out_and_nothing_fails_or_recovers_by_a_jump() -> None:
     calm, jumping = World("n2", "n3"), Jumping("n2", "n3")
     for world in (calm, jumping):
@@ -116,6 +117,7 @@ def test_a_lease_is_held_and_served_through_a_jump(wall: float) -> None:
     assert world.core.serving_state(world.now) == (True, "lease held")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM, Tier.COLD])
 @pytest.mark.parametrize("wall", JUMPS)
 def test_a_jump_of_the_wall_clock_changes_no_ttl(tier: Tier, wall: float) -> None:

@@ -37,6 +37,7 @@ def test_a_tier_that_works_is_probed_once_in_each_interval() -> None:
     assert world.shard.store.held == 0
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", [K.IO_ERROR, K.CORRUPT, K.NO_SPACE, K.GONE, K.TIMEOUT])
 def test_a_disk_that_fails_while_nobody_uses_it_fails_over(kind: FailureKind) -> None:
     world = World()
@@ -45,6 +46,7 @@ def test_a_disk_that_fails_while_nobody_uses_it_fails_over(kind: FailureKind) ->
     assert trips(world) == [(Tier.COLD, kind)]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM])
 @pytest.mark.parametrize("kind", ["eio", "corrupt", "hang", "enospc"])
 def test_a_memory_tier_that_fails_while_nobody_uses_it_fails_over(tier: Tier, kind: str) -> None:
@@ -75,6 +77,7 @@ def test_after_a_hiccup_two_probes_end_the_doubt() -> None:
     assert (probes(world), trips(world)) == (2, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rate", "is_out"), [(0.4, False), (0.6, True)])
 def test_probes_are_held_to_the_rate_of_the_breaker(rate: float, is_out: bool) -> None:
     world = World()

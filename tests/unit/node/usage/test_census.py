@@ -100,6 +100,7 @@ def test_the_entries_that_expire_are_counted_in_all_tiers() -> None:
     assert (world.held()[b"a"].entries, world.held()[b"a"].expiring) == (42, 35)
 
 
+@pytest.mark.slow
 def test_only_a_small_store_is_counted_within_the_request() -> None:
     world = Filled()
     for entries in (census.QUICK_ENTRIES, census.QUICK_ENTRIES + 1):
@@ -135,6 +136,7 @@ def test_what_is_overwritten_deleted_cleared_or_expired_is_not_counted() -> None
     assert {name: one.entries for name, one in world.held().items()} == {b"kept": 50}
 
 
+@pytest.mark.slow
 def test_only_owned_slots_are_counted_and_a_count_of_other_slots_is_not_shown() -> None:
     world = in_all_tiers()
     world.counted()
@@ -221,6 +223,7 @@ def test_parts_count_for_their_key_however_odd_and_leases_for_none() -> None:
     assert world.counted(TopKeysQuery).big == ((key, parts.MAX_BYTES),)
 
 
+@pytest.mark.slow
 def test_a_count_waits_until_the_ledger_is_read_back(monkeypatch: pytest.MonkeyPatch) -> None:
     world = in_all_tiers()
     loaded_at = world.now + 1

@@ -52,7 +52,7 @@ def kept(node: Node, keys: list[bytes]) -> list[bytes]:
     return [key for key, version in zip(keys, versions, strict=True) if version]
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prefix", "flags"),
     [
@@ -131,7 +131,7 @@ def test_overwrites_and_expired_entries_cost_no_room() -> None:
     assert kept(node, keys) == keys
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", [TEAM.prefix, CATALOG])
 @pytest.mark.parametrize("hot", [MiB, 32 * MiB])
 def test_a_flood_that_expires_at_once_evicts_nothing_of_others(prefix: bytes, hot: int) -> None:
@@ -263,6 +263,7 @@ def test_the_drain_of_a_disk_evicts_nothing(make: Make) -> None:
     assert len(nodes.table("n2")) == len(nodes.sent_parts())
 
 
+@pytest.mark.slow
 def test_entries_get_a_larger_share_only_when_another_disk_has_left_the_placement(
     make: Make,
 ) -> None:
@@ -281,6 +282,7 @@ def test_entries_get_a_larger_share_only_when_another_disk_has_left_the_placemen
     assert 30 <= sum(map(nodes.has, keys)) <= 40
 
 
+@pytest.mark.slow
 def test_a_write_evicts_nothing_for_the_parts_that_move_to_a_new_member(make: Make) -> None:
     # A member joins this cluster without a backfill, so the manifests must stay at n1.
     tag = make(nodes=2, replicas=1).cluster.key_of("n1")

@@ -87,6 +87,7 @@ def write(token: int, *numbers: int, size: int = 10) -> ColdWrite:
     return ColdWrite(token, tuple((n, b"%d" % (n % 10) * size) for n in numbers), ROOM)
 
 
+@pytest.mark.slow
 def test_commands_are_carried_out_and_answered_in_order(shard: Shard) -> None:
     shard.tell(write(2, 7, 8), ColdRead(3, (8, 7, 9)), ColdRead(4, ()), ColdProbe(5))
     written, blocks, looked, probed = (shard.next() for _ in range(4))
@@ -98,6 +99,7 @@ def test_commands_are_carried_out_and_answered_in_order(shard: Shard) -> None:
     assert isinstance(probed, ColdDone)
 
 
+@pytest.mark.slow
 def test_entries_are_unpacked_by_the_process(shard: Shard) -> None:
     sizes = (0, 100, MAX_VALUE_BYTES)
     records = [Record(b"k%d" % size, 1, 2, bytes(size)) for size in sizes]
@@ -113,6 +115,7 @@ def test_entries_are_unpacked_by_the_process(shard: Shard) -> None:
     assert record_of(heads.blocks[0]) == records[2]._replace(value=b"")
 
 
+@pytest.mark.slow
 def test_big_blocks_pass_both_ways_in_pieces(shard: Shard) -> None:
     shard.tell(*(write(n, n, size=5_000_000) for n in range(2, 6)))
     assert shard.cold.wants_write
@@ -122,6 +125,7 @@ def test_big_blocks_pass_both_ways_in_pieces(shard: Shard) -> None:
     assert not shard.cold.wants_write
 
 
+@pytest.mark.slow
 def test_a_marked_close_is_found_by_the_next_open_and_by_the_next_process(shard: Shard) -> None:
     shard.ask(write(2, 1, 2))
     assert isinstance(shard.ask(ColdClose(3, ("n1#1", 4), b"index" * 10_000)), ColdDone)
@@ -138,6 +142,7 @@ def test_a_marked_close_is_found_by_the_next_open_and_by_the_next_process(shard:
 # --- faults -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_an_io_error_is_an_answer_and_the_process_lives(shard: Shard) -> None:
     failed = shard.ask(ColdFault("eio", 0, 1.0), write(2, 1))
     assert isinstance(failed, ColdFailed)
@@ -146,6 +151,7 @@ def test_an_io_error_is_an_answer_and_the_process_lives(shard: Shard) -> None:
     assert isinstance(shard.ask(ColdFault("", 0, 0), write(4, 1)), ColdWritten)
 
 
+@pytest.mark.slow
 def test_a_damaged_block_is_reported_beside_the_good_ones(shard: Shard) -> None:
     shard.ask(write(2, 1))
     read = shard.ask(ColdFault("corrupt", 0, 1.0), ColdRead(3, (1,)))
@@ -155,19 +161,23 @@ def test_a_damaged_block_is_reported_beside_the_good_ones(shard: Shard) -> None:
     assert read.damaged.kind is FailureKind.CORRUPT
 
 
+@pytest.mark.slow
 def test_clearing_a_hang_frees_the_process_at_once(shard: Shard) -> None:
     shard.tell(ColdFault("hang", 10_000, 1.0), *(write(n, n) for n in range(2, 50)))
     assert isinstance(shard.ask(ColdFault("", 0, 0), write(99, 99)), ColdWritten)
 
 
+@pytest.mark.slow
 def test_a_hang_with_a_time_frees_the_process_when_it_is_over(shard: Shard) -> None:
     assert isinstance(shard.ask(ColdFault("hang", 10_000, 1.0, 100), write(2, 1)), ColdWritten)
 
 
+@pytest.mark.slow
 def test_an_invalid_fault_is_ignored(shard: Shard) -> None:
     assert isinstance(shard.ask(ColdFault("melt", 0, 1.0), write(2, 1)), ColdWritten)
 
 
+@pytest.mark.slow
 def test_a_vanished_directory_is_reported_without_a_command(shard: Shard, tmp_path: Path) -> None:
     (tmp_path / "cold").rename(tmp_path / "away")
     told = shard.next()
@@ -200,11 +210,13 @@ def test_a_killed_process_is_reported_and_a_probe_starts_another(shard: Shard) -
     assert isinstance(shard.ask(write(7, 4)), ColdWritten)
 
 
+@pytest.mark.slow
 def test_a_probe_finds_the_store_empty_once_it_has_been_trimmed_to_nothing(shard: Shard) -> None:
     answers = shard.ask(write(2, 1), ColdProbe(3)), shard.ask(ColdTrim(4, 0), ColdProbe(5))
     assert [isinstance(done, ColdDone) and done.is_empty for done in answers] == [False, True]
 
 
+@pytest.mark.slow
 def test_a_kill_does_not_wait_for_the_commands_before_it(shard: Shard) -> None:
     assert shard.cold.pid is not None
     os.kill(shard.cold.pid, signal.SIGSTOP)
@@ -214,6 +226,7 @@ def test_a_kill_does_not_wait_for_the_commands_before_it(shard: Shard) -> None:
     assert died.reason.endswith("it did not close its store in time")
 
 
+@pytest.mark.slow
 def test_answers_sent_before_the_process_died_are_received(shard: Shard) -> None:
     shard.tell(write(2, 1))
     select.select([shard.cold.descriptor], [], [], WAIT_TIMEOUT_S)
@@ -222,6 +235,7 @@ def test_answers_sent_before_the_process_died_are_received(shard: Shard) -> None
     assert isinstance(shard.next(), ColdDied)
 
 
+@pytest.mark.slow
 def test_an_unexpected_error_is_reported_as_the_cause_of_death(shard: Shard) -> None:
     shard.tell(write(2, 5), write(3, 7, 6))
     assert isinstance(shard.next(), ColdWritten)
@@ -230,6 +244,7 @@ def test_an_unexpected_error_is_reported_as_the_cause_of_death(shard: Shard) -> 
     assert died.reason == "exit code 1: ValueError: block 6 after 7: numbers must grow"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [10, 100_000])
 def test_a_process_that_is_stopped_refuses_at_a_limit_and_goes_on_later(
     shard: Shard, size: int
@@ -249,6 +264,7 @@ def test_a_process_that_is_stopped_refuses_at_a_limit_and_goes_on_later(
     assert isinstance(shard.ask(ColdProbe(1)), ColdDone)
 
 
+@pytest.mark.slow
 def test_commands_about_parts_have_a_limit_that_leaves_room_for_blocks(shard: Shard) -> None:
     kill(shard, signal.SIGSTOP)
     tokens = range(10, 10 + cold_module.PART_COMMANDS_LIMIT)
@@ -260,6 +276,7 @@ def test_commands_about_parts_have_a_limit_that_leaves_room_for_blocks(shard: Sh
     assert shard.cold.tell(ColdListParts(4))
 
 
+@pytest.mark.slow
 def test_closing_ends_a_process_that_does_not_answer(shard: Shard) -> None:
     kill(shard, signal.SIGSTOP)
     shard.cold.close(0.05)
@@ -267,12 +284,14 @@ def test_closing_ends_a_process_that_does_not_answer(shard: Shard) -> None:
     assert isinstance(shard.ask(ColdProbe(2)), ColdDone)
 
 
+@pytest.mark.slow
 def test_signals_from_a_terminal_do_not_end_the_process(shard: Shard) -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         kill(shard, number)
     assert isinstance(shard.ask(write(2, 1)), ColdWritten)
 
 
+@pytest.mark.slow
 def test_signals_do_not_end_a_process_that_is_still_starting(tmp_path: Path) -> None:
     shard = Shard(tmp_path / "cold")
     shard.tell(ColdOpen(1, wipe=False))
@@ -283,6 +302,7 @@ def test_signals_do_not_end_a_process_that_is_still_starting(tmp_path: Path) -> 
     shard.cold.close(WAIT_TIMEOUT_S)
 
 
+@pytest.mark.slow
 def test_the_process_ends_with_its_node_and_skips_waiting_commands(tmp_path: Path) -> None:
     """A marker that it wrote after the next process has opened the store would be a lie."""
     shard = Shard(tmp_path / "cold")

@@ -135,6 +135,7 @@ def test_an_order_that_did_not_fit_is_sent_again(bench: Bench) -> None:
     assert sum(isinstance(o, UseMap) for o in bench.orders) >= 1
 
 
+@pytest.mark.slow
 def test_an_exception_in_the_control_worker_ends_the_node_with_a_failure(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:

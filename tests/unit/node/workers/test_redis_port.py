@@ -134,6 +134,7 @@ def test_a_client_may_be_slow_to_give_the_password_and_may_give_it_again(
         assert port.ask(client, b"RESET") == b"+RESET"
 
 
+@pytest.mark.slow
 def test_a_pipeline_may_be_sent_whole_before_an_answer_is_read(port: Port) -> None:
     port.ask(client := port.connect(), b"AUTH secret")
     assert port.send_until_stuck(client, ECHO * 1000) == len(ECHO) * 1000

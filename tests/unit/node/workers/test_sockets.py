@@ -42,6 +42,7 @@ def alive(heartbeat_ms: int) -> bool:
     return done.returncode == 0 and done.stdout == "alive\n"
 
 
+@pytest.mark.slow
 def test_a_connection_that_is_lost_with_a_full_queue_ends_no_node() -> None:
     assert alive(heartbeat_ms=0)
 

@@ -156,6 +156,7 @@ def test_another_history_is_refused(is_refounded: bool) -> None:
     assert log.state.map.version == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1, 100))
 def test_all_nodes_see_one_history_although_requests_get_lost(seed: int) -> None:
     """Nodes write, read, compact the log and restart, while requests and answers get lost."""

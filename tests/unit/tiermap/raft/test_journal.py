@@ -210,6 +210,7 @@ def test_a_trim_fsyncs_the_new_file_before_it_takes_the_name(
     assert steps == ["fsync", "fsync", "rename", "fsync"]  # file, directory, name, directory
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(data=st.data())
 def test_truncation_at_any_byte_leaves_only_whole_entries(

@@ -55,6 +55,7 @@ def test_committed_commands_survive_a_restart(make: MakeLoopback) -> None:
     assert alone.ears["n1"].state == tuple(f"c{i}" for i in range(7))
 
 
+@pytest.mark.slow
 def test_three_members_agree_and_outlive_their_leader(make: MakeLoopback) -> None:
     three = make(3)
     three.start()
@@ -98,6 +99,7 @@ def test_a_majority_begins_without_the_rest_which_joins_later(make: MakeLoopback
     assert set(three.ears["n3"].state) == {"without n3"}  # proposed again while there was no leader
 
 
+@pytest.mark.slow
 def test_a_wiped_member_catches_up_and_votes_again(make: MakeLoopback, tmp_path: Path) -> None:
     three = make(3, compact_entries=5)
     three.start()

@@ -379,6 +379,7 @@ def test_any_time_in_a_received_report_can_be_reported_again() -> None:
     assert 0 < records.report(Member("n", ""), 1, [slot], 0.0).left_ms[0] < 2**63
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1, 50))
 def test_at_most_one_holder_whatever_members_do(seed: int) -> None:
     """Holders by their own view: from before they ask until they expire or release."""

@@ -41,13 +41,14 @@ def backfilled(
     return cluster, cluster.fill(map(key, range(count)), size)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("size", [10, 30_000, 500_000], ids=["hot", "packed", "only cold"])
 def test_a_replica_has_values_of_any_size(size: int) -> None:
     cluster, values = backfilled(30, size)
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("tier", TIERS)
 def test_a_tier_that_comes_back_empty_is_backfilled_for_own_and_replicated_slots(
     tier: Tier,
@@ -61,6 +62,7 @@ def test_a_tier_that_comes_back_empty_is_backfilled_for_own_and_replicated_slots
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
 
 
+@pytest.mark.slow
 def test_a_tier_that_comes_back_with_its_entries_needs_no_backfill() -> None:
     cluster, values = backfilled()
     cluster.fail("n1", Tier.COLD)
@@ -99,6 +101,7 @@ def test_a_loss_during_a_backfill_is_not_covered_by_it() -> None:
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
 
 
+@pytest.mark.slow
 def test_a_page_whose_disk_goes_out_after_it_was_read_does_not_count_as_sent() -> None:
     cluster, values = backfilled(200)
     cluster["n1"].holds_cold = True
@@ -135,6 +138,7 @@ def test_a_backfill_waits_for_the_receiver_s_disk_and_drops_nothing() -> None:
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
 
 
+@pytest.mark.slow
 def test_writers_wait_for_the_disk_of_a_replica_and_are_then_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -153,6 +157,7 @@ def test_writers_wait_for_the_disk_of_a_replica_and_are_then_refused(
     assert cluster.answers[cluster.store(names[-1], b"v")][0] is Status.OK
 
 
+@pytest.mark.slow
 def test_a_replica_with_too_many_marks_slows_prefix_deletes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -188,7 +193,7 @@ def test_a_disk_that_was_replaced_by_an_empty_one_is_noticed_by_the_next_write()
     assert cluster.lacking(values) == []
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("is_noticed", [True, False])
 def test_reads_push_nothing_out_of_memory_while_the_disk_fails(is_noticed: bool) -> None:
     cluster, values = backfilled()
@@ -207,7 +212,7 @@ def test_reads_push_nothing_out_of_memory_while_the_disk_fails(is_noticed: bool)
     assert cluster["n1"].shard.store.packed.warm.size_bytes <= MiB
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(("lent", "drops"), [(tiering.LENT_WHILE_OUT_BYTES, False), (MiB, True)])
 def test_entries_on_their_way_to_a_failing_disk_wait_in_memory(
     monkeypatch: pytest.MonkeyPatch, lent: int, drops: bool
@@ -246,6 +251,7 @@ def left_behind(cluster: Cluster, node: str) -> set[int]:
     return {r.left_behind for r in cluster[node].reports if isinstance(r, DrainDone)}
 
 
+@pytest.mark.slow
 def test_a_forced_drain_does_not_wait_and_says_what_it_gave_up() -> None:
     cluster, _ = backfilled()
     cluster.fail("n2", Tier.COLD)
@@ -268,6 +274,7 @@ def draining_the_only_copies_while_they_are_out() -> tuple[Cluster, dict[bytes, 
     return cluster, values
 
 
+@pytest.mark.slow
 def test_a_disk_that_fails_for_a_moment_during_its_drain_loses_nothing() -> None:
     cluster, values = draining_the_only_copies_while_they_are_out()
     cluster.set_tier("n2", Tier.COLD, health=Health.UP)
@@ -279,7 +286,7 @@ def test_a_disk_that_fails_for_a_moment_during_its_drain_loses_nothing() -> None
     assert {name: cluster.get(name) for name in values} == values
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["it stays out", "a backfill gives it up", "it comes back empty"])
 def test_the_drain_of_a_dead_disk_ends_and_says_what_was_lost(how: str) -> None:
     cluster, values = draining_the_only_copies_while_they_are_out()
@@ -291,6 +298,7 @@ def test_the_drain_of_a_dead_disk_ends_and_says_what_was_lost(how: str) -> None:
     assert left_behind(cluster, "n2") == {len(values)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_dead", [False, True])
 def test_the_drain_of_a_whole_node_says_what_its_hand_over_has_lost(is_dead: bool) -> None:
     cluster = Cluster()
@@ -308,6 +316,7 @@ def test_the_drain_of_a_whole_node_says_what_its_hand_over_has_lost(is_dead: boo
     assert left_behind(cluster, "n2") == {0, len(values) * is_dead}
 
 
+@pytest.mark.slow
 def test_a_dead_disk_is_drained_at_once_if_the_others_are_complete() -> None:
     cluster, _ = backfilled()
     cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING, health=Health.DOWN)
@@ -315,7 +324,7 @@ def test_a_dead_disk_is_drained_at_once_if_the_others_are_complete() -> None:
     assert left_behind(cluster, "n1") == {0}
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM])
 def test_memory_that_was_out_when_its_drain_began_is_moved_once_it_is_back(tier: Tier) -> None:
     cluster, values = backfilled()
@@ -366,7 +375,7 @@ def test_a_restart_of_a_minute_copies_nothing_to_the_others() -> None:
     assert copied + kept == sum("n1" in cluster.holders(name) for name in values)
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["it stays away", "another stops", "a tier is drained"])
 def test_the_others_copy_a_stopped_nodes_share_when_they_cannot_wait_for_it(why: str) -> None:
     cluster, values = stopped()
@@ -380,7 +389,7 @@ def test_the_others_copy_a_stopped_nodes_share_when_they_cannot_wait_for_it(why:
     assert "n2" not in {node for node, _ in cluster.lacking(values)}
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["its disk is out", "it takes too long"])
 def test_the_others_copy_if_the_node_is_back_but_cannot_be_backfilled(why: str) -> None:
     cluster, values = stopped()
@@ -396,7 +405,7 @@ def test_the_others_copy_if_the_node_is_back_but_cannot_be_backfilled(why: str) 
     assert set(cluster.incomplete) <= {"n1"}
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("tier", TIERS)
 def test_a_backfill_waits_for_a_tier_that_has_the_only_copies(tier: Tier) -> None:
     cluster, values = stopped()
@@ -423,6 +432,7 @@ def only_on_a_disk_that_is_out() -> tuple[Cluster, dict[bytes, bytes]]:
     return cluster, values
 
 
+@pytest.mark.slow
 def test_an_owners_backfill_waits_for_the_tier_of_its_replica() -> None:
     cluster, values = only_on_a_disk_that_is_out()
     cluster.recover("n2", Tier.COLD, keep=True)
@@ -430,6 +440,7 @@ def test_an_owners_backfill_waits_for_the_tier_of_its_replica() -> None:
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
 
 
+@pytest.mark.slow
 def test_an_owners_backfill_does_not_wait_for_ever() -> None:
     cluster, _ = only_on_a_disk_that_is_out()
     assert "n1" in cluster.incomplete
@@ -438,6 +449,7 @@ def test_an_owners_backfill_does_not_wait_for_ever() -> None:
     assert "n1" not in cluster.incomplete
 
 
+@pytest.mark.slow
 def test_an_owner_gets_what_its_backfill_has_passed_over_when_the_disk_returns() -> None:
     cluster, values = only_on_a_disk_that_is_out()
     cluster.tick(OUTAGE_S)
@@ -510,6 +522,7 @@ def test_a_stand_in_gets_its_copies_at_a_bounded_rate(monkeypatch: pytest.Monkey
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
 
 
+@pytest.mark.slow
 def test_an_unplaced_disk_is_not_waited_for_and_needs_nothing_when_it_returns() -> None:
     cluster, values = backfilled(12, 500_000)
     cluster.fail("n1", Tier.COLD)

@@ -114,6 +114,7 @@ def blocks_read(cluster: Cluster, node: str) -> list[int]:
     return [number for read in reads for number in set(read.numbers)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [SMALL, LARGE])
 def test_only_what_was_written_meanwhile_is_sent_and_what_was_deleted_goes(size: int) -> None:
     cluster = Returning(size)
@@ -125,6 +126,7 @@ def test_only_what_was_written_meanwhile_is_sent_and_what_was_deleted_goes(size:
     assert cluster["n1"].counter("cold_bytes_written") == 0
 
 
+@pytest.mark.slow
 def test_no_disk_is_read_to_check_large_values(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Census, "tick", lambda self, now: None)  # it reads the namespaces' names
     cluster = Returning()
@@ -146,6 +148,7 @@ def test_a_block_of_small_values_is_read_once_and_its_versions_are_forgotten_lat
     assert disk.table_bytes < during
 
 
+@pytest.mark.slow
 def test_nothing_is_shown_before_the_owner_has_confirmed_it() -> None:
     cluster = Returning()
     cluster.holds = keeps
@@ -159,6 +162,7 @@ def test_nothing_is_shown_before_the_owner_has_confirmed_it() -> None:
     cluster.finish()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", [b"\2ab", b"\2ab{1"], ids=["namespace", "prefix"])
 def test_a_prefix_delete_counts_while_the_owner_still_has_its_entries(prefix: bytes) -> None:
     cluster = Returning()
@@ -172,6 +176,7 @@ def test_a_prefix_delete_counts_while_the_owner_still_has_its_entries(prefix: by
     assert cluster.sent == 0
 
 
+@pytest.mark.slow
 def test_a_kept_entry_expires_when_its_owner_says() -> None:
     cluster = Returning(ttl=20.0)
     longer, shorter = cluster.mine[:2]
@@ -185,6 +190,7 @@ def test_a_kept_entry_expires_when_its_owner_says() -> None:
     assert (list(cluster.shown), cluster.sent) == ([longer], 0)
 
 
+@pytest.mark.slow
 def test_a_touch_does_not_bring_back_a_value_that_was_overwritten_meanwhile() -> None:
     cluster = Returning()
     cluster.write(name := cluster.mine[0])
@@ -194,6 +200,7 @@ def test_a_touch_does_not_bring_back_a_value_that_was_overwritten_meanwhile() ->
     cluster.finish()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["offered", "kept"])
 def test_changes_during_the_check_win(moment: str) -> None:
     cluster = Returning()
@@ -208,6 +215,7 @@ def test_changes_during_the_check_win(moment: str) -> None:
     cluster.finish()
 
 
+@pytest.mark.slow
 def test_entries_that_were_offered_and_then_lost_are_sent_after_all() -> None:
     cluster = Returning()
     cluster.holds = keeps
@@ -222,6 +230,7 @@ def test_entries_that_were_offered_and_then_lost_are_sent_after_all() -> None:
     assert cluster.sent == 3
 
 
+@pytest.mark.slow
 def test_a_disk_that_fails_during_the_check_is_backfilled() -> None:
     cluster = Returning()
     cluster.holds = keeps
@@ -246,6 +255,7 @@ def test_a_check_does_not_make_up_for_a_disk_that_is_lost_before_the_rest_is_sen
     cluster.finish()
 
 
+@pytest.mark.slow
 def test_an_entry_whose_touch_died_with_its_owner_is_not_lost() -> None:
     cluster = Returning(replicas=3)
     cluster.holds = lambda message: message.kind is Kind.BACKFILL or message.node == "n3"
@@ -256,6 +266,7 @@ def test_an_entry_whose_touch_died_with_its_owner_is_not_lost() -> None:
     cluster.finish()
 
 
+@pytest.mark.slow
 def test_a_value_that_another_replica_has_not_confirmed_is_sent_as_a_change() -> None:
     cluster = Returning(replicas=3)
     cluster.start()
@@ -268,6 +279,7 @@ def test_a_value_that_another_replica_has_not_confirmed_is_sent_as_a_change() ->
     assert cluster["n2"].counter("backfilled_entries") > 0
 
 
+@pytest.mark.slow
 def test_a_value_that_is_on_its_way_to_another_replica_as_a_copy_is_not_sent() -> None:
     cluster = Returning(replicas=3)
     cluster.holds = lambda message: message.node == "n3" and message.kind is Kind.REPLICATE
@@ -298,6 +310,7 @@ def test_a_second_stop_in_the_middle_keeps_the_disk() -> None:
     assert cluster.sent == 1
 
 
+@pytest.mark.slow
 def test_being_marked_out_of_sync_in_the_middle_costs_no_entries() -> None:
     cluster = Returning()
     cluster.start()
@@ -310,7 +323,7 @@ def test_being_marked_out_of_sync_in_the_middle_costs_no_entries() -> None:
     assert cluster["n1"].counter("cold_bytes_written") == 0
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("other", [{"founded": "another"}, {"recovery": "r1"}, {"version": 0}])
 def test_the_disk_of_another_history_is_emptied(other: dict[str, object]) -> None:
     cluster = Returning()
@@ -325,6 +338,7 @@ def test_the_disk_of_a_node_that_is_not_to_be_backfilled_is_emptied() -> None:
     assert not cluster["n1"].cold.blocks
 
 
+@pytest.mark.slow
 def test_a_disk_that_opens_after_the_first_write_is_emptied() -> None:
     cluster = Returning()
     cluster.start(before_open=lambda: cluster.write(cluster.mine[0]))
@@ -332,6 +346,7 @@ def test_a_disk_that_opens_after_the_first_write_is_emptied() -> None:
     cluster.finish()
 
 
+@pytest.mark.slow
 def test_entries_that_nobody_checks_are_given_up() -> None:
     cluster = Returning()
     cluster.holds = lambda message: message.kind is Kind.BACKFILL
@@ -345,6 +360,7 @@ def test_entries_that_nobody_checks_are_given_up() -> None:
     assert (cluster["n1"].counter("entries"), cluster["n1"].counter("slots_unchecked")) == (0, 0)
 
 
+@pytest.mark.slow
 def test_the_entries_of_slots_that_it_does_not_get_back_go_when_it_serves() -> None:
     cluster = Returning()
     cluster.change("n1", weight=0.2)
@@ -367,7 +383,7 @@ def test_a_replica_that_has_lost_its_memory_is_not_sent_what_is_on_its_disk() ->
     assert cluster["n2"].counter("backfilled_entries") == 0
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("is_checked", [False, True])
 def test_slots_count_as_lost_if_their_owner_dies_before_the_check(is_checked: bool) -> None:
     """n3 is a temporary replica for n1, and still empty. The map does not say what n1 has."""
@@ -385,6 +401,7 @@ def test_slots_count_as_lost_if_their_owner_dies_before_the_check(is_checked: bo
     assert any(cluster.get(name) is None for name in cluster.values) == (lost > 0)
 
 
+@pytest.mark.slow
 def test_no_slot_counts_as_lost_while_its_owners_disk_may_return() -> None:
     cluster = Returning()
     cluster.fail("n2", Tier.COLD)

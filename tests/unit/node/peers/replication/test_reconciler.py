@@ -79,6 +79,7 @@ def full_cluster() -> tuple[Cluster, list[bytes]]:
     return cluster, costly + popular
 
 
+@pytest.mark.slow
 def test_replicas_keep_what_is_costly_or_read_and_follow_the_evictions_of_owners() -> None:
     cluster, precious = full_cluster()
     cluster.run_until_stable()
@@ -133,6 +134,7 @@ def test_the_log_takes_second_copies_only_into_free_room() -> None:
     assert cluster.incomplete == {}
 
 
+@pytest.mark.slow
 def test_a_small_replica_evicts_alone_and_its_owner_keeps_the_value_and_counts_it() -> None:
     cluster = Cluster(n2=MiB)
     names = write(cluster, cluster.keys_of("n1", "n2", count=25), HOUR)
@@ -142,6 +144,7 @@ def test_a_small_replica_evicts_alone_and_its_owner_keeps_the_value_and_counts_i
     assert cluster["n1"].counter("values_at_risk") == len(single) >= 8
 
 
+@pytest.mark.slow
 def test_an_owner_that_is_short_of_space_leaves_its_replicas_their_copies() -> None:
     cluster = Cluster()
     names = write(cluster, cluster.keys_of("n1", "n2", count=30), HOUR)
@@ -170,6 +173,7 @@ def test_a_disk_that_had_shrunk_too_gets_back_its_cheap_copies_when_it_has_grown
     assert {copies(cluster, name) for name in names} == {2}
 
 
+@pytest.mark.slow
 def test_a_value_that_is_read_gets_back_the_copy_that_was_evicted() -> None:
     cluster = Cluster(n2=MiB)
     names = write(cluster, cluster.keys_of("n1", "n2", count=25))
@@ -179,6 +183,7 @@ def test_a_value_that_is_read_gets_back_the_copy_that_was_evicted() -> None:
     assert copies(cluster, name) == 2
 
 
+@pytest.mark.slow
 def test_a_value_that_is_read_gets_its_second_copy_though_its_owner_has_no_disk() -> None:
     cluster = Cluster()
     (name,) = write(cluster, cluster.keys_of("n1", "n2"))
@@ -323,6 +328,7 @@ def test_an_entry_that_waits_in_memory_for_its_disk_keeps_the_hits_that_it_is_to
     assert hits_in(cluster["n2"].shard.store.ledger.worth(name, slot_of(name))) == 10
 
 
+@pytest.mark.slow
 def test_a_much_read_value_gets_its_copy_on_a_disk_full_of_values_that_were_read_once() -> None:
     cluster = Cluster(n2=MiB)
     names = write(cluster, cluster.keys_of("n1", "n2", count=20))
@@ -333,6 +339,7 @@ def test_a_much_read_value_gets_its_copy_on_a_disk_full_of_values_that_were_read
     assert (copies(cluster, name), lacking(cluster)) == (2, 0)
 
 
+@pytest.mark.slow
 def test_a_holder_that_leaves_hands_over_its_last_copies_whatever_they_evict() -> None:
     cluster = Cluster(n2=MiB)
     names = cluster.keys_of("n1", "n2", count=22)
@@ -361,6 +368,7 @@ def test_last_copies_go_to_a_stand_in_with_room_and_evict_nothing_from_a_full_ho
     assert min(copies(cluster, name) for name in names) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault", [{"health": Health.DOWN}, {"suspect": True}, {"is_read_only": True}], ids=str
 )
@@ -413,6 +421,7 @@ def test_without_replicas_each_valuable_row_is_a_last_copy_but_none_is_at_risk()
     assert spare_bytes - cluster["n1"].counter("spare_bytes") == pytest.approx(3 * SIZE, rel=0.1)
 
 
+@pytest.mark.slow
 def test_a_new_holder_is_sent_the_most_valuable_rows_first_and_each_once() -> None:
     def note(message: ToPeer) -> bool:
         if isinstance(fields := message.fields, Replicate) and message.node == "n3":
@@ -433,6 +442,7 @@ def test_a_new_holder_is_sent_the_most_valuable_rows_first_and_each_once() -> No
     assert (cluster["n1"].counter("backfilled_entries"), cluster.incomplete) == (9, {})
 
 
+@pytest.mark.slow
 def test_wishes_and_repairs_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(intake, "MAX_WANTED", 2)
     monkeypatch.setattr(backfill, "MAX_WANTED", 2)

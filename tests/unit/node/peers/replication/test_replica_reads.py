@@ -96,6 +96,7 @@ def test_a_read_that_the_disk_fails_is_answered_by_a_replica() -> None:
     assert cluster.get(name) == values[name]
 
 
+@pytest.mark.slow
 def test_a_damaged_entry_comes_from_a_replica_and_makes_its_slot_incomplete() -> None:
     cluster = Cluster()
     values = cluster.fill(cluster.keys_of("n1", "n2", count=100))
@@ -205,6 +206,7 @@ def test_a_scan_lists_no_key_of_a_clear_that_the_replica_does_not_have_yet() -> 
     assert cluster.ask("n1", Scan(b"\0", 0, 1000))[0] is Status.RETRY
 
 
+@pytest.mark.slow
 def test_a_scan_for_a_delete_lists_keys_that_only_the_replica_still_has() -> None:
     cluster = Cluster(cold=2**20)
     values = cluster.fill(cluster.keys_of("n1", "n2", count=20))
@@ -236,6 +238,7 @@ def test_a_touch_holds_while_the_tier_is_out_and_afterwards(ttl: float, keep: bo
     assert cluster.get(name) == (None if ttl < 5 else b"v")
 
 
+@pytest.mark.slow
 def test_touches_of_packed_entries_cost_no_copies() -> None:
     cluster = Cluster()
     values = cluster.fill(names := cluster.keys_of("n1", "n2", count=150))
@@ -254,6 +257,7 @@ def test_a_merged_read_leaves_out_what_a_failing_tier_cannot_give() -> None:
     assert cluster.ask("n1", Get(names, at_once=True))[1] == Values((LEFT_OUT,) * 40, bytes(40))
 
 
+@pytest.mark.slow
 def test_a_slot_that_becomes_complete_while_its_page_is_read_is_listed_whole() -> None:
     cluster = Cluster()
     values = cluster.fill(cluster.keys_of("n1", "n2", count=80))

@@ -35,6 +35,7 @@ def joined_by_small_node(
     return cluster, values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_a_disk_with_room_takes_copies_above_its_limit_for_writes(replicas: int) -> None:
     cluster, values = joined_by_small_node(6, 8 * MiB, replicas=replicas)
@@ -50,6 +51,7 @@ def test_the_limit_for_writes_holds_however_empty_the_disk_is() -> None:
     assert cluster.get(name) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cold", "dropped"), [(MiB, 10), (4 * MiB, 7)])
 def test_entries_without_room_are_counted_and_read_from_the_replica(
     cold: int, dropped: int
@@ -60,6 +62,7 @@ def test_entries_without_room_are_counted_and_read_from_the_replica(
     assert all(cluster.get(name) == value for name, value in values.items())
 
 
+@pytest.mark.slow
 def test_an_owner_passes_on_entries_that_are_too_large_for_itself() -> None:
     cluster, values = joined_by_small_node(20, MiB)
     join(cluster, "n3")
@@ -67,12 +70,14 @@ def test_an_owner_passes_on_entries_that_are_too_large_for_itself() -> None:
     assert {node for node, _ in cluster.lacking(values)} == {"n2"}
 
 
+@pytest.mark.slow
 def test_it_counts_as_a_loss_when_the_only_node_with_room_leaves() -> None:
     cluster, values = joined_by_small_node(4, MiB)
     cluster.change("n1", state=NodeState.DOWN)
     assert cluster["n2"].counter("slots_lost") == len(values)
 
 
+@pytest.mark.slow
 def test_a_drain_does_not_wait_for_entries_that_no_other_node_can_take() -> None:
     cluster, _ = joined_by_small_node(4, MiB)
     cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING)

@@ -89,6 +89,7 @@ def test_a_replica_that_is_ahead_of_the_new_owner_is_backfilled(changes: str) ->
     assert not cluster["n3"].shard.sender.uncommitted.pop_divergent_writes({slot_of(name)})
 
 
+@pytest.mark.slow
 def test_a_key_that_the_new_owner_never_got_is_forgotten() -> None:
     cluster = Cluster(replicas=3)
     (name,) = cluster.keys_of("n1", "n2", "n3")
@@ -217,6 +218,7 @@ def retry_of_exec(cluster: Cluster, name: bytes) -> Status:
     return (at_once or cluster.answers[99])[0]
 
 
+@pytest.mark.slow
 def test_the_retry_of_an_exec_sends_the_replicas_the_whole_of_a_value_on_disk() -> None:
     cluster = Cluster(replicas=3)
     (name,) = cluster.keys_of("n1", "n2", "n3")
@@ -258,6 +260,7 @@ def test_a_write_that_only_a_replica_had_stays_once_it_has_been_read(
     assert cluster.lacking({name: b"new"}) == []
 
 
+@pytest.mark.slow
 def test_three_copies_outlive_two_owners_that_die_one_after_the_other() -> None:
     cluster = Cluster(replicas=3)
     values = cluster.fill(map(key, range(100)), 100)
@@ -266,6 +269,7 @@ def test_three_copies_outlive_two_owners_that_die_one_after_the_other() -> None:
     assert {name: cluster.get(name) for name in values} == values
 
 
+@pytest.mark.slow
 def test_the_third_copy_helps_a_new_owner_that_has_lost_a_tier() -> None:
     cluster = Cluster(replicas=3)
     values = cluster.fill(cluster.keys_of("n1", "n2", "n3", count=20), 100)
@@ -276,7 +280,7 @@ def test_the_third_copy_helps_a_new_owner_that_has_lost_a_tier() -> None:
     assert cluster.lacking(values) == []
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "replicas"), [(3, 2), (3, 3), (4, 3)])
 def test_a_new_owner_that_was_out_of_sync_takes_the_entries_of_a_replica(
     count: int, replicas: int
@@ -290,7 +294,7 @@ def test_a_new_owner_that_was_out_of_sync_takes_the_entries_of_a_replica(
     assert cluster.lacking(values) == []
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "replicas"), [(4, 2), (5, 2), (6, 3)])
 @pytest.mark.parametrize("lacking", [*product(("out_of_sync", "catching_up"), repeat=2)])
 def test_the_temporary_replica_of_two_replicas_hands_on_the_entries_of_a_dead_owner(
@@ -311,6 +315,7 @@ def test_the_temporary_replica_of_two_replicas_hands_on_the_entries_of_a_dead_ow
     assert cluster.lacking(values) == []
 
 
+@pytest.mark.slow
 def test_a_temporary_replica_stays_while_the_first_of_two_replicas_has_not_caught_up() -> None:
     cluster = Cluster(4)
     cluster.change("n2", out_of_sync=("n1",))
@@ -329,6 +334,7 @@ def test_a_temporary_replica_stays_while_the_first_of_two_replicas_has_not_caugh
     assert {name: cluster.get(name) for name in values} == values
 
 
+@pytest.mark.slow
 def test_a_replica_that_catches_up_with_the_owner_of_other_slots_keeps_its_entries() -> None:
     cluster, name = Cluster(6, 3), key("k")
     owner, successor, replica, *_, other = ring_of(cluster.map).preference(slot_of(name))
@@ -343,6 +349,7 @@ def test_a_replica_that_catches_up_with_the_owner_of_other_slots_keeps_its_entri
     assert cluster.get(name) == values[name]
 
 
+@pytest.mark.slow
 def test_members_that_were_backfilling_count_the_loss_of_the_last_one_that_served() -> None:
     cluster = Cluster(replicas=3)
     cluster.holds = lambda message: True
@@ -367,6 +374,7 @@ def test_a_new_owner_that_has_skipped_maps_takes_the_entries_of_a_replica() -> N
     assert cluster.get(name) == expected
 
 
+@pytest.mark.slow
 def test_a_prefix_delete_that_is_sent_again_leaves_no_doubt_in_slots_that_have_left() -> None:
     cluster = Cluster(6, 3)
     cluster.change("n2", out_of_sync=("n1",))
@@ -384,6 +392,7 @@ def test_a_prefix_delete_that_is_sent_again_leaves_no_doubt_in_slots_that_have_l
     assert cluster.incomplete == {}
 
 
+@pytest.mark.slow
 def test_only_slots_with_unreplicated_changes_are_copied_again() -> None:
     cluster = Cluster(replicas=3)
     cluster.fill(map(key, range(200)), 100)

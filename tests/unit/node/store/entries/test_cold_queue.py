@@ -73,7 +73,7 @@ def test_the_reads_of_one_request_go_to_the_disk_in_one_message() -> None:
     assert world.answers[rid][2] == b"v" * 20
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("portion_s", "deadline_s", "portions"),
     [(0.1, 60.0, 20), (0.2, 1.0, 3), (0.3, 60.0, 0)],
@@ -221,7 +221,7 @@ def burst(world: World, writers: int, first_key: int = 1000) -> list[int]:
     return rids
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("memory", [(Tier.HOT, Tier.WARM), (Tier.HOT,), (Tier.WARM,)])
 def test_many_large_writes_at_once_lose_nothing(memory: tuple[Tier, ...]) -> None:
     world = only(*memory, Tier.COLD, config=node_settings(cold=64 * MiB))
@@ -235,6 +235,7 @@ def test_many_large_writes_at_once_lose_nothing(memory: tuple[Tier, ...]) -> Non
     assert all(world.get(number) == noise(number) for number in range(1000, 1800))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("below", [(Tier.WARM, Tier.COLD), (Tier.COLD,)])
 def test_writers_that_outrun_the_disk_are_refused_before_anything_is_dropped(
     below: tuple[Tier, ...], monkeypatch: pytest.MonkeyPatch
@@ -295,6 +296,7 @@ def test_blocks_that_wait_for_the_disk_exceed_warm_only_up_to_a_limit(
     assert counter(world, "slots_to_backfill")
 
 
+@pytest.mark.slow
 def test_a_read_leaves_no_reference_cycle_behind() -> None:
     """The collector's full pass is put off: a cycle that has lived for a while stays for good."""
     world = on_disk(100)

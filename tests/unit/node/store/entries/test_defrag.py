@@ -18,6 +18,7 @@ def small_world() -> World:
     return World(is_alone=True)
 
 
+@pytest.mark.slow
 def test_requests_between_the_steps_find_what_they_would_have_found() -> None:
     plain, moved, rng = small_world(), small_world(), random.Random(1)
     for name in range(200):

@@ -69,6 +69,7 @@ def missing(world: World, count: int) -> list[int]:
     return [number for number in range(0, count, 4) if world.get(number) is None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "shards"), [(900, 4), (140, 32)])
 def test_a_disk_that_is_divided_among_shards_shrinks_and_keeps_what_is_alive(
     cold: SegmentedCold, count: int, shards: int
@@ -94,6 +95,7 @@ def test_a_loan_that_ends_before_the_disk_is_taken_over_costs_no_live_entry(
     assert missing(restarted(world), 140) == []
 
 
+@pytest.mark.slow
 def test_writes_that_reach_the_disk_too_late_cost_no_live_entry(cold: SegmentedCold) -> None:
     world = World(settings(MiB, MiB, 8 * MiB), is_alone=True)
     world.cold = cold

@@ -88,6 +88,7 @@ def test_a_peek_has_the_head_of_an_envelope_wherever_it_is(size: int) -> None:
     assert peeked.heads == (HEAD, b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [10, 20 * PIECE])
 def test_exists_fetches_no_tagged_value(three: Nodes, size: int) -> None:
     three.set("k", value(1, size), None, "tag")

@@ -42,6 +42,7 @@ def test_pruning_keeps_the_rows_of_the_blocks_that_are_left(base: int) -> None:
     assert index.count == 4
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("ppprc"), st.integers(0, 2), st.integers(0, 20))))
 def test_the_index_is_a_dict_whose_namespaces_can_be_cut(steps: list[tuple[str, int, int]]) -> None:
     index, model = PackedIndex(numbers := Numbers(), HASHES), dict[bytes, tuple[int, float]]()
@@ -115,6 +116,7 @@ def test_a_namespace_without_entries_takes_no_memory() -> None:
     assert (packed.index.count, packed.warm.size_bytes) == (0, 0)
 
 
+@pytest.mark.slow
 def test_a_node_at_rest_leaves_its_index_alone() -> None:
     world = World()
     fill(world, 300)

@@ -88,6 +88,7 @@ def test_an_owner_whose_disk_has_shrunk_takes_nothing_from_its_replicas() -> Non
     assert world.peer.rows.keys() >= set(map(key, range(5000, 5100)))
 
 
+@pytest.mark.slow
 def test_what_a_shrunk_disk_evicts_is_read_from_a_replica_and_later_copied_back() -> None:
     write(world := World(), range(100))
     shrink(world)
@@ -184,6 +185,7 @@ def test_everything_is_admitted_again_when_new_keys_do_return() -> None:
 # --- second chances -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_read_gives_an_entry_one_more_round_on_the_disk() -> None:
     world = World()
     fill(world, 100)
@@ -194,6 +196,7 @@ def test_a_read_gives_an_entry_one_more_round_on_the_disk() -> None:
     assert world.place(20) is None
 
 
+@pytest.mark.slow
 def test_a_disk_on_which_all_was_read_is_not_rewritten_for_one_entry() -> None:
     world = World()
     fill(world, 2 * ROOM)
@@ -204,6 +207,7 @@ def test_a_disk_on_which_all_was_read_is_not_rewritten_for_one_entry() -> None:
     assert 0 < counter(world, "second_chances") < 70
 
 
+@pytest.mark.slow
 def test_a_stop_writes_the_entries_in_memory_and_gives_no_second_chances() -> None:
     world = World()
     fill(world, 2 * ROOM)
@@ -268,6 +272,7 @@ def test_a_second_chance_brings_nothing_old_back(what: str) -> None:
     assert world.get("last") == expected
 
 
+@pytest.mark.slow
 def test_second_chances_go_on_after_the_disk_has_failed_in_the_middle_of_one() -> None:
     world = being_read()
     world.cold_waiting.clear()
@@ -296,7 +301,7 @@ def test_from_a_full_disk_an_entry_moves_up_at_its_third_read_or_its_last_chance
 # --- dead bytes ---------------------------------------------------------------------------------
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, 3000, 30_000, 200_000])
 def test_dead_bytes_leave_the_disk_before_live_ones(size: int) -> None:
     world = only(Tier.WARM, Tier.COLD)  # warm does not take the largest
@@ -321,6 +326,7 @@ def test_small_entries_that_stay_do_not_count_for_the_dead_large_ones_in_their_b
     assert counter(world, "evicted") == 0 < counter(world, "compacted")
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_full_of_live_entries_evicts_and_counts_them() -> None:
     world = World(is_alone=True)
     fill(world, 2 * ROOM)

@@ -71,6 +71,7 @@ def crowd(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return [f"{{tag}}{number}" for number in range(300)]
 
 
+@pytest.mark.slow
 def test_a_page_of_a_crowded_slot_hashes_few_keys_and_misses_none_that_moves(
     crowd: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,6 +109,7 @@ def test_a_prefix_of_a_crowded_slot_is_deleted_and_the_parts_are_freed(crowd: li
     assert not rows._buckets  # noqa: SLF001 - only memory shows it
 
 
+@pytest.mark.slow
 def test_a_key_that_moves_between_tiers_during_a_scan_is_listed_once() -> None:
     world = World(settings(cold=64 * MiB), is_alone=True)
     fill(world, 100)

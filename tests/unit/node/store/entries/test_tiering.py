@@ -180,6 +180,7 @@ def test_values_that_are_replaced_on_their_way_to_the_disk_hold_up_no_writer_aft
     assert not world.shard.tiering.is_full
 
 
+@pytest.mark.slow
 def test_a_value_that_displaces_thousands_does_so_over_several_turns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -59,6 +59,7 @@ def after_crash(node: Node) -> bytes | None:
     return node.get("k")
 
 
+@pytest.mark.slow_after_first
 @each_change
 def test_a_change_and_its_readers_wait_until_it_is_durable(node: Node, change: str) -> None:
     request, left = CHANGES[change]
@@ -92,6 +93,7 @@ def test_a_change_that_is_answered_without_the_disk_voids_the_ledger(
     assert after_crash(node) is None
 
 
+@pytest.mark.slow_after_first
 @each_change
 def test_a_disk_that_returns_gets_the_changes_that_it_missed(change: str) -> None:
     node, (request, left) = Node(), CHANGES[change]
@@ -106,6 +108,7 @@ def test_a_disk_that_returns_gets_the_changes_that_it_missed(change: str) -> Non
     assert node.get("other") == (None if change == "namespace" else b"kept")
 
 
+@pytest.mark.slow_after_first
 @each_change
 def test_a_change_does_not_overtake_the_reading_of_the_index(change: str) -> None:
     node, (request, left) = Node(), CHANGES[change]
@@ -119,6 +122,7 @@ def test_a_change_does_not_overtake_the_reading_of_the_index(change: str) -> Non
     assert after_crash(node) == (left if change in BLIND else b"5")
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("unread", ["row", "index", "abandoned"])
 def test_an_entry_that_a_scan_for_a_delete_could_not_list_never_returns(unread: str) -> None:
     node = Node()
@@ -169,6 +173,7 @@ def test_changes_share_a_commit() -> None:
     assert node.count("ledger_commits") == before + 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [store("k", b"6"), (Scan(prefix=K, cursor=0, limit=9, to_delete=True),)],
@@ -194,6 +199,7 @@ def test_a_local_node_fails_a_change_rather_than_lose_its_other_entries(
     assert node.get("other") == b"5"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "change",
     [store("k", b"6", mode=int(Mode.ADD)), (Touch((K,), 60.0),), (Incr(K, 1, 0, None),)],

@@ -41,6 +41,7 @@ def filled(count: int, **sizes: int) -> Node:
     return node
 
 
+@pytest.mark.slow
 def test_a_full_ledger_keeps_what_is_read_and_what_was_costly() -> None:
     node = Node(cold=2 * MiB)
     node.set("read", b"1")
@@ -67,6 +68,7 @@ def kept(node: Node, numbers: range) -> int:
     return sum(node.get(number) == noise(number) for number in numbers)
 
 
+@pytest.mark.slow
 def test_rows_are_ranked_by_their_costs_also_after_a_restart() -> None:
     node = Node(cold=MiB)
     write(node, range(10), COSTLY)
@@ -75,6 +77,7 @@ def test_rows_are_ranked_by_their_costs_also_after_a_restart() -> None:
     assert kept(node, range(10)) == 10
 
 
+@pytest.mark.slow
 def test_newcomers_have_a_share_of_a_disk_that_is_full_of_costly_rows() -> None:
     node = Node(cold=MiB)
     write(node, range(40), COSTLY)
@@ -109,6 +112,7 @@ def lose_an_answer(node: Node) -> None:
     node.wait(3.0)
 
 
+@pytest.mark.slow
 def test_the_shard_learns_what_a_commit_without_an_answer_has_evicted() -> None:
     node = filled(100, cold=2 * MiB)
     node.hangs = (ColdCommit,)
@@ -119,6 +123,7 @@ def test_the_shard_learns_what_a_commit_without_an_answer_has_evicted() -> None:
     assert node.count("persistent_entries") == count
 
 
+@pytest.mark.slow
 def test_a_row_that_a_repeated_commit_evicts_and_stores_again_can_be_deleted() -> None:
     node = Node(cold=2 * MiB)
     for number in range(100):
@@ -133,6 +138,7 @@ def test_a_row_that_a_repeated_commit_evicts_and_stores_again_can_be_deleted() -
     assert node.get("new") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "share"), [(PERSISTENT, 1 / 2), (COSTLY, 4 / 5)])
 def test_the_ledger_and_the_log_share_the_disk(flags: int, share: float) -> None:
     node = Node(cold=2 * MiB)
@@ -259,6 +265,7 @@ def test_a_set_whose_answer_could_not_wait_is_not_stored_again_by_its_retry(
     assert (node.get(0), node.status(retry)) == (b"newer", Status.OK)
 
 
+@pytest.mark.slow
 def test_too_many_deferred_changes_cost_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "MAX_DEFERRED", 1)
     node = filled(3)
@@ -351,6 +358,7 @@ def test_a_local_node_goes_on_reading_while_a_commit_is_slow() -> None:
     assert node.get(0) == noise(0)
 
 
+@pytest.mark.slow
 def test_a_commit_takes_more_rows_than_a_statement() -> None:
     node, names = filled(1), range(1, 2 * ledger.BULK_ROWS + 2)
     for name in names:
@@ -361,6 +369,7 @@ def test_a_commit_takes_more_rows_than_a_statement() -> None:
     assert [*filter(node.get, names)] == [*names[1::2]]
 
 
+@pytest.mark.slow
 def test_the_log_makes_way_for_the_last_commit_of_a_stop() -> None:
     node = filled(1, cold=2 * MiB)
     for number in range(1, 250):
@@ -419,6 +428,7 @@ def test_damaged_entries_do_not_cost_a_local_node_its_disk() -> None:
     assert node.get(20) == noise(20)
 
 
+@pytest.mark.slow
 def test_the_reads_of_a_process_that_writes_nothing_count_against_eviction() -> None:
     node = filled(40, cold=2 * MiB)
     node.start()

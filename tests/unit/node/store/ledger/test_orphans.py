@@ -73,6 +73,7 @@ def load(nodes: Nodes, meanwhile: Callable[[], object]) -> bool:
     return bool(nodes.run(claim.store(*nodes.api.values.encode(SMALL), None, record)))
 
 
+@pytest.mark.slow
 def test_evicted_results_leave_the_listing_and_the_ledger(make: Make) -> None:
     one = make(nodes=1, replicas=1, cold_bytes=MiB)
     names = [f"k{number}" for number in range(14)]
@@ -85,6 +86,7 @@ def test_evicted_results_leave_the_listing_and_the_ledger(make: Make) -> None:
     assert one.count("persistent_entries") == 2 * len(kept)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [SMALL, LARGE], ids=["small", "large"])
 def test_a_result_that_has_gone_leaves_the_ledgers_of_all_holders(
     three: Nodes, data: bytes
@@ -108,6 +110,7 @@ def test_a_claim_is_not_listed_as_a_result(three: Nodes) -> None:
     assert during == []
 
 
+@pytest.mark.slow
 def test_a_retired_manifest_keeps_its_version_for_as_long_as_a_claim_lasts(three: Nodes) -> None:
     three.set("k", LARGE)
     assert load(three, lambda: (lose_all(three), three.wait(SOON_S)))
@@ -115,6 +118,7 @@ def test_a_retired_manifest_keeps_its_version_for_as_long_as_a_claim_lasts(three
     assert orphans.MANIFEST_KEPT_S >= CLAIM_S
 
 
+@pytest.mark.slow
 def test_a_retired_manifest_that_is_about_to_expire_is_not_used_as_a_claim(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,6 +130,7 @@ def test_a_retired_manifest_that_is_about_to_expire_is_not_used_as_a_claim(
     assert load(three, lambda: three.wait(2.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("away", ["member", "disk"])
 def test_a_manifest_stays_while_its_parts_may_come_back(three: Nodes, away: str) -> None:
     three.set("k", LARGE)
@@ -148,6 +153,7 @@ def test_an_entry_that_was_written_again_is_not_retired(three: Nodes) -> None:
     assert peeked(three, "k").ttls == [None]
 
 
+@pytest.mark.slow
 def test_a_record_cannot_ask_about_another_namespace(three: Nodes) -> None:
     store_result(three, "k", SMALL, namespace=b"other")
     three.wait(SOON_S)

@@ -38,6 +38,7 @@ def test_a_crash_keeps_only_the_persistent_entries(node: Node) -> None:
     assert (node.get("k"), node.get("volatile"), node.count("entries")) == (b"5", None, 1)
 
 
+@pytest.mark.slow
 def test_a_clean_stop_keeps_all_and_a_crash_after_it_the_persistent_ones(node: Node) -> None:
     node.set("last", b"6")
     version = node.core.view.version
@@ -49,6 +50,7 @@ def test_a_clean_stop_keeps_all_and_a_crash_after_it_the_persistent_ones(node: N
     assert [*map(node.get, ("k", "last", "volatile"))] == [b"5", b"6", None]
 
 
+@pytest.mark.slow
 def test_starts_that_crash_before_their_first_commit_lose_nothing(node: Node) -> None:
     for _ in range(3):
         node.start(hangs=(ColdCommit, ColdLoad))

@@ -258,7 +258,7 @@ def test_no_sequence_of_outages_and_lost_messages_leaves_a_part_out_of_place(
 # --- leaving --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 2])
 @pytest.mark.parametrize("leave", [drain, stop])
 def test_a_disk_may_leave_only_once_others_have_its_parts(
@@ -439,6 +439,7 @@ def test_declined_copies_are_counted_steadily_and_only_if_their_value_is_costly(
     assert (at_risk > 0, to_copy) == (cost is not None, 0)
 
 
+@pytest.mark.slow
 def test_a_costly_large_value_is_at_risk_while_its_other_disk_is_out(make: Make) -> None:
     three = make()
     three.set("k", value(1, 9 * PIECE), cost=3600)
@@ -492,6 +493,7 @@ def test_parts_that_wait_for_a_disk_in_service_are_reported(three: Nodes) -> Non
     assert three.count("parts_without_room") == 2 * PARTS
 
 
+@pytest.mark.slow
 def test_a_new_map_marks_a_few_parts_in_each_turn_and_a_handover_waits_for_all(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -507,6 +509,7 @@ def test_a_new_map_marks_a_few_parts_in_each_turn_and_a_handover_waits_for_all(
     assert (sole_parts(two, "n1"), len(two.table("n2"))) == (0, len(two.sent_parts()))
 
 
+@pytest.mark.slow
 def test_a_drain_of_a_disk_waits_for_the_stand_ins_which_get_parts_at_a_bounded_rate(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -65,7 +65,7 @@ ENDS: dict[str, Callable[[Nodes], object]] = {
 }
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ENDS)
 def test_a_value_that_has_just_ended_goes_before_any_live_one(make: Make, end: str) -> None:
     one = alone(make)
@@ -212,6 +212,7 @@ def test_a_huge_cheap_result_does_not_empty_a_disk_of_costly_ones(make: Make) ->
     assert kept(one, costly) >= 9
 
 
+@pytest.mark.slow
 def test_blocks_that_were_given_up_leave_the_disk_even_if_only_files_follow(make: Make) -> None:
     one = alone(make)
     node = one.cluster["n1"]

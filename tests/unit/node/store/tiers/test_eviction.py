@@ -36,6 +36,7 @@ def misses_over_lru(names: list[int], capacity: int) -> float:
     return misses / lru.cache_info().misses
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(steps=st.lists(st.tuples(st.sampled_from("aahrdv"), st.integers(0, 9)), max_size=80))
 def test_the_policy_holds_the_entries_that_were_added_and_not_removed(
