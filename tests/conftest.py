@@ -1,4 +1,4 @@
-"""Orders and marks the tests, and keeps a busy machine from failing property tests."""
+"""Marks the tests, and keeps a busy machine from failing property tests."""
 
 from __future__ import annotations
 
@@ -7,39 +7,11 @@ import os
 import sys
 import tempfile
 import uuid
-from functools import cache
-from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.harness import seeds
-
-# A worker takes one whole file at a time, in this order; the longest path that fits a file counts.
-# Long files must begin early, and short ones come last, or one worker ends long after the others.
-ORDER = (
-    "test_tools.py",
-    "integration/test_docs.py",
-    "integration/test_planned_work.py",
-    "unit/",
-    "property/",
-    "cli/",
-    "harness/",
-    "scenario/",
-    "chaos/",
-    "fuzz/",
-    "simulation/test_simulation.py",
-    "integration/",
-    "contrib/",
-    "simulation/",
-    "integration/client/",
-)
-# The tests below these paths are marked `processes`. Elsewhere, a test carries that mark itself.
-WITH_PROCESSES = (
-    *("chaos/", "cli/", "contrib/", "fuzz/", "harness/", "integration/", "stack/", "test_tools.py"),
-    *("unit/common/test_interpreter.py", "unit/platforms/test_heap.py", "unit/node/workers/"),
-    *("unit/tiermap/raft/test_transport", "unit/tiermap/raft/test_worker.py"),
-)
 
 # Only a soak tries new examples, so that a merge repeats the tested run.
 settings.register_profile(
@@ -57,19 +29,13 @@ gc.set_threshold(50_000, 20, 100)  # collecting the tests makes many long-lived 
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.nodeid.removeprefix("tests/").startswith(WITH_PROCESSES):
-        item.add_marker(pytest.mark.processes)
     if item.get_closest_marker("root") or item.get_closest_marker("alone"):
         item.add_marker(pytest.mark.slow)
     if item.get_closest_marker("slow_after_first") and any(item.callspec.indices.values()):
         item.add_marker(pytest.mark.slow)
-    # At the nightly's lowest priority, the heartbeats of a `ServedCluster` would time out.
-    if item.get_closest_marker("slow") and "served" in item.fixturenames:
-        item.add_marker(pytest.mark.processes)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=lambda item: _rank(item.path))
+def pytest_collection_finish() -> None:
     gc.freeze()  # so that the collector does not scan thousands of tests repeatedly
 
 
@@ -78,13 +44,6 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     needs_linux = item.get_closest_marker("linux") or item.get_closest_marker("root")
     if needs_linux and sys.platform != "linux":
         pytest.skip("needs Linux")
-
-
-@cache
-def _rank(file: Path) -> int:
-    name = file.relative_to(Path(__file__).parent).as_posix()
-    fitting = [path for path in ORDER if name.startswith(path)]
-    return ORDER.index(max(fitting, key=len)) if fitting else 0
 
 
 @pytest.fixture

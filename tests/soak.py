@@ -1,4 +1,4 @@
-"""The soak layer: runs the random tests with fresh seeds until the time is up or one fails.
+"""Runs the random tests with fresh seeds until the time is up or one fails.
 
 Other arguments go to pytest: `./dev soak 60 tests/simulation -k large`.
 """

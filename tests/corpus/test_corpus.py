@@ -11,7 +11,7 @@ from tests.harness.pages import DOCS
 
 from .scores import GROUPS, OURS, Bench, Verdict, bench_in, row
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = pytest.mark.slow
 
 # The cases that are computed again, and why. Whoever mends one removes it here.
 MISSES = {

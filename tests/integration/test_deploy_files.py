@@ -67,6 +67,7 @@ def test_each_pod_is_a_voter_that_the_others_find_by_its_name(number: int, zone:
     assert {"name": "direct", "port": 7601} in service["spec"]["ports"]
 
 
+@pytest.mark.slow
 def test_kubernetes_knows_every_field() -> None:
     schemas = pytest.importorskip("kubernetes_validate", reason="needs kubernetes-validate")
     for resource in resources():

@@ -9,7 +9,7 @@ import pytest
 
 from tiercluster import local
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 MiB = 2**20
 HOT, WARM, COLD = 4 * MiB, 4 * MiB, 32 * MiB

@@ -48,7 +48,6 @@ def lose_etcd(cluster: ClusterOnEtcd, traffic: Traffic, out_s: float) -> None:
     wait_until(lambda: all(has_quorum(cluster, n) for n in cluster.ids), "all reach etcd again")
 
 
-@pytest.mark.processes
 @pytest.mark.slow
 def test_nodes_go_on_while_etcd_is_away_and_decide_once_it_is_back(tmp_path: Path) -> None:
     with ClusterOnEtcd(tmp_path) as cluster:

@@ -82,6 +82,7 @@ def test_no_panel_of_the_dashboard_covers_another() -> None:
     assert all(place["x"] + place["w"] <= 24 for place in places)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(PROMTOOL is None, reason="needs promtool")
 def test_prometheus_accepts_the_rules_and_the_queries_and_alerts_as_expected(
     tmp_path: Path,

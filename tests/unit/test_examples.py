@@ -73,7 +73,6 @@ def test_toml_is_a_valid_configuration(block: Block, tmp_path: Path) -> None:
     load(tmp_path / "node.toml", {})
 
 
-@pytest.mark.processes
 def test_the_shell_blocks_have_no_syntax_error() -> None:
     script = "".join(block.code for block in BLOCKS if block.language == "sh")
     subprocess.run(["bash", "-n"], input=script, text=True, check=True)

@@ -102,13 +102,11 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_the_site_loads_nothing_from_another_host(site: dict[str, str]) -> None:
     assert not re.findall(r'(?:src|rel="stylesheet" href)="?https?:.*', "".join(site.values()))
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_the_search_finds_the_user_pages_and_no_others(site: dict[str, str]) -> None:
     entries = json.loads(site["search/search_index.json"])["docs"]
     found = {entry["location"].partition("#")[0].rstrip("/") or "README" for entry in entries}
@@ -149,7 +147,6 @@ def _described(one: Any) -> set[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_the_reference_has_every_public_name_and_member(site: dict[str, str]) -> None:
     expected = set(_public()) - {"tiercluster.errors"}
     for path, one in _public().items():
@@ -159,13 +156,11 @@ def test_the_reference_has_every_public_name_and_member(site: dict[str, str]) ->
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_the_reference_has_no_private_name(site: dict[str, str]) -> None:
     assert [path for path in _anchored(site) if re.search(r"\._[^_]", path)] == []
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_the_reference_has_every_adapter(site: dict[str, str]) -> None:
     adapters = {
         f"tiercluster.contrib.{module.stem}.{name}"

@@ -19,8 +19,6 @@ from tiercluster.errors import Unavailable
 
 from .contents import verify
 
-pytestmark = pytest.mark.processes
-
 HERE = Path(__file__).parent
 ARCHIVES = sorted(path.name for path in HERE.glob("*.tar.gz"))
 REFUSAL = "written by a newer tiercluster (format 'map' is at version 99"

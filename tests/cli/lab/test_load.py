@@ -2,8 +2,6 @@
 
 import sys
 
-import pytest
-
 from tests.harness.process import WAIT_TIMEOUT_S, environment, output_of
 
 INTERRUPTED_TWICE = """
@@ -30,7 +28,6 @@ except KeyboardInterrupt:
 """
 
 
-@pytest.mark.processes
 def test_a_second_ctrl_c_ends_the_program_although_a_call_hangs() -> None:
     command = [sys.executable, "-c", INTERRUPTED_TWICE]
     assert output_of(command, environment(), WAIT_TIMEOUT_S).strip() == "interrupted"

@@ -120,7 +120,6 @@ def test_the_environment_names_everything(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_importing_the_client_imports_little() -> None:
     heavy = [
         "pysyncobj",

@@ -27,7 +27,6 @@ with ServedCluster(1) as cluster, Client(cluster.address, timeout=30) as client:
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 @pytest.mark.linux
 def test_a_night_of_sleep_ends_a_ttl_of_an_hour() -> None:
     done = subprocess.run([sys.executable, "-c", SLEEPER], capture_output=True, text=True)
@@ -55,7 +54,6 @@ _Attendant._run(node, Mock())
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 @pytest.mark.linux
 def test_a_night_of_sleep_does_not_end_the_start_of_a_local_node(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", RESTLESS, tmp_path], capture_output=True)

@@ -23,8 +23,6 @@ from tiercluster.memoize import file_hashes
 from tiercluster.memoize.files import contents
 from tiercluster.memoize.outside import NoValidator
 
-pytestmark = pytest.mark.processes
-
 TRY_LOCK = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'w'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
 
 

@@ -133,7 +133,6 @@ def test_a_name_an_identity_or_a_handle_has_no_key(
         app.f.key_for(app.given)
 
 
-@pytest.mark.processes
 def test_what_is_pickled_as_the_way_to_find_it_has_no_key() -> None:
     memory = shared_memory.SharedMemory(create=True, size=1)
     try:

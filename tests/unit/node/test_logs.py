@@ -55,7 +55,6 @@ def test_lines_wait_for_a_disk_that_hangs_and_too_many_are_counted(
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_a_process_ends_although_nobody_reads_its_log() -> None:
     program = (
         "import logging; from tiercluster.node.workers.logs import log_to_stderr; "
@@ -69,7 +68,6 @@ def test_a_process_ends_although_nobody_reads_its_log() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_every_line_is_json_whoever_logs_it() -> None:
     program = """
 import logging, structlog, threading, warnings
@@ -92,7 +90,6 @@ type("Dropped", (), {"__del__": lambda _: [][0]})()
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_the_traceback_of_the_cold_process_is_a_line_of_json() -> None:
     program = (
         "from tiercluster.node.cold.__main__ import log_crash\n"

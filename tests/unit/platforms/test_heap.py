@@ -94,6 +94,7 @@ glibc_only = pytest.mark.skipif(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 @glibc_only
 def test_threads_share_one_heap() -> None:
@@ -107,6 +108,7 @@ def test_an_operators_malloc_arena_max_is_respected() -> None:
     assert heaps("shared", MALLOC_ARENA_MAX="3") == 3
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 @glibc_only
 def test_the_pages_of_a_burst_are_returned_to_the_system() -> None:
@@ -116,6 +118,7 @@ def test_the_pages_of_a_burst_are_returned_to_the_system() -> None:
     assert took_s > 0
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 @glibc_only
 def test_holes_are_returned_in_steps_unless_the_heap_spans_too_much() -> None:

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import pytest
-
 import tiercluster.tiermap
 from tests.harness.process import python_output
 
 
-@pytest.mark.processes
 def test_importing_the_package_loads_no_consensus() -> None:
     program = (
         "import sys, tiercluster.tiermap, tiercluster.cluster.protocol.routing\n"

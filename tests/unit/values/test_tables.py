@@ -627,7 +627,6 @@ except TypeError as error:
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_a_library_is_imported_when_it_is_met_and_named_when_it_is_missing():
     stored = [CBOR.encode(value)[0].hex() for value in (numpy.ones(1), polars.Series([1]))]
     command = [sys.executable, "-c", IMPORTS, *stored]

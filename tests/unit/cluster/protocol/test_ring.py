@@ -61,7 +61,6 @@ def test_the_preferences_of_known_slots_never_change() -> None:
     ]
 
 
-@pytest.mark.processes
 def test_another_process_with_another_hash_seed_computes_the_same() -> None:
     program = (
         "from tiercluster.cluster.protocol.routing import Ring\n"

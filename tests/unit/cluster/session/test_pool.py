@@ -61,7 +61,6 @@ with held:
 """
 
 
-@pytest.mark.processes
 def test_a_lock_that_was_held_at_a_fork_is_open_in_the_child() -> None:
     subprocess.run([sys.executable, "-c", FORKS_WITH_THE_LOCK], check=True, timeout=60)
 
@@ -105,7 +104,6 @@ for descriptor in taken[:24]:
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_a_process_that_is_short_of_descriptors_is_not_aborted() -> None:
     subprocess.run([sys.executable, "-c", SHORT_OF_DESCRIPTORS], check=True, timeout=60)
 

@@ -80,7 +80,6 @@ def test_more_blocks_than_one_system_call_takes_arrive_through_a_full_socket() -
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_the_cold_process_loads_neither_zeromq_nor_the_tier_map() -> None:
     program = (
         "import sys, tiercluster.node.cold.__main__\n"

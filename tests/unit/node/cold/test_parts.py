@@ -50,7 +50,6 @@ READ = ColdMovePart(1, PART.pack(), 0, len(CONTENT))
 WRITE = replace(READ, is_write=True)
 DONE, BROKEN_OFF = ColdPartDone(1), ColdPartDone(1, is_complete=False)
 
-pytestmark = pytest.mark.processes
 only_plain = pytest.mark.parametrize("certificate", ["plain"], indirect=True)
 
 

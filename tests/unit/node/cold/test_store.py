@@ -38,7 +38,6 @@ def test_after_a_clean_close_everything_is_there_once(store: ColdStore) -> None:
 
 
 @pytest.mark.root
-@pytest.mark.processes
 @pytest.mark.parametrize("index_bytes", [150_000, 2_000_000])
 def test_on_a_full_file_system_the_oldest_blocks_make_room_for_the_marker(
     tmp_path: Path, faults: Faults, index_bytes: int

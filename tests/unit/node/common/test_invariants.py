@@ -17,7 +17,6 @@ from tiercluster.node.peers.membership.serving_lease import ServingLease
 from tiercluster.node.peers.replication.stream import HeldAnswer, HeldAnswers, Stream
 
 
-@pytest.mark.processes
 def test_an_invariant_is_checked_under_python_o() -> None:
     code = "from tiercluster.node.common.invariants import require; require(False, 'epochs rise')"
     ran = subprocess.run([sys.executable, "-Oc", code], capture_output=True, text=True, check=False)

@@ -103,7 +103,6 @@ def test_an_emptied_raft_directory_founds_no_cluster(tmp_path: Path) -> None:
     assert groups.least_index(worker.settings) > 1
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize("has_founded", [True, False])
 def test_a_log_is_kept_only_if_it_has_founded_a_cluster(tmp_path: Path, has_founded: bool) -> None:
     told: list[Any] = []
@@ -128,7 +127,6 @@ def test_a_log_is_kept_only_if_it_has_founded_a_cluster(tmp_path: Path, has_foun
     assert (tmp_path / "raft").exists() is has_founded
 
 
-@pytest.mark.processes
 def test_a_log_that_founded_nothing_is_removed_behind_a_link_too(tmp_path: Path) -> None:
     (tmp_path / "fast-disk").mkdir()
     (tmp_path / "raft").symlink_to("fast-disk")

@@ -12,7 +12,6 @@ import pytest
 NODE = shutil.which("node") or shutil.which("nodejs")
 
 
-@pytest.mark.processes
 @pytest.mark.skipif(NODE is None, reason="needs Node.js")
 def test_the_pages_script_computes_states_over_time_rates_and_texts(tmp_path: Path) -> None:
     source = files("tiercluster.node.monitoring.page") / "files" / "history.js"

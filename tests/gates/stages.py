@@ -1,0 +1,197 @@
+"""Which tests each gate runs.
+
+A test's marks narrow the choice of stages. Among those, the stage with the longest prefix of the
+test's ID owns it. Each choice includes the empty prefix, so no test is left without a stage.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class Marks(StrEnum):
+    """Expressions for pytest's ``-m``, of which each test matches exactly one."""
+
+    QUICK = "not slow"
+    SLOW = "slow and not extra_seed"
+    EXTRA_SEED = "extra_seed"
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """Tests that may run beside each other. Those marked ``alone`` follow them, one at a time.
+
+    Attributes:
+        prefixes: How the IDs of its tests begin, after ``tests/``.
+        workers: The number of processes. Tests that mostly wait can use more than there are cores.
+        timeout_s: A test that takes longer is taken to hang.
+        subject: How the paths begin whose change calls for this stage, besides its own tests.
+    """
+
+    name: str
+    prefixes: tuple[str, ...]
+    marks: Marks = Marks.SLOW
+    workers: int = 2
+    timeout_s: int = 1200
+    subject: tuple[str, ...] = ("",)
+
+    def owns(self, test: str) -> bool:
+        """Return whether the test with this ID belongs here, provided that it has these marks."""
+        rivals = (stage for stage in STAGES.values() if stage.marks is self.marks)
+        return max(rivals, key=lambda stage: _longest_match(stage, test)) is self
+
+    def may_have_tests_in(self, file: str) -> bool:
+        return self.owns(file) or any(f"tests/{start}".startswith(file) for start in self.prefixes)
+
+    def is_about(self, file: str) -> bool:
+        is_own = file.startswith("tests/") and self.may_have_tests_in(file)
+        return is_own or file.startswith(self.subject)
+
+
+def _longest_match(stage: Stage, test: str) -> int:
+    matching = (prefix for prefix in stage.prefixes if test.startswith(f"tests/{prefix}"))
+    return max(map(len, matching), default=-1)
+
+
+def _rows(test: str, *rows: str) -> list[str]:
+    return [f"{test}[{row}]" for row in rows]
+
+
+# These run side by side, each in one process, so that every file is imported only once.
+MERGE = [
+    Stage("quick-node", ("unit/node/", "scenario/", "simulation/"), Marks.QUICK),
+    Stage("quick-unit", ("unit/", "property/"), Marks.QUICK),
+    Stage("quick-client", ("integration/client/", "contrib/", "cli/"), Marks.QUICK),
+    Stage("quick-processes", ("",), Marks.QUICK),
+]
+
+EACH_FAULT_ONCE = (
+    *_rows(
+        "chaos/test_network.py::test_no_fault_makes_anything_old_visible",
+        *("partition-1", "partition_one_pair-1", "loss_5_percent-1", "sigstop-1"),
+        *("power_cut_of_all-1", "clock_minus_1_h-1", "disk_full-1", "disk_corrupt-1"),
+    ),
+    *_rows(
+        "chaos/test_slow_links.py::test_no_call_fails_and_a_read_moves_its_value_once", "40-0.01"
+    ),
+    *_rows(
+        "chaos/crashes/test_crashes.py::test_nothing_is_stale_or_lost",
+        *("local-kill-8-0", "cluster-power-3-0"),
+    ),
+    "chaos/test_demo_disk.py",
+    "chaos/test_hostile.py::test_noise_on_every_port",
+    "chaos/test_linearizable.py::test_the_history_is_linearizable_with_one_fault_at_a_time",
+    "chaos/test_outages.py::test_an_outage_costs_a_job_one_timeout[frozen]",
+    "chaos/test_quorum_lost.py",
+    "chaos/test_raft_disk.py",
+    "chaos/test_rotation.py::test_all_keys_are_rotated",
+    "chaos/test_stop_of_all.py::test_the_command_keeps_every_value",
+    "chaos/test_voters.py::test_a_dead_voter_is_replaced",
+)
+ON_A_FULL_CLUSTER = _rows(
+    "chaos/test_full_cluster.py::test_a_full_cluster_keeps_its_costly_and_much_read_values",
+    *("healthy-disk_failure", "healthy-node_drain", "dead_disk-kill"),
+)
+TEN_BUDGETS = (
+    *_rows(
+        "integration/test_budgets.py::test_the_largest_request_stays_within_its_budget",
+        *("GET-direct", "STORE-zmq", "SCAN-zmq", "MOVE_PART-direct", "NEAR_LEASE-direct"),
+        *("REPLICATE-zmq", "TRANSACT-zmq"),
+    ),
+    *_rows(
+        "integration/test_budgets.py::test_the_largest_command_stays_within_its_budget",
+        *("MGET", "MSET", "EVAL"),
+    ),
+)
+
+# These follow the merge gate in turn, so that a simulation never competes with real nodes.
+RELEASE = [
+    Stage("unit", ("unit/", "property/", "scenario/")),
+    Stage("processes", ("",), workers=3),
+    Stage("worlds", ("simulation/",)),
+    Stage("faults", (*EACH_FAULT_ONCE, *ON_A_FULL_CLUSTER)),
+    Stage("corpus", ("corpus/",)),
+    Stage("systems", ("systems/",)),
+    Stage("budgets", TEN_BUDGETS),
+]
+
+# The only reasons for which the release gate may skip a test. Each test of the client is made for
+# both its kinds, and these apply to one kind only.
+LISTED_SKIPS = (
+    "a mapping cannot be awaited",
+    "test_async_client.py has its own",
+    "the same script",
+)
+
+NODES = ("tiercluster/node/", "tiercluster/tiermap/", "tiercluster/cluster/", "tiercluster/large/")
+FUNCTIONS = ("tiercluster/memoize/", "tiercluster/values/", "tiercluster/client/")
+REAL_NODES = (*NODES, "tiercluster/platforms/", "tests/harness/")
+LONG_S = 2 * 3600
+
+WEEKLY = [
+    Stage("seeds", ("",), Marks.EXTRA_SEED, subject=("tiercluster/",)),
+    Stage(
+        "planted-bugs",
+        ("simulation/test_planted.py", "simulation/words/test_words.py::test_a_planted_lie"),
+        subject=(*NODES, "tests/simulation/"),
+    ),
+    Stage("all-faults", ("chaos/",), timeout_s=LONG_S, subject=(*REAL_NODES, "tiercluster/calls/")),
+    Stage("network", ("chaos/test_network.py", "chaos/test_slow_links.py"), subject=REAL_NODES),
+    Stage("full-disks", ("chaos/test_full_cluster.py", "chaos/crashes/"), subject=REAL_NODES),
+    Stage("all-budgets", ("integration/test_budgets.py",), subject=NODES),
+    Stage("fuzzers", ("fuzz/",), subject=(*NODES, "tiercluster/values/", "tiercluster/common/")),
+    Stage(
+        "runbooks",
+        (
+            "chaos/test_containers.py",
+            "chaos/test_disk_runbooks.py",
+            "chaos/test_kubernetes.py",
+            "chaos/test_node_runbooks.py",
+            "chaos/test_operator_guides.py",
+            "chaos/test_voter_runbooks.py",
+            "integration/test_deploy_files.py",
+            "integration/test_help_examples.py",
+            "integration/test_monitoring.py",
+            "integration/test_page.py",
+        ),
+        timeout_s=LONG_S,
+        subject=(
+            "compose/",
+            "deploy/",
+            "docs/",
+            "tiercluster/cli/",
+            "tiercluster/node/monitoring/",
+        ),
+    ),
+    Stage(
+        "other-suites",
+        ("integration/test_foreign_suites.py",),
+        timeout_s=LONG_S,
+        subject=(
+            *("tiercluster/contrib/", "tiercluster/node/redis/", "tiercluster/values/"),
+            *("tests/contrib/upstream/", "tests/redis_"),
+        ),
+    ),
+    Stage(
+        "stack",
+        (
+            "chaos/test_embed_documents.py",
+            "contrib/test_langchain.py",
+            "stack/",
+            "unit/memoize/test_models.py::test_a_sentence_transformer",
+            "unit/memoize/test_reach.py::test_streamlit_sessions",
+            "unit/values/test_libraries.py::test_lazy_data",
+        ),
+        subject=(*FUNCTIONS, "tiercluster/contrib/langchain.py", "docs/", "examples/"),
+    ),
+    Stage(
+        "commands",
+        ("integration/test_benchmarks.py", "integration/test_checkout_commands.py"),
+        timeout_s=LONG_S,
+        subject=("benchmarks/", "dev", "pyproject.toml", "README.md"),
+    ),
+]
+
+GATES = {"test": MERGE, "release": MERGE + RELEASE, "weekly": WEEKLY}
+STAGES = {stage.name: stage for stage in MERGE + RELEASE + WEEKLY}

@@ -1,0 +1,1 @@
+"""The package on the other Pythons and systems that it supports."""
