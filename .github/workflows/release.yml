@@ -1,5 +1,6 @@
 # Builds the wheel and the source distribution, and tries both on every supported Python. On a tag
-# such as v0.1.0 it also publishes them to PyPI. See "Making a release" in CONTRIBUTING.md.
+# such as v0.1.0 it also runs the release gate, and then publishes them to PyPI.
+# See "Making a release" in CONTRIBUTING.md.
 name: release
 on:
   push:
@@ -62,9 +63,30 @@ jobs:
           path: dist/
       - run: python tests/smoke.py dist/*
 
+  gate:
+    if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04  # it has Redis 7.0, which the tests compare with
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0   # for the demo's disk
+      - run: sudo apt-get update
+      - run: sudo apt-get install -y nftables redis-server etcd-server etcd-client
+      - run: sudo env "PATH=$PATH" ./dev release   # real faults need root
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: gate
+          path: build/gates/
+
   publish:
     if: github.event_name == 'push' && github.ref_type == 'tag'
-    needs: smoke
+    needs: [smoke, gate]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: pypi

@@ -5,12 +5,16 @@ on:
   pull_request:
 jobs:
   test:
-    runs-on: ubuntu-latest
+    runs-on: ${{ matrix.system }}
     timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
         python: ["3.11", "3.12", "3.13", "3.14"]
+        system: [ubuntu-latest]
+        include:
+          - python: "3.14"
+            system: macos-latest
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
