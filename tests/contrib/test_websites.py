@@ -185,6 +185,7 @@ class Page(BaseModel):
     year: int
 
 
+@pytest.mark.usefixtures("lenient")
 def test_cached_endpoints_tell_users_apart_in_every_lifespan(nodes: str, namespace: str) -> None:
     fastapi = pytest.importorskip("fastapi")
     from tiercluster.contrib.fastapi import TierclusterCache
