@@ -166,7 +166,10 @@ WEEKLY = [
     ),
     Stage(
         "other-suites",
-        ("integration/test_foreign_suites.py",),
+        (
+            "integration/test_foreign_suites.py",
+            "integration/test_checkout_commands.py::test_the_suite_of_django",
+        ),
         timeout_s=LONG_S,
         subject=(
             *("tiercluster/contrib/", "tiercluster/node/redis/", "tiercluster/values/"),

@@ -25,6 +25,7 @@ pytestmark = pytest.mark.slow
 
 COMMANDS_S = 3600.0
 SHORTER = {
+    "test_kill_one.py": "test_quorum_lost.py",
     "--seconds 3600": "--seconds 20",
     "--seconds 600": "--seconds 2",
     "large_results.py": "large_results.py --rounds 2 --memory-mib 32 --large-mib 16",
@@ -68,7 +69,7 @@ def test_two_commands_run_the_demo_and_the_tests(checkout: Checkout, block: str)
 
 @pytest.mark.alone
 def test_a_scenario_writes_its_figures(checkout: Checkout, block: str) -> None:
-    checkout.sh(block, tests="test_kill_one")
+    checkout.sh(block, tests="test_quorum_lost")
     assert (checkout.path / "figures.jsonl").read_text()
 
 

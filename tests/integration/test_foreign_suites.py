@@ -14,6 +14,7 @@ from tests.harness.process import environment, output_of
 pytestmark = pytest.mark.slow
 
 TIMEOUT_S = 1800.0
+NAMES = sorted({*SUITES} - {"django"})  # test_checkout_commands.py runs that one, as the docs say
 
 
 def run(module: str, *arguments: str) -> None:
@@ -22,7 +23,7 @@ def run(module: str, *arguments: str) -> None:
 
 # The tests of limits compare times to within 30 ms.
 @pytest.mark.parametrize(
-    "name", [pytest.param(one, marks=[pytest.mark.alone] * (one == "limits")) for one in SUITES]
+    "name", [pytest.param(one, marks=[pytest.mark.alone] * (one == "limits")) for one in NAMES]
 )
 def test_a_framework_passes_its_own_tests_on_our_adapter(name: str) -> None:
     run("tests.contrib.upstream", name)
