@@ -415,6 +415,7 @@ def best_of_attempts(test: Callable[..., None]) -> Callable[..., None]:
 
 
 @pytest.mark.alone
+@pytest.mark.linux
 @pytest.mark.parametrize("port", ["zmq", "direct"])
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 @best_of_attempts
@@ -430,6 +431,7 @@ def test_the_largest_request_stays_within_its_budget(node: FullNode, kind: Kind,
 
 
 @pytest.mark.alone
+@pytest.mark.linux
 @best_of_attempts
 def test_a_message_of_a_million_frames_is_thrown_away_over_many_turns(node: FullNode) -> None:
     def is_refused() -> bool:
@@ -446,6 +448,7 @@ def test_a_message_of_a_million_frames_is_thrown_away_over_many_turns(node: Full
 
 
 @pytest.mark.alone
+@pytest.mark.linux
 @best_of_attempts
 def test_one_huge_hash_tag_is_scanned_and_deleted_within_the_budget(node: FullNode) -> None:
     keys, redis = [f"{{tag}}{n}" for n in range(200_000)], Wire(node.cluster.redis_port())
@@ -463,6 +466,7 @@ def test_one_huge_hash_tag_is_scanned_and_deleted_within_the_budget(node: FullNo
 
 
 @pytest.mark.alone
+@pytest.mark.linux
 def test_an_endless_message_closes_its_connection(node: FullNode) -> None:
     frame = zmtp.frame(VALUE, more=True)
     with zmtp.connect(node.cluster.ports["n1"].client) as connection:
@@ -472,6 +476,7 @@ def test_an_endless_message_closes_its_connection(node: FullNode) -> None:
 
 
 @pytest.mark.alone
+@pytest.mark.linux
 @pytest.mark.parametrize("name", TABLE, ids=bytes.decode)
 @best_of_attempts
 def test_the_largest_command_stays_within_its_budget(node: FullNode, name: bytes) -> None:
@@ -493,6 +498,7 @@ def test_the_largest_command_stays_within_its_budget(node: FullNode, name: bytes
 
 
 @pytest.mark.alone
+@pytest.mark.linux
 @best_of_attempts
 def test_the_longest_inline_commands_stay_within_the_budget(node: FullNode) -> None:
     client, count = Wire(node.cluster.redis_port()), MAX_LINE_BYTES // 2 - 10
@@ -503,6 +509,7 @@ def test_the_longest_inline_commands_stay_within_the_budget(node: FullNode) -> N
 
 
 @pytest.mark.alone
+@pytest.mark.linux
 @best_of_attempts
 def test_pipelines_that_are_never_read_stay_within_the_budget(node: FullNode) -> None:
     def flood(client: Wire) -> None:
