@@ -2,7 +2,8 @@
 
     anywhere              a line of ours, or the value of a secret environment variable
     in a dict or a pair   a credential's name, with a value in the form of a key or a header
-    in an attribute       also any text under a name like ``password``, and a URL with a login
+    in an attribute       also any text under a name like ``password``, a URL or form with a login
+    in a cookie           the ID of a session, if it was sent, or is kept to be sent
 
 Data needs both name and form, because a vocabulary or a translation has the word "password", too.
 """
@@ -11,6 +12,8 @@ from __future__ import annotations
 
 import os
 import re
+import sys
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
@@ -22,6 +25,7 @@ from .pickling import Dump
 
 MAX_NAME_CHARS: Final = 48
 MAX_VALUE_CHARS: Final = 8192  # that are looked at
+MAX_TOKENS: Final = 16  # with more different values, a name like "token" is a column of data
 
 _PASSWORDS = (
     *("password", "passwd", "passphrase", "api_key", "apikey", "secret_key", "access_key"),
@@ -31,11 +35,12 @@ _PASSWORDS = (
 _HEADERS = ("authorization", "auth", "auth_header")
 _KEYS = (*_PASSWORDS, *_HEADERS, "token", "secret", "hmac_key", "subscription_key")
 _URLS = ("url", "uri", "dsn", "connection_string")
-_CURSOR = re.compile("page|next|continuation|sync")  # as in ``next_page_token``
+_NAMES = (*_KEYS, *_URLS, "cookie", "body")
+_CURSOR = re.compile("(page|pagination|next|continuation|resumption|sync)_?token$")
 # The last letters of all those names, which rule out most texts at little cost.
 _ENDINGS = frozenset(
     ending
-    for name in (*_KEYS, *_URLS)
+    for name in _NAMES
     for text in (name[-3:], name[-3:].upper(), name[-3:].title())
     for ending in (text, text.encode())
 )
@@ -45,6 +50,16 @@ _KEY = re.compile(r"(?=.*\d|.*[a-z][A-Z])(?=.*[A-Za-z])[\w+][\w+/=.:~-]{15,}", r
 _IDENTIFIER = re.compile(r"(0x)?[\da-fA-F-]+")  # data sets call their hashes and UUIDs "token"
 _HEADER = re.compile(r"(?i:bearer|basic|token|bot|(api-?)?key) \S+$|\S+ (\w+=|\S*\d\S{8})")
 _LOGIN = re.compile(r"://[^/:@]*:[^/@]+@|[?&;](api[_-]?key|access_token|password|pwd)=[^&;]", re.I)
+_LOGIN_FORM = re.compile(
+    rf'([^\s&=]+=[^\s&]*&)*({"|".join(_PASSWORDS)})=[^&\s]|{{.*"({"|".join(_PASSWORDS)})": ?"[^"]',
+    re.I,
+)
+_SESSION_COOKIE = re.compile(
+    r"(^|; ?)(?![^=]*[cx]srf)[^=;]*((sess|auth|token|jwt|login)[^=;]*|sid)=[^;]{16}", re.I
+)
+_STRONG_PASSWORD = re.compile(r"(?=.*\d)(?=.*[A-Za-z])(?=.*[^a-z\d_./-])[^\s/.~]\S{11,}")
+_LONG_RUN = re.compile(r"[A-Za-z\d]{12,}")
+_WORDS = re.compile(r"([A-Z]?[a-z]++)([A-Z][a-z]++)*\d*")  # as in ``getElementsByTagName``
 _NOT_THE_SECRET = ("_NAME", "_ID", "_ARN", "_FILE", "_PATH", "_DIR", "_URL")  # as in SECRET_NAME
 _PLAIN = frozenset((str, bytes, tuple, list, dict))
 
@@ -56,15 +71,29 @@ def credential_in(dump: Dump) -> str:
     for name, value in os.environ.items():
         if _is_secret_variable(name, value) and os.fsencode(value) in dump.stream:
             return f"the value of ${name}"
+    if _has_session_in_jar(dump):
+        return "the cookie of a session"
     name = _named_credential(dump)
     return name and f"a credential under the name {name!r}"
 
 
 def _is_secret_variable(name: str, value: str) -> bool:
     """Return False for a password like "postgres", which a result may hold for other reasons."""
-    if not _KEY.fullmatch(value) or name.endswith(_NOT_THE_SECRET):
+    if _LOGIN.search(value):
+        return True
+    is_distinctive = _KEY.fullmatch(value) or _STRONG_PASSWORD.fullmatch(value)
+    if not is_distinctive or name.endswith(_NOT_THE_SECRET):
         return False
     return is_secret(name, value) and not os.path.exists(value)
+
+
+def _has_session_in_jar(dump: Dump) -> bool:
+    """The jar of a response does not count: many public pages give each visitor a session."""
+    jars = sys.modules.get("http.cookiejar")
+    if jars is None or "http" not in dump.packages or b"set-cookie" in dump.stream:
+        return False
+    cookies = (one for one in dump.objects if type(one) is jars.Cookie)
+    return any(_SESSION_COOKIE.match(f"{one.name}={one.value}") for one in cookies)
 
 
 def _named_credential(dump: Dump) -> str:
@@ -73,18 +102,24 @@ def _named_credential(dump: Dump) -> str:
     if not names:
         return ""
     suspects = set()
+    tokens = defaultdict[str, set[str]](set)
     for text, value in _entries(dump.objects, names.keys()):
-        if _has_form_of_credential(names[text], _text(value)):
+        if names[text].endswith("token") and not names[text].endswith(_PASSWORDS):
+            tokens[_text(text)].add(_text(value))
+        elif _has_form_of_credential(names[text], _text(value)):
             return _text(text)
-        if _is_credential_as_attribute(names[text], value):
+        elif _is_credential_as_attribute(names[text], value):
             suspects.add((text, id(value)))
+    for name, values in tokens.items():
+        if len(values) <= MAX_TOKENS and any(map(_is_random_token, values)):
+            return name
     return _attribute_among(suspects, dump.objects) if suspects else ""
 
 
 def _credential_name(text: str | bytes) -> str:
     """Return the text as our lists would spell it; empty unless it ends with one of their names."""
     name = _text(text).lower().replace("-", "_")
-    is_listed = name.isidentifier() and name.endswith((*_KEYS, *_URLS))
+    is_listed = name.isidentifier() and name.endswith(_NAMES)
     return name if is_listed and not _CURSOR.search(name) else ""
 
 
@@ -104,12 +139,21 @@ def _entries(objects: Sequence[Any], names: Collection[Any]) -> Iterator[tuple[A
 def _has_form_of_credential(name: str, value: str) -> bool:
     if name.endswith(_HEADERS) and _HEADER.match(value):
         return True
-    if name.endswith("token") and not name.endswith(_PASSWORDS) and _IDENTIFIER.fullmatch(value):
-        return False
+    if name == "cookie":
+        return bool(_SESSION_COOKIE.search(value))
     return name.endswith(_KEYS) and bool(_KEY.fullmatch(value))
 
 
+def _is_random_token(value: str) -> bool:
+    """Return False for what a tokenizer may have cut from a text: words, names and dates."""
+    if not _KEY.fullmatch(value) or _IDENTIFIER.fullmatch(value):
+        return False
+    return not all(map(_WORDS.fullmatch, _LONG_RUN.findall(value)))
+
+
 def _is_credential_as_attribute(name: str, value: object) -> bool:
+    if name == "body":
+        return bool(_LOGIN_FORM.match(_text(value)))
     if name.endswith(_URLS):
         return bool(_LOGIN.search(_text(value)))
     if name.endswith(_HEADERS):  # a user and a password

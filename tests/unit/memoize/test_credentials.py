@@ -43,6 +43,19 @@ def response(**options: Any) -> requests.Response:
     return made
 
 
+def session(**cookies: str) -> requests.Session:
+    made = requests.Session()
+    made.cookies.update(cookies)
+    return made
+
+
+def first_visit() -> requests.Response:
+    made = response()
+    made.headers["Set-Cookie"] = f"PHPSESSID={TOKEN}"
+    made.cookies["PHPSESSID"] = TOKEN
+    return made
+
+
 LEAKS: dict[str, Callable[[], object]] = {
     "requests": lambda: response(headers=HEADERS),
     "basic": lambda: response(auth=("me", "marker")),
@@ -57,6 +70,14 @@ LEAKS: dict[str, Callable[[], object]] = {
     "token": lambda: Box(token=TOKEN),
     "login": lambda: Box(auth=("me", "marker")),
     "slots": Slotted,
+    "cookie": lambda: response(cookies={"theme": "dark", "sessionid": TOKEN}),
+    "httpx cookie": lambda: httpx2.Request("GET", URL, cookies={"connect.sid": TOKEN}),
+    "logged in": lambda: session(sessionid=TOKEN),
+    "form": lambda: response(data={"password": "marker", "user": "me"}),
+    "json": lambda: response(json={"client_secret": "marker"}),
+    "no cursor": lambda: Box(pagerduty_api_key=TOKEN),
+    "password variable": lambda: ["marker!7#Lm2$"],
+    "url variable": lambda: ["postgresql://me:marker@db/orders"],
     "database": lambda: Box(dsn="postgresql://me:marker@db/shop"),
     "variable": lambda: f"--login={TOKEN}9",
     "our client": lambda: Client(credentials=format_line(Line(bytes(32), (bytes(32),)))),
@@ -70,6 +91,13 @@ HARMLESS: dict[str, Callable[[], object]] = {
     "tokenizer": lambda: Box(token="internationalization", pad_token="<|reserved_special_250|>"),
     "identifiers": lambda: Box(key=TOKEN, cache_key=TOKEN, next_page_token=TOKEN),
     "records": lambda: [{"sample_token": "ca9a282c9e77460f8360f564131a8af5"}],
+    "code": lambda: [{"token": "getElementsByTagName"}, {"token": "2024-01-01T10:00:00Z"}],
+    "columns": lambda: ["token", "embedding_layer_12"],
+    "special token": lambda: Box(pad_token="reserved_special_token_0"),
+    "corpus": lambda: [Box(token=text) for text in (TOKEN, *map(str, range(100)))],
+    "preferences": lambda: [response(cookies={"_ga": TOKEN}), session(csrftoken=TOKEN)],
+    "first visit": first_visit,
+    "question": lambda: Box(body='Why does ?a=1&password=x fail, or {"password": "x"}?'),
     "unset": lambda: Box(api_key=None, password=""),
     "manual": lambda: Box(text=f"Send Authorization: Bearer {TOKEN} to ftp://me:pass@host"),
     "settings": lambda: ["postgres", "/etc/keys/account-2026.json", "production-database-2026"],
@@ -85,6 +113,8 @@ def shared_client(served: ServedCluster) -> Iterator[Client]:
 @pytest.fixture(autouse=True)
 def _variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP_TOKEN", f"{TOKEN}9")
+    monkeypatch.setenv("PGPASSWORD", "marker!7#Lm2$")
+    monkeypatch.setenv("DATABASE_URL", "postgresql://me:marker@db/orders")
     monkeypatch.setenv("DB_PASSWORD", "postgres")
     monkeypatch.setenv("CLOUD_CREDENTIALS", "/etc/keys/account-2026.json")
     monkeypatch.setenv("SECRET_NAME", "production-database-2026")
