@@ -32,6 +32,7 @@ def _closes_connections(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         monkeypatch.setattr(module, name, make)
         return made
 
+    monkeypatch.setattr("tiercluster.client.sharing._groups", {})  # earlier ones were closed here
     pools, loops = all_made(client, "Pool"), all_made(async_client, "Loops")
     retriers, near_caches = all_made(setup, "DeleteRetrier"), all_made(setup, "NearCache")
     yield

@@ -271,7 +271,8 @@ def test_with_on_error_miss_a_failing_cluster_is_an_empty_cache(django_cache: An
 
 @pytest.mark.parametrize("near_cache", [0, 10])
 def test_every_kind_of_read_checks_the_signature(django_cache: Any, near_cache: int) -> None:
-    client = django_cache(OPTIONS={"hmac_key": KEY, "near_cache": near_cache}).client
+    options = {"hmac_key": KEY, "near_cache": near_cache, "on_error": "raise"}
+    client = django_cache(OPTIONS=options).client
     client.set("a", b"ours")
     client.set_many({"b": b"ours"})
     client.add("c", b"ours")
@@ -300,7 +301,7 @@ def test_a_cached_function_reads_what_it_signed(django_cache: Any, stale: int) -
 
 
 def test_only_integers_that_can_be_counted_are_unsigned(django_cache: Any) -> None:
-    signed = django_cache(OPTIONS={"hmac_key": KEY})
+    signed = django_cache(OPTIONS={"hmac_key": KEY, "on_error": "raise"})
     django_cache().set_many({"counter": 1, "huge": 2**64, "flag": True})
     assert signed.incr("counter") == signed.get("counter") == 2
     for key in ("huge", "flag"):
@@ -313,7 +314,49 @@ def test_a_value_that_its_signature_makes_large_is_signed_as_a_whole(django_cach
     signed.set("a", value)
     assert signed.get("a") == value
     with pytest.raises(SerializationError, match="not signed"):
-        django_cache(OPTIONS={"hmac_key": KEY[::-1]}).get("a")
+        django_cache(OPTIONS={"hmac_key": KEY[::-1], "on_error": "raise"}).get("a")
+
+
+def test_an_unsigned_value_is_absent_for_every_read(
+    django_cache: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    django_cache().set("old", "theirs")
+    cache = django_cache(OPTIONS={"hmac_key": KEY})
+    cache.set("new", None)
+    assert cache.get_many(["old", "new"]) == {"new": None}
+    assert asyncio.run(cache.aget("old", "default")) == "default"
+    assert "old" not in cache
+    assert "new" in cache
+    (warning,) = caplog.messages
+    assert "not signed" in warning
+
+
+def test_cachelib_adds_over_an_unsigned_value(nodes: str, namespace: str) -> None:
+    from tiercluster.contrib.cachelib import TierclusterCache
+
+    url = f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}"
+    TierclusterCache(url).set("a", "old")
+    cache = TierclusterCache(url, hmac_key=KEY)
+    assert not cache.has("a")  # or Flask-Caching would take the miss for a cached None
+    assert cache.add("a", "new")
+    assert not cache.add("a", "newer")
+    assert cache.get("a") == "new"
+
+
+def test_cashews_deletes_a_tag_that_an_old_secret_has_signed(nodes: str, namespace: str) -> None:
+    import cashews
+
+    import tiercluster.contrib.cashews  # noqa: F401 - registers the scheme
+
+    async def use(secret: str) -> None:
+        cache = cashews.Cache()
+        cache.setup(f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}", hmac_key=secret)
+        await cache.delete_tags("tag")
+        assert await cache.get("a") is None
+        await cache.set("a", "value", expire=60, tags=["tag"])
+
+    for secret in (KEY[::-1], KEY, KEY):
+        asyncio.run(use(secret))
 
 
 def test_the_secret_is_never_pickled() -> None:
@@ -726,3 +769,17 @@ def test_a_closed_backend_remembers_its_unconfirmed_deletes_and_ends_its_near_ca
     assert client_of(cache.responses).stats().unconfirmed == 1
     thread.join(WAIT_TIMEOUT_S)
     assert feed() is None
+
+
+def test_a_secret_in_the_environment_leaves_fastapi_an_ordinary_client(
+    nodes: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from tiercluster.contrib.fastapi import TierclusterCache
+
+    monkeypatch.setenv("TIERCLUSTER_HMAC_KEY", KEY)
+    url = f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}"
+    with Client.from_url(url) as job:
+        job.set("report", "ready")
+    assert asyncio.run(TierclusterCache(url).client.get("report")) == "ready"
+    assert asyncio.run(TierclusterCache(url, serializer="pickle").client.get("report")) is None
+    assert asyncio.run(TierclusterCache(url, hmac_key=KEY).client.get("report")) is None

@@ -275,6 +275,17 @@ def test_the_secret_of_the_environment_counts_like_the_option(
     assert adapter().read("signed")
 
 
+@pytest.mark.parametrize("old_secret", [None, OTHER_KEY], ids=["first", "rotated"])
+def test_with_a_new_secret_an_old_value_misses_and_is_replaced(
+    adapter: Adapter, old_secret: str | None
+) -> None:
+    adapter(hmac_key=old_secret).write("k")
+    cache = adapter(hmac_key=KEY)
+    assert not cache.read("k")
+    cache.write("k")
+    assert cache.read("k")
+
+
 def test_a_weak_secret_is_refused(adapter: Adapter) -> None:
     for weak in ("", "short", [], [KEY, "short"], 2**200):
         with pytest.raises(ValueError, match="at least 16 bytes"):

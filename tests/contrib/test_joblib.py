@@ -193,6 +193,24 @@ def test_a_copy_needs_the_secret_in_its_own_environment(
         pickle.loads(sent).get()
 
 
+@pytest.mark.parametrize("source", ["client", "environment"])
+def test_a_worker_without_the_secret_computes_and_spoils_no_result(
+    nodes: str, client: Client, source: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if source == "environment":
+        monkeypatch.setenv("TIERCLUSTER_HMAC_KEY", SECRET)
+    with Client(nodes, namespace=client.namespace, hmac_key=SECRET, timeout=30.0) as given:
+        memory = TierclusterMemory(given, verbose=0)
+        count = counted(memory)
+        count()
+        sent = pickle.dumps(memory)
+        assert SECRET.encode() not in sent
+        monkeypatch.delenv("TIERCLUSTER_HMAC_KEY", raising=False)
+        with pytest.warns(Warning, match="not cached.*TIERCLUSTER_HMAC_KEY"):
+            assert pickle.loads(sent).cache(count.func)() == 2
+        assert count() == 1
+
+
 @pytest.mark.slow
 def test_a_local_cache_signs_with_the_users_secret(tmp_path: Path) -> None:
     with local(tmp_path, linger=0) as client:

@@ -925,7 +925,8 @@ class Api:
 
     def swallows(self, error: TierclusterError) -> bool:
         """Whether a call returns its fallback instead of raising this."""
-        if not self.options.swallows or isinstance(error, NEVER_A_MISS):
+        is_miss = self.options.computes if isinstance(error, NotSigned) else self.options.swallows
+        if not is_miss or isinstance(error, NEVER_A_MISS):
             return False
         self.swallowed.note(error)
         return True
@@ -1067,6 +1068,11 @@ def _opened(sealed: bytes) -> Envelope:
         return unseal(sealed)
     except SerializationError:
         return Envelope(Metadata(), sealed, ENVELOPE)
+
+
+class NotSigned(SerializationError):
+    """A value lacks this client's signature, as all do after a change of the secret. Unless
+    ``on_error`` is "raise", that is a miss."""
 
 
 class Unlogged(SerializationError):

@@ -14,6 +14,7 @@ from tiercluster.errors import CannotWrite, TierclusterError
 from tiercluster.values.serialization import MAX_INT, MIN_INT
 
 from .keys import fit
+from .procedures import add, has, run
 from .settings import client_arguments
 
 
@@ -89,7 +90,7 @@ class TierclusterCache(BaseCache):
         return [self._loads(found.get(name)) for name in names]
 
     def has(self, key: str) -> bool:
-        return self._client.exists(self._key(key))
+        return run(self._client, has, self._key(key))
 
     def set(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
         return self._client.set(self._key(key), self._dumps(value), self._ttl(timeout))
@@ -103,7 +104,7 @@ class TierclusterCache(BaseCache):
         return [key for key in mapping if self._key(key) not in failed]
 
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
-        return self._client.add(self._key(key), self._dumps(value), self._ttl(timeout))
+        return run(self._client, add, self._key(key), self._dumps(value), self._ttl(timeout))
 
     def delete(self, key: str) -> bool:
         return self._client.delete(self._key(key))

@@ -32,7 +32,7 @@ from tiercluster.common.chance import chance
 from tiercluster.errors import InvalidKey, SerializationError, TierclusterError, ValueTooLarge
 
 from .keys import KeyGlob, fit
-from .procedures import Draft, run_async
+from .procedures import Draft, draft_and_version, run_async
 from .settings import client_arguments, without
 from .updates import Updates
 
@@ -334,7 +334,8 @@ def _members(stored: Any) -> Members:
 
 
 def _read_members(api: Api, key: str) -> Procedure[Members]:
-    return _members((yield from api.get(fit(key), None)))
+    draft, _ = yield from draft_and_version(api, fit(key))
+    return _members(draft.value)
 
 
 def _removable(api: Api, key: str, values: Sequence[str]) -> Procedure[Members]:

@@ -20,7 +20,7 @@ from tiercluster.client.setup import twin_of
 from tiercluster.common.threads import fork_lock
 
 from .keys import KeyGlob, fit
-from .procedures import add, get_or_add, move, run, run_async
+from .procedures import add, get_or_add, has, move, run, run_async
 from .settings import client_arguments, without
 
 MAX_CLIENTS = 64  # different settings, of which most projects have one or two
@@ -98,7 +98,7 @@ class TierclusterCache(BaseCache):
         return {names[name]: value for name, value in self.client.get_many(names).items()}
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
-        return self.client.exists(self._key(key, version))
+        return run(self.client, has, self._key(key, version))
 
     def set(
         self,
@@ -201,7 +201,7 @@ class TierclusterCache(BaseCache):
         return {names[name]: value for name, value in (await self.aclient.get_many(names)).items()}
 
     async def ahas_key(self, key: Any, version: int | None = None) -> bool:
-        return await self.aclient.exists(self._key(key, version))
+        return await run_async(self.aclient, has, self._key(key, version))
 
     async def aset(
         self,

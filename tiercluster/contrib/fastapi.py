@@ -27,7 +27,8 @@ class TierclusterCache:
     """
 
     def __init__(self, nodes: str | None = None, **options: Any) -> None:
-        self._blocking = Client(**client_arguments({"nodes": nodes, **options}, "fastapi", "cbor"))
+        given = {"nodes": nodes, **options}
+        self._blocking = Client(**client_arguments(given, "fastapi", "cbor", is_plain_client=True))
         self.client = twin_of(self._blocking, AsyncClient)
 
     async def __call__(self) -> AsyncClient:

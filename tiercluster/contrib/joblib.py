@@ -26,6 +26,7 @@ from tiercluster.memoize.reach import fingerprint
 from tiercluster.memoize.single_flight import single_flight_lock
 
 from .settings import client_for_bytes
+from .signing import SignedCodec
 
 ROOT = "joblib/"  # of all keys, so that a client can be shared
 MAX_NAME = 200  # characters of a function's name in a key; a longer one is hashed
@@ -142,8 +143,17 @@ class ResultStore:
         self._persist = api_of(client).persists(None, cost_s=math.inf)
         self.location = f"tiercluster:{client.namespace}"
 
+    def _why_unusable(self) -> str:
+        """Empty unless this process lacks the secret. It must then change nothing, because the
+        results that it cannot read are valid for all others."""
+        codec = api_of(self._client).values
+        return codec.why_unusable() if isinstance(codec, SignedCodec) else ""
+
     def once(self, call_id: CallId, load: Callable[[], object]) -> None:
         """Call ``load``, which stores a result and returns its metadata, or wait for another."""
+        if self._why_unusable():
+            load()
+            return
         key = _key(call_id, METADATA)
         self._client.get_or_set(
             key, lambda: json.dumps(load()).encode(), lock=self._lock, persist=self._persist
@@ -169,6 +179,9 @@ class ResultStore:
         return joblib.load(io.BytesIO(stored))
 
     def dump_item(self, call_id: CallId, item: object, **_: object) -> None:
+        if why := self._why_unusable():
+            warnings.warn(f"the result was not cached: {why}", CacheWarning, stacklevel=2)
+            return
         try:
             joblib.dump(item, pickled := io.BytesIO(), compress=self._compress)
             if not self._client.set(

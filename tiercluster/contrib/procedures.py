@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from tiercluster import AsyncClient, Client
-from tiercluster.calls.api import NOT_CACHED, Api
+from tiercluster.calls.api import NOT_CACHED, Api, NotSigned
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.operations import GetOp
@@ -45,6 +45,14 @@ async def run_async(
     return result
 
 
+def has(api: Api, key: str) -> Procedure[bool]:
+    """`Client.exists`, but False for a value that is not signed as it must be. Otherwise a
+    framework would take the miss of its `get` for a cached None."""
+    if not api.values.signs:
+        return (yield from api.or_miss(api.exists(key), False))
+    return (yield from api.or_miss(api.lookup(api.space.encode_key(key)), None)) is not None
+
+
 # --- changing a value -----------------------------------------------------------------------------
 
 
@@ -65,16 +73,30 @@ def update(api: Api, key: str, change: Callable[[Draft], T]) -> Procedure[T]:
 
     Unavailable after `MAX_TRIES` conflicts."""
     for attempt in range(MAX_TRIES):
-        item = yield from api.gets(key)
-        draft = Draft(None, None) if item is None else Draft(item.value, item.ttl)
+        draft, version = yield from draft_and_version(api, key)
         result = change(draft)
         if not draft.is_changed:
             return result
-        mode, version = (Mode.ADD, 0) if item is None else (Mode.CAS, item.version)
+        mode = Mode.CAS if version else Mode.ADD
         if (yield from api.store_once(mode, key, draft.value, draft.ttl_s, version)):
             return result
         yield Pause(chance.random() * min(0.001 * 2**attempt, MAX_PAUSE_S))
     raise Unavailable(f"{key!r} was modified concurrently in each of {MAX_TRIES} attempts")
+
+
+def draft_and_version(api: Api, key: str) -> Procedure[tuple[Draft, int]]:
+    """The version of an absent key is 0. A value that misses for its signature has a version, but
+    an empty draft."""
+    read = GetOp((api.space.encode_key(key),), meta=True)
+    yield from api.fetch(read)
+    if (found := read.found(0)) is None:
+        return Draft(None, None), 0
+    try:
+        return Draft(read.value(api.values, None), found.ttl), found.version
+    except NotSigned as error:
+        if not api.swallows(error):
+            raise
+        return Draft(None, None), found.version
 
 
 def move(api: Api, old: str, new: str) -> Procedure[bool]:

@@ -17,18 +17,26 @@ from tiercluster.values.signed import secret_of
 from .signing import SignedCodec
 
 OURS = frozenset((*inspect.signature(Client).parameters, "url"))
+SAFE_SERIALIZERS = ("cbor", "json", "bytes")
 BULK_TIMEOUT_S = 10.0  # the default of adapters that move megabytes in one call
 
 
 def client_arguments(
-    options: Mapping[str, Any], namespace: str, serializer: str | Serializer = "pickle"
+    options: Mapping[str, Any],
+    namespace: str,
+    serializer: str | Serializer = "pickle",
+    *,
+    is_plain_client: bool = False,
 ) -> dict[str, Any]:
     """Read the arguments of `Client`, and ``url`` (their text form). With a secret, all is signed.
 
     An option counts before the URL, and the URL before the adapter's ``namespace`` and
     ``serializer``. ``nodes`` may be a URL too. Empty ``nodes``, ``url``, ``namespace`` and
     ``credentials`` count as not given. TypeError for an unknown option, ValueError
-    for an invalid URL or secret."""
+    for an invalid URL or secret.
+
+    ``is_plain_client``: no framework decodes the values. With a safe serializer, such a client
+    signs only its pickles, as every `Client` does, unless ``hmac_key`` is among the options."""
     if unknown := sorted(options.keys() - OURS):
         raise TypeError(f"unknown option {unknown[0]!r}; valid options: {', '.join(sorted(OURS))}")
     given = _without_blanks(options)
@@ -39,7 +47,11 @@ def client_arguments(
     from_url = _without_blanks(arguments_of_url(given.pop("url"))) if "url" in given else {}
     arguments = {"namespace": namespace, "serializer": serializer, **from_url, **given}
     of_line = hmac_key_in(os.fsdecode(arguments.get("credentials", "")))
-    if secret := secret_of(arguments.pop("hmac_key", None), os.environ, of_line):
+    secret = arguments.pop("hmac_key", None)
+    is_safe = is_plain_client and arguments["serializer"] in SAFE_SERIALIZERS
+    if secret is None and not is_safe:
+        secret = secret_of(None, os.environ, of_line)
+    if secret is not None:
         arguments["serializer"] = SignedCodec(secret, arguments["serializer"])
     return arguments
 

@@ -17,6 +17,7 @@ import os
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, TypeVar
 
+from tiercluster.calls.api import NotSigned
 from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import SerializationError
@@ -47,7 +48,9 @@ class SignedCodec(ValueCodec):
 
     def __init__(self, secrets: Any, serializer: str | Serializer) -> None:
         """ValueError unless ``secrets`` is a `Secret` or a valid ``hmac_key``."""
-        self._secret = secrets if isinstance(secrets, Secret) else Secret(checked_secrets(secrets))
+        if not isinstance(secrets, Secret):
+            secrets = _OptionSecret(checked_secrets(secrets))
+        self._secret: Secret = secrets
         self._serializer, self._plain = serializer, ValueCodec(serializer)
         self.max_entry_bytes = self._plain.max_entry_bytes
         self.name = f"signed {self._plain.name}"
@@ -57,14 +60,22 @@ class SignedCodec(ValueCodec):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle where a copy finds the secret: on its machine, or in its environment."""
-        if isinstance(self._secret, LocalSecret | _InheritedSecret):
+        if isinstance(self._secret, LocalSecret):
             return SignedCodec, (self._secret, self._serializer)
-        if self._secret.keys() == _inherited_keys():
+        if not isinstance(self._secret, _OptionSecret) or self._secret.keys() == _inherited_keys():
             return SignedCodec, (_InheritedSecret(), self._serializer)
         raise SerializationError(
             "a client with hmac_key cannot be pickled, because that would expose the secret: "
             f"create it in each process, or put the secret in {VARIABLE}"
         )
+
+    def why_unusable(self) -> str:
+        """Why the secret cannot be had in this process; empty if it can."""
+        try:
+            self._secret.keys()
+        except SerializationError as error:
+            return str(error)
+        return ""
 
     def with_serializer(self, serializer: str | Serializer) -> ValueCodec:
         return SignedCodec(self._secret, serializer)
@@ -93,7 +104,7 @@ class SignedCodec(ValueCodec):
         for secret in secrets:
             if hmac.compare_digest(signature, _signature(secret, encoded_key, (body,))):
                 return self._plain.decode(body[_start_of_value(body[0]) :], body[0])
-        raise SerializationError("the value was not signed for this key with any hmac_key")
+        raise NotSigned("the value was not signed for this key with any hmac_key")
 
     def decode_many(
         self,
@@ -103,6 +114,10 @@ class SignedCodec(ValueCodec):
         encoded_keys: Sequence[bytes],
     ) -> Iterable[tuple[K, Any]]:
         return self._decode_each(keys, datas, flags, encoded_keys)
+
+
+class _OptionSecret(Secret):
+    """An adapter's own ``hmac_key``. No copy may go on with another secret, or with none."""
 
 
 class _InheritedSecret(Secret):

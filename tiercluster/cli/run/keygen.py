@@ -311,7 +311,7 @@ def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
         file.unlink()
         print_note(
             "new lines get a new secret for pickles: pickled results are computed again, and web "
-            "adapters need a new namespace; all other values stay"
+            "adapters start cold; all other values stay"
         )
 
 
