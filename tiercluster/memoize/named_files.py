@@ -44,6 +44,7 @@ _NATIVE_READERS = {
 }
 NATIVE_SUFFIXES: Final = frozenset(chain.from_iterable(_NATIVE_READERS.values()))
 _WORKERS = r"|Pool|Process\w*Executor|Parallel"  # in other processes, which may do anything
+_OF_POOLS = re.compile(r"(i|star)?map(_async|_unordered)?|apply(_async)?|submit|remote" + _WORKERS)
 _READER = re.compile(
     r"(read|scan|load|open)_\w+|imread|sql|execute|File|\w*[dD]ataset|from_pretrained|parquet"
     r"|Sentence\w+" + _WORKERS
@@ -59,6 +60,13 @@ _OF_DIRECTORY = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "a
 _OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))  # these are seen
 _EXISTENCE_TESTS = frozenset(("exists", "isfile", "is_file"))
 _FILE_NAME = re.compile(r"[^\n\0]*[^\n\0/.]\.[A-Za-z\d][\w-]{0,11}|[^\s\0]*/[^\s\0]+")
+_PLAIN_PATH = re.compile(r"[\w./@-]+")
+_USUAL_SUFFIXES = (
+    *NATIVE_SUFFIXES,
+    *(".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".env", ".xml", ".txt", ".md"),
+    *(".pkl", ".pickle", ".joblib", ".npy", ".npz", ".pt", ".xlsx", ".pdf", ".db", ".zip", ".gz"),
+)
+_URL_OR_DOCUMENT = re.compile(r'\w\w:/|["\n]')  # as a path, a URL has lost its second slash
 _SUFFIX = re.compile(r"(\.\w{1,11}){1,2}")
 _QUOTED = re.compile(r"""['"]([^'"\n]{1,255})['"]""")  # as a file in a query
 _VARIABLE = re.compile(r"\b[A-Z][A-Z0-9_]{1,63}\b")
@@ -135,11 +143,13 @@ class Guess(NamedTuple):
 
     Attributes:
         listings: What would name more files, if there were more.
+        absent: If there are no files, where one would be.
     """
 
     extent: Extent
     files: Sequence[str]
     listings: Sequence[Listing] = ()
+    absent: Sequence[str] = ()
 
 
 class Names:
@@ -189,6 +199,10 @@ class Names:
     @cached_property
     def tests_existence(self) -> bool:
         return not _EXISTENCE_TESTS.isdisjoint(self.words)
+
+    @cached_property
+    def uses_workers(self) -> bool:
+        return any(map(_OF_POOLS.fullmatch, self.words))
 
     def covers(self, path: str) -> bool:
         """Whether a string names this absolute path, or a directory above it."""
@@ -292,7 +306,9 @@ class Names:
         anything = self._partly(_FIELD.sub("{}", text))
         if len(anything.files) > MAX_GUESSED and (chosen := self._partly(filled)).files:
             return chosen
-        return anything if anything.files else self._partly(filled)
+        if not anything.files:
+            return self._partly(filled)
+        return anything._replace(absent=self._partly(filled).absent if self.tests_existence else ())
 
     def _filled(self, field: re.Match[str]) -> str:
         if field[1] in self._arguments:
@@ -318,7 +334,10 @@ class Names:
         return self._matching(template)
 
     def _exactly(self, name: str) -> Guess:
-        return Guess(Extent.ONE, list(filter(os.path.isfile, self._in_places(name))))
+        paths = self._in_places(name)
+        found = list(filter(os.path.isfile, paths))
+        may_be_missed = not found and self.tests_existence and _is_clearly_path(name)
+        return Guess(Extent.ONE, found, absent=paths if may_be_missed else ())
 
     def _in_places(self, name: str) -> list[str]:
         name = _expanded(name)
@@ -342,17 +361,20 @@ class Names:
 
     def shows_secret(self, name: str) -> bool:
         """Whether this name holds a credential, as when code accepts a key or the path of one."""
-        if name.startswith(self._logins):
+        rest = _missing_part(name)
+        if _has_usual_name(rest) and rest in self._names_in_code:
+            return False
+        if name.startswith(self._logins) or _URL_OR_DOCUMENT.search(rest):
             return True
         return any(
-            one in name if len(one) >= MIN_SECRET_CHARS else one == name for one in self._secrets
+            one in rest if len(one) >= MIN_SECRET_CHARS else one == rest for one in self._secrets
         )
 
     @cached_property
     def _logins(self) -> tuple[str, ...]:
         """Its strings that have the form of a credential."""
         found = filter(environment.may_be_credential, self.texts)
-        return tuple(os.path.normpath(one) for one in found if not _is_in_directory(one))
+        return tuple(os.path.normpath(one) for one in found if not _is_clearly_path(one))
 
     @cached_property
     def _secrets(self) -> set[str]:
@@ -361,7 +383,7 @@ class Names:
             named += islice(value.items(), MAX_SEARCHED) if type(value) is dict else ()
         texts = ((_text_of(name), _text_of(value)) for name, value in named)
         found = [text for name, text in texts if environment.is_secret(name, text)]
-        return {os.path.normpath(one) for one in found if not _is_in_directory(one)}
+        return {os.path.normpath(one).lstrip("/") for one in found if not _is_clearly_path(one)}
 
     def variables(self) -> list[str]:
         """The words in its strings that may be environment variables."""
@@ -426,9 +448,22 @@ def read_natively(paths: Iterable[str], *, only_weights: bool = False) -> dict[s
     return found
 
 
-def _is_in_directory(text: str) -> bool:
-    """Whether it begins with a directory that exists, and so is a path and no credential."""
-    return os.path.isdir(os.path.dirname(text).rstrip("/"))
+def _is_clearly_path(text: str) -> bool:
+    """Whether its directory exists or its form is a file's, so that it is no credential."""
+    path = _expanded(text)
+    return _has_usual_name(path) or os.path.isdir(os.path.dirname(path).rstrip("/"))
+
+
+def _has_usual_name(text: str) -> bool:
+    return text.endswith(_USUAL_SUFFIXES) and bool(_PLAIN_PATH.fullmatch(text))
+
+
+def _missing_part(path: str) -> str:
+    """What follows the last directory that exists."""
+    directory = os.path.dirname(path)
+    while directory.strip("/") and not os.path.isdir(directory):
+        directory = os.path.dirname(directory)
+    return path.removeprefix(directory).lstrip("/")
 
 
 def _expanded(name: str) -> str:

@@ -60,13 +60,18 @@ class Recording:
         surroundings: Surroundings,
         keyed: Collection[str],
         began_ns: int,
+        *,
+        has_memos: bool,
     ) -> None:
-        """``keyed``: the paths that are in the call's key. ``began_ns``: a Unix time."""
+        """``keyed``: the paths that are in the call's key. ``began_ns``: a Unix time.
+        ``has_memos``: its code reaches a helper under `functools.cache`."""
         self._watch = watch
         self._names = names
         self._surroundings = surroundings
         self._keyed = set(map(os.path.realpath, keyed))
         self._began_ns = began_ns
+        self._has_memos = has_memos
+        self._named_absent: list[str] = []
         self._listings: dict[Listing, Sequence[str]] = {}
         self._states: dict[str, bytes] = {}
         self._outputs: Collection[str] = ()
@@ -152,7 +157,8 @@ class Recording:
         if path in self._keyed or files.is_of_kernel(path):
             return False
         if read.status is None:  # if there is a file now, the run has made it
-            return not self._has_changed(path) and self._is_users(read)
+            is_missed = not self._has_changed(path) and self._is_users(read)
+            return is_missed and not self._names.shows_secret(read.name)
         if not stat.S_ISREG(read.status.st_mode) or self._is_made(path):
             return False
         if read.status.st_ctime_ns > self._began_ns - TICK_NS and not os.path.exists(path):
@@ -181,17 +187,22 @@ class Recording:
         A library looks for its own files, and tries whether a text that it gets is a path."""
         for name, reader in list(self._watch.absent.items()):
             path = os.path.realpath(self._absolute(name))
-            is_users = reader is Reader.USER or (
-                self._is_near(path) and self._names.is_in_code(name)
-            )
-            is_own = os.path.exists(path) or path in self._watch.written or path in self._watch.made
-            if (
-                is_users
-                and not is_own
-                and self._counts(path)
-                and not self._names.shows_secret(name)
-            ):
-                self._files.setdefault(path, File(name))
+            if reader is Reader.USER or (self._is_near(path) and self._names.is_in_code(name)):
+                self._add_if_absent(path, name)
+        for name in filter(self._may_have_missed, self._named_absent):
+            self._add_if_absent(os.path.realpath(self._absolute(name)), name)
+
+    def _may_have_missed(self, name: str) -> bool:
+        """Whether a worker, a helper that remembers or a library may have tested for this file. A
+        name from the arguments needs a sign of that, since the trace has it in full."""
+        if self._has_memos or self._names.uses_workers or self._names.is_in_code(name):
+            return True
+        return name in self._watch.absent or self._absolute(name) in self._watch.absent
+
+    def _add_if_absent(self, path: str, name: str) -> None:
+        is_own = os.path.exists(path) or path in self._watch.written or path in self._watch.made
+        if not is_own and self._counts(path) and not self._names.shows_secret(name):
+            self._files.setdefault(path, File(name))
 
     def _is_near(self, path: str) -> bool:
         return path.startswith((f"{self._watch.directory}/", self._surroundings.project or "\0"))
@@ -255,6 +266,7 @@ class Recording:
                     Guess(Extent.SOME, one) for one in read_natively(listing.paths()).values()
                 )
         for guess in guesses:
+            self._named_absent += guess.absent
             paths = {os.path.realpath(one): one for one in guess.files}
             if not self._is_explained(guess.extent, paths.keys(), exact):
                 self._add_guess(guess, paths)

@@ -42,6 +42,8 @@ MAX_REPEATS: Final = 8  # of one file or listing, which a run may record under s
 _OF_PROCESS = os.urandom(SECRET_BYTES)  # the secret of a user who cannot keep one
 _OF_ANY_DIRECTORY = frozenset(f"*{suffix}" for suffix in ("", *NATIVE_SUFFIXES))
 _OF_FILES = (Kind.FILE, Kind.OUTLINE)
+# The standard library reads these public tables for the user's code.
+_OF_PYTHON = re.compile(r"/(usr/share|usr/lib|etc)/zoneinfo/.+|/etc/(\w+/)?mime\.types")
 _TEMPLATE = re.compile(r".*(\{\}|[*?]).*\.\w+")  # without a suffix, it may be any message
 
 
@@ -174,7 +176,7 @@ class _Named:
     def _allows_file(self, one: Input) -> bool:
         if not (path := self._path_of(one)):
             return False
-        if self._is_named(one, path) or path in self._side_files:
+        if self._is_named(one, path) or path in self._side_files or _OF_PYTHON.fullmatch(path):
             return True
         directory, name = os.path.split(os.fsdecode(one.name))
         is_open = self._is_spelled(directory) and not _holds_home(os.path.dirname(path))

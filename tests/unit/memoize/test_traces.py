@@ -299,6 +299,12 @@ def test_a_secret_is_not_taken_for_the_name_of_an_absent_file(
         ("os.path.isfile(n)", "postgres://ada:marker@host/shop"),
         ("os.path.isfile(f'data/{n}.json')", "marker-of-variable"),
         ("os.path.isfile(n['api_key'])", {"api_key": "marker-horse"}),
+        ("os.path.exists(n)", "https://host.org/a.csv?sig=marker"),
+        ("(DATA / n).exists()", "postgres://ada:marker@host/shop"),
+        ("os.path.isfile(n)", '{"private_key": "marker"}'),
+        ("__import__('configparser').ConfigParser().read(n)", "marker-of-variable"),
+        ("os.path.exists('flag') and n.Pool", ["marker.abc", "marker/abc", "marker, see a.csv"]),
+        ("os.path.exists('flag')", "marker.csv"),
     ],
 )
 def test_a_private_argument_is_not_stored_as_a_name(
@@ -310,6 +316,47 @@ def test_a_private_argument_is_not_stored_as_a_name(
     defined(project, f"return {body}").f(argument)
     assert stored
     assert "marker" not in repr(stored)
+
+
+@pytest.mark.parametrize("name", ["'data/new.csv'", "f'data/{n}.csv'", "DATA / (n + '.csv')"])
+def test_a_file_that_a_worker_has_not_found_counts(project: Project, name: str) -> None:
+    above = "from multiprocessing.dummy import Pool\nPOOL = Pool(1)"  # older, and so not watched
+    app = defined(project, f"return POOL.apply(os.path.exists, [{name}])", above=above)
+    with app.POOL:
+        assert (app.f("new"), app.f("new"), len(app.RUNS)) == (False, False, 1)
+        Path("data/new.csv").touch()
+        assert app.f("new")
+
+
+@pytest.mark.parametrize("name", ["'new.json'", "name"])
+def test_a_file_that_a_memo_has_not_found_counts(project: Project, name: str) -> None:
+    above = f"import functools\n@functools.cache\ndef has(name): return os.path.exists({name})"
+    app = defined(project, "return has(n[0])", above=above)
+    assert not app.f(["new.json", 1])
+    assert not app.f(["new.json", 2])
+    Path("new.json").touch()
+    app.has.cache_clear()
+    assert app.f(["new.json", 2])
+
+
+@pytest.mark.slow
+def test_a_file_that_a_library_was_asked_for_counts(project: Project) -> None:
+    app = defined(project, "return fsspec.filesystem('file').exists(n)", above="import fsspec")
+    assert not app.f("data/new.csv")
+    Path("data/new.csv").touch()
+    assert app.f("data/new.csv")
+
+
+@pytest.mark.parametrize("name", ["'postgres/flag'", "'postgres.json'", "'logo@2x.png'"])
+def test_an_absent_file_counts_although_it_resembles_a_secret(
+    project: Project, monkeypatch: Patch, name: str
+) -> None:
+    monkeypatch.setenv("DB_PASSWORD", "postgres")
+    os.mkdir("postgres")
+    app = defined(project, f"return os.access({name}, os.R_OK)")
+    assert not app.f()
+    Path(name.strip("'")).touch()
+    assert app.f()
 
 
 def test_the_watched_lookups_can_be_used_like_the_plain_ones(project: Project, caplog: Log) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -115,6 +116,7 @@ def test_a_stranger_may_ask_about_what_the_call_names(person: Person) -> None:
         (lambda name: [one.read_text() for one in Path("data").glob(f"{name}*.csv")], "a"),
         (lambda command: os.system(command), "test -s ../personal/a.csv"),
         (lambda name: Path(os.environ[name], "flag").exists(), "MODEL"),
+        (lambda name: ZoneInfo.no_cache(name).key, "Europe/Berlin"),
     ],
 )
 def test_colleagues_without_a_common_secret_share_calls_and_items(
