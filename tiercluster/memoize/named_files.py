@@ -44,7 +44,6 @@ _NATIVE_READERS = {
 }
 NATIVE_SUFFIXES: Final = frozenset(chain.from_iterable(_NATIVE_READERS.values()))
 _WORKERS = r"|Pool|Process\w*Executor|Parallel"  # in other processes, which may do anything
-_OF_POOLS = re.compile(r"(i|star)?map(_async|_unordered)?|apply(_async)?|submit|remote" + _WORKERS)
 _READER = re.compile(
     r"(read|scan|load|open)_\w+|imread|sql|execute|File|\w*[dD]ataset|from_pretrained|parquet"
     r"|Sentence\w+" + _WORKERS
@@ -199,10 +198,6 @@ class Names:
     @cached_property
     def tests_existence(self) -> bool:
         return not _EXISTENCE_TESTS.isdisjoint(self.words)
-
-    @cached_property
-    def uses_workers(self) -> bool:
-        return any(map(_OF_POOLS.fullmatch, self.words))
 
     def covers(self, path: str) -> bool:
         """Whether a string names this absolute path, or a directory above it."""

@@ -60,17 +60,13 @@ class Recording:
         surroundings: Surroundings,
         keyed: Collection[str],
         began_ns: int,
-        *,
-        has_memos: bool,
     ) -> None:
-        """``keyed``: the paths that are in the call's key. ``began_ns``: a Unix time.
-        ``has_memos``: its code reaches a helper under `functools.cache`."""
+        """``keyed``: the paths that are in the call's key. ``began_ns``: a Unix time."""
         self._watch = watch
         self._names = names
         self._surroundings = surroundings
         self._keyed = set(map(os.path.realpath, keyed))
         self._began_ns = began_ns
-        self._has_memos = has_memos
         self._named_absent: list[str] = []
         self._listings: dict[Listing, Sequence[str]] = {}
         self._states: dict[str, bytes] = {}
@@ -193,9 +189,11 @@ class Recording:
             self._add_if_absent(os.path.realpath(self._absolute(name)), name)
 
     def _may_have_missed(self, name: str) -> bool:
-        """Whether a worker, a helper that remembers or a library may have tested for this file. A
-        name from the arguments needs a sign of that, since the trace has it in full."""
-        if self._has_memos or self._names.uses_workers or self._names.is_in_code(name):
+        """Whether to record an absent file that the call names.
+
+        A name in the code counts, since a worker may have tested for it unseen. One from the
+        arguments may be private, so it counts only if a lookup of it has really failed."""
+        if self._names.is_in_code(name):
             return True
         return name in self._watch.absent or self._absolute(name) in self._watch.absent
 

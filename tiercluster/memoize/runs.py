@@ -122,10 +122,7 @@ class Run:
         self._caveats += self._findings(default, after)
         keyed = after.keyed_paths
         names = default.names_of(after, (*items, *self._settings()))
-        has_memos = any(reach.memos for reach in after.reaches)
-        recording = Recording(
-            self._watch, names, default.surroundings, keyed, self._began_ns, has_memos=has_memos
-        )
+        recording = Recording(self._watch, names, default.surroundings, keyed, self._began_ns)
         inputs: list[list[Input]] = yield FileWork(partial(recording.inputs, result, items))
         self._caveats += default.check_memos(after, recording.guessed(), recording.seen())
         if recording.is_incomplete():

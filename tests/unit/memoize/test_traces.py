@@ -305,6 +305,7 @@ def test_a_secret_is_not_taken_for_the_name_of_an_absent_file(
         ("__import__('configparser').ConfigParser().read(n)", "marker-of-variable"),
         ("os.path.exists('flag') and n.Pool", ["marker.abc", "marker/abc", "marker, see a.csv"]),
         ("os.path.exists('flag')", "marker.csv"),
+        ("os.path.exists(n[0] + '.csv') and n.apply", ["sales", "marker-horse"]),
     ],
 )
 def test_a_private_argument_is_not_stored_as_a_name(
@@ -318,7 +319,7 @@ def test_a_private_argument_is_not_stored_as_a_name(
     assert "marker" not in repr(stored)
 
 
-@pytest.mark.parametrize("name", ["'data/new.csv'", "f'data/{n}.csv'", "DATA / (n + '.csv')"])
+@pytest.mark.parametrize("name", ["'data/new.csv'", "DATA / 'new.csv'"])
 def test_a_file_that_a_worker_has_not_found_counts(project: Project, name: str) -> None:
     above = "from multiprocessing.dummy import Pool\nPOOL = Pool(1)"  # older, and so not watched
     app = defined(project, f"return POOL.apply(os.path.exists, [{name}])", above=above)
@@ -328,9 +329,8 @@ def test_a_file_that_a_worker_has_not_found_counts(project: Project, name: str) 
         assert app.f("new")
 
 
-@pytest.mark.parametrize("name", ["'new.json'", "name"])
-def test_a_file_that_a_memo_has_not_found_counts(project: Project, name: str) -> None:
-    above = f"import functools\n@functools.cache\ndef has(name): return os.path.exists({name})"
+def test_a_file_that_a_memo_has_not_found_counts(project: Project) -> None:
+    above = "import functools\n@functools.cache\ndef has(name): return os.path.exists('new.json')"
     app = defined(project, "return has(n[0])", above=above)
     assert not app.f(["new.json", 1])
     assert not app.f(["new.json", 2])
