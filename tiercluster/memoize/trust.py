@@ -12,6 +12,7 @@ from __future__ import annotations
 import hmac
 import os
 import re
+import secrets
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -21,8 +22,6 @@ from typing import Final, assert_never
 from weakref import WeakValueDictionary
 
 from tiercluster.calls.api import Api
-from tiercluster.calls.local_secret import SECRET_BYTES, LocalSecret, existing_keys
-from tiercluster.cluster.local_directory import LocalDirectory, default_parent
 from tiercluster.cluster.session.steps import FileWork, Procedure
 from tiercluster.errors import SerializationError
 from tiercluster.values.keys import encode_key
@@ -39,7 +38,7 @@ MAX_STATES: Final = 3  # of one input: as it was, absent, and empty
 MAX_DEPTH: Final = 8  # of a pattern, which a visitor may have passed as an argument
 MAX_REPEATS: Final = 8  # of one file or listing, which a run may record under several names
 
-_OF_PROCESS = os.urandom(SECRET_BYTES)  # the secret of a user who cannot keep one
+_OF_PROCESS = secrets.token_bytes()  # the secret of a user who cannot keep one
 _OF_ANY_DIRECTORY = frozenset(f"*{suffix}" for suffix in ("", *NATIVE_SUFFIXES))
 _OF_FILES = (Kind.FILE, Kind.OUTLINE)
 # The standard library reads these public tables for the user's code.
@@ -101,8 +100,14 @@ class Trust:
     @cached_property
     def _secrets(self) -> tuple[bytes, ...]:
         """Those of the client, then the user's own. The first one signs."""
+        # Imported late: a client that checks no trace needs nothing of a local cache.
+        from tiercluster.calls.local_secret import LocalSecret, existing_keys  # noqa: PLC0415
+        from tiercluster.cluster import local_directory  # noqa: PLC0415
+
         with suppress(SerializationError):
-            secret = self._api.options.secret or LocalSecret(LocalDirectory(default_parent()))
+            secret = self._api.options.secret or LocalSecret(
+                local_directory.LocalDirectory(local_directory.default_parent())
+            )
             return (*secret.keys(), *existing_keys(self._api.access.local))
         return (_OF_PROCESS,)
 
