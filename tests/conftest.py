@@ -29,7 +29,7 @@ gc.set_threshold(50_000, 20, 100)  # collecting the tests makes many long-lived 
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.get_closest_marker("root") or item.get_closest_marker("alone"):
+    if any(map(item.get_closest_marker, ("root", "alone", "extra_seed"))):
         item.add_marker(pytest.mark.slow)
     if item.get_closest_marker("slow_after_first") and any(item.callspec.indices.values()):
         item.add_marker(pytest.mark.slow)

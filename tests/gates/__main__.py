@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
@@ -48,7 +48,7 @@ def main() -> int:
     if stages and not results:
         problems.append("no test was selected")
     if not is_filtered:
-        problems += _stale_prefixes(stages, results)
+        problems += [gap for stage in stages for gap in _gaps(stage, results)]
     if chosen.gate == "release":
         problems += _unlisted_skips(results)
     if commit and commit != _clean_commit():
@@ -124,14 +124,14 @@ def _options(stage: Stage, *marks: str) -> list[str]:
     return [f"--stage={stage.name}", "-m", expression, f"--timeout={stage.timeout_s}"]
 
 
-def _stale_prefixes(stages: Sequence[Stage], results: Collection[journal.Result]) -> list[str]:
-    """Name the prefixes that select nothing, so that no renamed test leaves a gate unnoticed."""
-    return [
-        f"no test of the stage {stage.name} has run that begins with {prefix!r}"
-        for stage in stages
-        for prefix in stage.prefixes
-        if not any(result.test.startswith(f"tests/{prefix}") for result in results)
-    ]
+def _gaps(stage: Stage, results: Collection[journal.Result]) -> Iterator[str]:
+    """Describe what a stage has not tested, because its tests were renamed or all skipped."""
+    own = [result for result in results if result.stage == stage.name]
+    if not any(result.outcome == "passed" for result in own):
+        yield f"no test of the stage {stage.name} has passed"
+    for prefix in stage.prefixes:
+        if not any(result.test.startswith(f"tests/{prefix}") for result in own):
+            yield f"no test of the stage {stage.name} begins with {prefix!r}"
 
 
 def _unlisted_skips(results: Collection[journal.Result]) -> list[str]:

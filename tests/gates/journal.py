@@ -15,6 +15,7 @@ COSTLIEST_SHOWN = 10
 class Result:
     """The outcome and the cost of one test, with its fixtures."""
 
+    stage: str
     test: str
     outcome: str = "passed"
     seconds: float = 0.0

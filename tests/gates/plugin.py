@@ -21,7 +21,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     if not hasattr(config, "workerinput"):  # workers send their reports to the main process
-        config.pluginmanager.register(JournalWriter(config.option.journal))
+        config.pluginmanager.register(JournalWriter(config.option.journal, config.option.stage))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -58,8 +58,9 @@ def _cpu_s() -> float:
 class JournalWriter:
     """Appends each result as soon as it is known."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, stage: str) -> None:
         self._path = path
+        self._stage = stage
         self._results: dict[str, journal.Result] = {}
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
@@ -75,7 +76,7 @@ class JournalWriter:
             journal.append(self._path, result)
 
     def _result_after(self, report: pytest.CollectReport | pytest.TestReport) -> journal.Result:
-        result = self._results.setdefault(report.nodeid, journal.Result(report.nodeid))
+        result = self._results.setdefault(report.nodeid, journal.Result(self._stage, report.nodeid))
         if not report.passed and result.outcome != "failed":
             result.outcome = report.outcome
         if isinstance(report.longrepr, tuple):

@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+SUBJECT_OF_ALL = ("constraints.txt", "tiercluster/common/", "tiercluster/platforms/")
+
 
 class Marks(StrEnum):
     """Expressions for pytest's ``-m``, of which each test matches exactly one."""
@@ -46,7 +48,7 @@ class Stage:
 
     def is_about(self, file: str) -> bool:
         is_own = file.startswith("tests/") and self.may_have_tests_in(file)
-        return is_own or file.startswith(self.subject)
+        return is_own or file.startswith((*self.subject, *SUBJECT_OF_ALL))
 
 
 def _longest_match(stage: Stage, test: str) -> int:
@@ -126,7 +128,7 @@ LISTED_SKIPS = (
 
 NODES = ("tiercluster/node/", "tiercluster/tiermap/", "tiercluster/cluster/", "tiercluster/large/")
 FUNCTIONS = ("tiercluster/memoize/", "tiercluster/values/", "tiercluster/client/")
-REAL_NODES = (*NODES, "tiercluster/platforms/", "tests/harness/")
+REAL_NODES = (*NODES, "tiercluster/calls/", "tests/harness/")
 LONG_S = 2 * 3600
 
 WEEKLY = [
@@ -136,11 +138,11 @@ WEEKLY = [
         ("simulation/test_planted.py", "simulation/words/test_words.py::test_a_planted_lie"),
         subject=(*NODES, "tests/simulation/"),
     ),
-    Stage("all-faults", ("chaos/",), timeout_s=LONG_S, subject=(*REAL_NODES, "tiercluster/calls/")),
+    Stage("all-faults", ("chaos/",), timeout_s=LONG_S, subject=REAL_NODES),
     Stage("network", ("chaos/test_network.py", "chaos/test_slow_links.py"), subject=REAL_NODES),
     Stage("full-disks", ("chaos/test_full_cluster.py", "chaos/crashes/"), subject=REAL_NODES),
     Stage("all-budgets", ("integration/test_budgets.py",), subject=NODES),
-    Stage("fuzzers", ("fuzz/",), subject=(*NODES, "tiercluster/values/", "tiercluster/common/")),
+    Stage("fuzzers", ("fuzz/",), subject=(*NODES, "tiercluster/values/")),
     Stage(
         "runbooks",
         (
@@ -173,7 +175,7 @@ WEEKLY = [
         timeout_s=LONG_S,
         subject=(
             *("tiercluster/contrib/", "tiercluster/node/redis/", "tiercluster/values/"),
-            *("tests/contrib/upstream/", "tests/redis_"),
+            *("tiercluster/calls/", "tests/contrib/upstream/", "tests/redis_"),
         ),
     ),
     Stage(

@@ -90,6 +90,7 @@ def run(folder: Path, module: str, *arguments: str) -> tuple[int, str]:
         ("def test_it(): assert False", 1, "FAILED tests/test_suite.py::test_it"),
         ("def test_it(): os._exit(3)", 1, "quick has failed"),
         ("def test_it(): pytest.skip('needs a tool')", 1, "may not be skipped: needs a tool"),
+        ("def test_it(): pytest.skip('the same script')", 1, "of the stage quick has passed"),
         ("pytest.importorskip('absent')", 1, "test_suite.py may not be skipped"),
         ("def test_it(): open('new', 'w').close()", 1, "has changed during the run"),
         ("def test_renamed(): pass", 1, "begins with 'test_suite.py::test_it'"),

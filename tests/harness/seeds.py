@@ -26,4 +26,4 @@ def _marks(position: int, quick: int) -> list[pytest.MarkDecorator]:
         return [pytest.mark.seeded]
     if position < quick + MORE_FOR_A_RELEASE:
         return [pytest.mark.seeded, pytest.mark.slow]
-    return [pytest.mark.seeded, pytest.mark.slow, pytest.mark.extra_seed]
+    return [pytest.mark.seeded, pytest.mark.extra_seed]

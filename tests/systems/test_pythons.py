@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -18,6 +19,9 @@ LOCK = ROOT / "constraints.txt"
 STEP_S = 900.0
 # Keys are derived from bytecode and from the inside of objects, which each Python changes.
 SENSITIVE_TESTS = ("tests/unit/memoize", "tests/unit/platforms", "tests/unit/values")
+LISTED_SKIP = re.compile(  # these libraries take gigabytes for each Python
+    "could not import '(torch|xarray|sentence_transformers|streamlit)|pathlib was rewritten"
+)
 
 
 def run(*command: str | Path, cwd: Path = ROOT) -> str:
@@ -48,4 +52,6 @@ def test_the_wheel_runs_a_cluster_and_caches_functions(
     (source,) = tmp_path.glob("tiercluster-*")
     shutil.rmtree(source / "tiercluster")  # so that the tests import the wheel's files
     marks = "not extra_seed and not alone"
-    run(python, "-m", "pytest", "-m", marks, *SENSITIVE_TESTS, cwd=source)
+    output = run(python, "-m", "pytest", "-rfEs", "-m", marks, *SENSITIVE_TESTS, cwd=source)
+    skips = [line for line in output.splitlines() if line.startswith("SKIPPED")]
+    assert [line for line in skips if not LISTED_SKIP.search(line)] == []
