@@ -207,7 +207,8 @@ def test_a_long_list_of_like_items_is_not_walked_in_python(row: Callable[[int], 
     rows = [*map(row, range(5000))]
     with cProfile.Profile(builtins=False) as profile:
         found = there_and_back(rows)
-    walks = [one for one in profile.getstats() if "shapes" in one.code.co_filename]
+    in_python = [one for one in profile.getstats() if not isinstance(one.code, str)]
+    walks = [one for one in in_python if "shapes" in one.code.co_filename]
     assert found == rows
     assert sum(one.callcount for one in walks) < 100
 

@@ -184,7 +184,7 @@ REFUSED = {
     "'_source' would be lost": lambda: with_attribute(pandas.Series([1]), "_source"),
     "store it separately": lambda: with_attribute(polars.DataFrame({"a": [1]}), "source"),
     "'unit' would be lost": lambda: with_attribute(pandas.Index([1]), "unit"),
-    "'a', Array": lambda: polars.Series("a", [[]], polars.Array(polars.Int8, 0)),
+    "'a'[,:] Array": lambda: polars.Series("a", [[]], polars.Array(polars.Int8, 0)),
     "flagged as sorted": lambda: polars.Series([2, 1]).set_sorted(),
     "does not exist in": lambda: pandas.Timestamp(
         datetime(2026, 1, 1, tzinfo=pytz.timezone("Europe/Berlin"))  # with the offset of 1893
@@ -213,8 +213,8 @@ REFUSED = {
     f"than {MAX_TYPE_DEPTH} levels": lambda: nested(MAX_TYPE_DEPTH),
     "combine_chunks": shared_dictionary,
     "dictionary_decode": lambda: pyarrow.DictionaryArray.from_arrays([0], words("a")[0].chunk(0)),
-    "'a', Object": lambda: polars.Series("a", [object()], dtype=polars.Object),
-    "'a', Int128": lambda: polars.Series("a", [1], dtype=polars.Int128),
+    "'a'[,:] Object": lambda: polars.Series("a", [object()], dtype=polars.Object),
+    "'a'[,:] Int128": lambda: polars.Series("a", [1], dtype=polars.Int128),
     "LazyFrame cannot be serialized": polars.LazyFrame,
 }
 
