@@ -13,6 +13,7 @@ import hmac
 import os
 import re
 import secrets
+import zoneinfo
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -42,7 +43,8 @@ _OF_PROCESS = secrets.token_bytes()  # the secret of a user who cannot keep one
 _OF_ANY_DIRECTORY = frozenset(f"*{suffix}" for suffix in ("", *NATIVE_SUFFIXES))
 _OF_FILES = (Kind.FILE, Kind.OUTLINE)
 # The standard library reads these public tables for the user's code.
-_OF_PYTHON = re.compile(r"/(usr/share|usr/lib|etc)/zoneinfo/.+|/etc/(\w+/)?mime\.types")
+_TIME_ZONES = tuple(os.path.join(directory, "") for directory in zoneinfo.TZPATH)
+_MEDIA_TYPES = re.compile(r"/etc/(\w+/)?mime\.types")
 _TEMPLATE = re.compile(r".*(\{\}|[*?]).*\.\w+")  # without a suffix, it may be any message
 
 
@@ -181,7 +183,9 @@ class _Named:
     def _allows_file(self, one: Input) -> bool:
         if not (path := self._path_of(one)):
             return False
-        if self._is_named(one, path) or path in self._side_files or _OF_PYTHON.fullmatch(path):
+        if self._is_named(one, path) or path in self._side_files:
+            return True
+        if path.startswith(_TIME_ZONES) or _MEDIA_TYPES.fullmatch(path):
             return True
         directory, name = os.path.split(os.fsdecode(one.name))
         is_open = self._is_spelled(directory) and not _holds_home(os.path.dirname(path))
