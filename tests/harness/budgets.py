@@ -1,7 +1,7 @@
 """Budgets of CPU time that hold on any host, because their unit is a fixed piece of work.
 
 The reference work runs in the thread that is measured, at about the same moment. It takes about
-10 ms on a fast server core, and twice that on one of 2 GHz.
+14 ms on a core of an AMD EPYC, with Python 3.11.
 """
 
 from __future__ import annotations

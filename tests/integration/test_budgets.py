@@ -53,8 +53,8 @@ from tiercluster.values.serialization import Encoding
 from .redis_port.examples import Wire
 
 MIB = 2**20
-TURN = 5  # times the reference work, which makes 50 ms on a fast core; the aim is 2
-COPY = 10  # on top of that, for a message of 64 MiB that has to be put together
+TURN = 3.5  # times the reference work, so 50 ms on a core of an AMD EPYC; the aim is 1.4
+COPY = 7  # on top of that, for a message of 64 MiB that has to be put together
 PEAK_BYTES = 320 * MIB
 SIZES = {"hot": "128MiB", "warm": "16MiB", "cold": "512MiB"}
 SMALL_KEYS = 400_000
