@@ -45,7 +45,6 @@ def keep(client: Client, key: str) -> Any:
     return client.get(key)
 
 
-@pytest.mark.slow
 def test_a_repeated_read_asks_no_node(near: Client, writer: Client) -> None:
     writer.set("k", "v")
     assert keep(near, "k") == "v"
