@@ -172,6 +172,7 @@ WEEKLY = [
             "integration/test_foreign_suites.py",
             "integration/test_checkout_commands.py::test_the_suite_of_django",
         ),
+        workers=1,  # the suites install into one virtual environment
         timeout_s=LONG_S,
         subject=(
             *("tiercluster/contrib/", "tiercluster/node/redis/", "tiercluster/values/"),

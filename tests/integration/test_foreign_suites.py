@@ -14,7 +14,8 @@ from tests.harness.process import environment, output_of
 pytestmark = pytest.mark.slow
 
 TIMEOUT_S = 1800.0
-NAMES = sorted({*SUITES} - {"django"})  # test_checkout_commands.py runs that one, as the docs say
+# test_checkout_commands.py runs that of Django, with the commands in the docs.
+NAMES = [name for name in SUITES if name != "django"]
 
 
 def run(module: str, *arguments: str) -> None:
