@@ -21,9 +21,9 @@ from tiercluster.calls.api import PLACES
 from tiercluster.client import async_client, client
 from tiercluster.cluster.protocol.messages import Place
 from tiercluster.cluster.protocol.routing import Router, slots_of
-from tiercluster.cluster.session.operations import GetOp, MapOp, Operation
-from tiercluster.cluster.session.steps import Step
 from tiercluster.errors import TierclusterError, public_name
+from tiercluster.store.operations import GetOp, MapOp, Operation
+from tiercluster.store.steps import Step
 
 __all__ = ["AsyncClient", "Client"]
 

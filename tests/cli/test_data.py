@@ -99,7 +99,7 @@ def test_a_terminal_is_shown_the_progress_of_a_large_value(
 def test_more_stdin_than_the_cluster_holds_is_refused(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tiercluster.large.upload.DISK_SHARE", 0.001)
+    monkeypatch.setattr("tiercluster.cluster.large.upload.DISK_SHARE", 0.001)
     ran = run("set", "blob", "-", stdin=bytes(MAX_VALUE_BYTES + 1))
     assert ran.code == 2
     assert "give its nodes a larger --cold" in ran.err

@@ -537,7 +537,7 @@ def test_a_value_is_deleted_if_it_cannot_be_added_to_its_tag(
     async def use() -> None:
         monkeypatch.setattr("tiercluster.values.serialization.MAX_VALUE_BYTES", 1000)
         cache = tagged()
-        monkeypatch.setattr("tiercluster.large.upload.DISK_SHARE", 0.0)
+        monkeypatch.setattr("tiercluster.cluster.large.upload.DISK_SHARE", 0.0)
         await cache.set_add("_tag:full", "x" * 900)
         with pytest.raises(ValueTooLarge):
             await cache.set("a" * 100, "old", tags=["full"])
@@ -611,7 +611,7 @@ def test_expired_responses_leave_the_cluster(
     cache.clear()
     assert cache.get_response("b") is None
     cache.responses["a"] = CachedResponse(status_code=200)
-    monkeypatch.setattr("tiercluster.large.upload.DISK_SHARE", 0.0)
+    monkeypatch.setattr("tiercluster.cluster.large.upload.DISK_SHARE", 0.0)
     cache.responses["a"] = CachedResponse(status_code=200, content=bytes(9 * 2**20))
     assert cache.get_response("a") is None, "too large to cache, and the older one is outdated"
 

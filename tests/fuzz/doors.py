@@ -42,8 +42,8 @@ from tiercluster.cluster.protocol.messages import (
     Welcome,
 )
 from tiercluster.common.codec import Unsigned
-from tiercluster.large.parts import ID_BYTES, PIECE_BYTES, Part, value_id
 from tiercluster.node.redis.table import TABLE
+from tiercluster.store.parts import ID_BYTES, PIECE_BYTES, Part, value_id
 from tiercluster.values.limits import MAX_COST_S
 
 from . import seeds

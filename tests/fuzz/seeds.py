@@ -38,13 +38,13 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.common import codec
 from tiercluster.common.codec import Unsigned
-from tiercluster.large.parts import PIECE_BYTES, Manifest
 from tiercluster.node.cold.marker import MARKER_NAME
 from tiercluster.node.cold.store import ColdStore
 from tiercluster.node.common.blocks import Packer, Record
 from tiercluster.node.common.messages import ConsensusReport, ShardStats, TierStats
 from tiercluster.node.monitoring.node_view import NodeView
 from tiercluster.node.store.tiers.injected_faults import Faults
+from tiercluster.store.parts import PIECE_BYTES, Manifest
 from tiercluster.tiermap import (
     TIERS,
     AbandonStep,

@@ -17,8 +17,8 @@ from xxhash import xxh3_64_digest
 
 from tiercluster.calls.cluster import report_of
 from tiercluster.cli.run.config import ConfigError, combine, from_env, from_toml
+from tiercluster.cluster.large.tickets import read_ticket
 from tiercluster.cluster.net.curve_keys import read_pair, read_public
-from tiercluster.cluster.options import arguments_of_url
 from tiercluster.cluster.protocol.codec import (
     decode_plain,
     decode_reply,
@@ -31,13 +31,13 @@ from tiercluster.cluster.protocol.node_status import decode_status, encode_statu
 from tiercluster.cluster.protocol.usage import decode_usage, encode_usage
 from tiercluster.cluster.session.members import MapFeed
 from tiercluster.errors import InvalidKey, ProtocolError, SerializationError
-from tiercluster.large.parts import read_manifest, read_part
-from tiercluster.large.tickets import read_ticket
 from tiercluster.node.cold import marker
 from tiercluster.node.cold.disk import Damaged
 from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, record_at
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.workers.http import HEADERS, MemberReports, StatusPage, make_handler
+from tiercluster.store.options import arguments_of_url
+from tiercluster.store.parts import read_manifest, read_part
 from tiercluster.tiermap import (
     TierMap,
     apply,

@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from tiercluster.calls.api import Api, Swallowed
-from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.messages import Delete, Peek, Peeked, Status
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.operations import MapOp, Operation
-from tiercluster.cluster.session.steps import Compute, Pause, Procedure, Step
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.node.peers.locks import is_lock
+from tiercluster.store.operations import MapOp, Operation
+from tiercluster.store.options import make_options
+from tiercluster.store.steps import Compute, Pause, Procedure, Step
 from tiercluster.values.keys import Space
 
 from .memory_cluster import MemoryCluster, joined

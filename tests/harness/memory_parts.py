@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 
 from tiercluster.calls import api
+from tiercluster.cluster.large import download, transfer, upload
+from tiercluster.cluster.large.transfer import PartOp
 from tiercluster.cluster.protocol.messages import (
     MovePart,
     PartMoved,
@@ -20,15 +22,13 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.operations import MapOp, Operation
-from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
 from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.large import download, transfer, upload
-from tiercluster.large.parts import Part, read_part
-from tiercluster.large.transfer import PartOp
 from tiercluster.node.settings import MiB, TierSettings
 from tiercluster.node.store.parts import collector
 from tiercluster.node.store.parts.table import PartTable
+from tiercluster.store.operations import MapOp, Operation
+from tiercluster.store.parts import Part, read_part
+from tiercluster.store.steps import Pause, Procedure, Step, run
 
 from .memory_cluster import MemoryCluster, MemoryNode, joined
 from .memory_node import calls

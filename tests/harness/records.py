@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from tiercluster.calls.api import Api
-from tiercluster.cluster.session.steps import Procedure
 from tiercluster.memoize.catalog import Catalog
 from tiercluster.memoize.records import Record
+from tiercluster.store.steps import Procedure
 from tiercluster.values.serialization import RAW
 
 

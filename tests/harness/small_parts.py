@@ -8,8 +8,9 @@ from typing import Any
 from unittest.mock import patch
 
 from tiercluster.calls import files
-from tiercluster.large import disk_cache, download, parts, transfer, upload
+from tiercluster.cluster.large import disk_cache, download, transfer, upload
 from tiercluster.node.store.parts import service
+from tiercluster.store import parts
 from tiercluster.values import serialization
 
 PART_PIECES = 4

@@ -37,7 +37,6 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Status,
 )
-from tiercluster.large.parts import ID_BYTES, PART_PIECES, Part, pieces
 from tiercluster.node.access.backpressure import MAX_UNREAD_REQUEST_BYTES
 from tiercluster.node.redis.changes import MAX_WORDS, pack_words
 from tiercluster.node.redis.resp import (
@@ -47,6 +46,7 @@ from tiercluster.node.redis.resp import (
     MAX_REQUEST_BYTES,
 )
 from tiercluster.node.redis.table import MAX_OPTIONS, MAX_OPTIONS_BYTES, TABLE
+from tiercluster.store.parts import ID_BYTES, PART_PIECES, Part, pieces
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from tiercluster.values.serialization import Encoding
 

@@ -20,9 +20,9 @@ import pytest
 from tests.harness.cluster import ClusterUnderTest, wait_until, with_keys
 from tests.harness.process import WAIT_TIMEOUT_S, python_output
 from tiercluster import AsyncClient, Client
-from tiercluster.large import channels, transfer
-from tiercluster.large.channels import Channel, NotOpened, Timeouts, connect
-from tiercluster.large.tickets import MAGIC, ChannelTicket, read_ticket
+from tiercluster.cluster.large import channels, transfer
+from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts, connect
+from tiercluster.cluster.large.tickets import MAGIC, ChannelTicket, read_ticket
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS
 from tiercluster.node.store.parts.service import TICKET_S
 

@@ -14,13 +14,13 @@ from unittest.mock import patch
 import pytest
 
 from tiercluster import Client, async_local
+from tiercluster.cluster.large import transfer, upload
+from tiercluster.cluster.large.channels import Channel
+from tiercluster.cluster.large.transfer import Transfer
 from tiercluster.cluster.local_directory import PARTS, LocalDirectory
 from tiercluster.cluster.session import event_loop
-from tiercluster.large import transfer, upload
-from tiercluster.large.channels import Channel
-from tiercluster.large.part_files import PartFile
-from tiercluster.large.parts import read_part
-from tiercluster.large.transfer import Transfer
+from tiercluster.store.part_files import PartFile
+from tiercluster.store.parts import read_part
 
 from .test_local import local, slow, wait_until
 from .test_local_files import files

@@ -20,10 +20,10 @@ from tests.harness import mounts
 from tests.harness.memory_parts import keep_disks_busy
 from tiercluster import Client
 from tiercluster.client.local.node import LocalNode
+from tiercluster.cluster.large import transfer
 from tiercluster.cluster.local_directory import PARTS, LocalDirectory
 from tiercluster.contrib.signing import SignedCodec
 from tiercluster.errors import ValueTooLarge
-from tiercluster.large import transfer
 from tiercluster.tiermap import TierRecord
 
 from .test_local import end_node, local, program, said, slow, starts, wait_until

@@ -26,13 +26,13 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.records import put_record
 from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
+from tiercluster.cluster.large import transfer
+from tiercluster.cluster.large.channels import Channel, Timeouts, connect
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.codec import decode_reply, encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import KINDS, Reply, Request, Status
 from tiercluster.errors import AccessDenied
-from tiercluster.large import transfer
-from tiercluster.large.channels import Channel, Timeouts, connect
 from tiercluster.memoize import catalog
 from tiercluster.node.cold.parts import PIECE_S
 from tiercluster.node.store.entries.key_hashes import KeyHashes

@@ -18,12 +18,12 @@ from tests.simulation.scripts import CALL_S, Scripts, Traced
 from tests.simulation.workload import Operators
 from tests.simulation.world import World, small_ring
 from tiercluster.calls.api import Api
-from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.node_status import decode_status
-from tiercluster.cluster.session.steps import Procedure
 from tiercluster.node.monitoring.health.findings import awaited
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
+from tiercluster.store.options import make_options
+from tiercluster.store.steps import Procedure
 from tiercluster.tiermap import TIERS, AdminState, Member, NodeState, Tier, TierMap
 from tiercluster.values.keys import Space
 

@@ -1,4 +1,4 @@
-"""The channels that carry parts (`large/channels.py`), and the threads that block on them.
+"""The channels that carry parts (`cluster/large/channels.py`), and the threads that block on them.
 
 A thread is a generator that yields how long it sleeps. A channel loses and reorders nothing; it
 carries nothing while its path is cut, and breaks when the process at its other end is gone.
@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any, TypeVar, cast
 
-from tiercluster.large.channels import Channel, NotOpened, Timeouts
-from tiercluster.large.tickets import MAGIC, ChannelTicket
-from tiercluster.large.transfer import Job
+from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts
+from tiercluster.cluster.large.tickets import MAGIC, ChannelTicket
+from tiercluster.cluster.large.transfer import Job
 
 from .loop import Loop
 from .network import Host, Network

@@ -22,13 +22,13 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.cluster.session.attempt import Attempt
 from tiercluster.cluster.session.event_loop import MergedRead
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
 from tiercluster.node.common.cold_messages import ColdCommand, ColdRead, ColdWrite
 from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.peers.membership.slots import SlotState
 from tiercluster.node.shard.requests import DATA
 from tiercluster.node.store.entries.store import NOBODYS
 from tiercluster.node.store.tiers.entry import REMOTE
+from tiercluster.store.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
 from tiercluster.tiermap import (
     MIN_MEMBERS_FOR_COPIES,
     STOPPED,

@@ -11,11 +11,11 @@ from contextlib import suppress
 from random import Random
 
 from tiercluster.calls.api import Api
-from tiercluster.cluster.options import make_options
-from tiercluster.cluster.session.operations import Attachment, DeleteOp
-from tiercluster.cluster.session.steps import Pause, Procedure
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.claims import Claim
+from tiercluster.store.operations import Attachment, DeleteOp
+from tiercluster.store.options import make_options
+from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import INT, PERSISTENT
 

@@ -14,8 +14,8 @@ from typing import cast
 from tiercluster.cluster.net.direct import ConnectDirect, connect_direct
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.cluster.session.operations import Operation
 from tiercluster.cluster.session.session import Session
+from tiercluster.store.operations import Operation
 
 from .checkers import Call, Checkers
 from .fake_stream import FakeStream

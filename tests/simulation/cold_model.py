@@ -14,8 +14,6 @@ from dataclasses import dataclass, field
 
 import cbor2
 
-from tiercluster.large.part_files import file_bytes
-from tiercluster.large.parts import read_part
 from tiercluster.node.cold.process import CHECK_S
 from tiercluster.node.common.blocks import Packer
 from tiercluster.node.common.cold_messages import (
@@ -45,6 +43,8 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.ledger.batches import Commit, Committed
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
+from tiercluster.store.part_files import file_bytes
+from tiercluster.store.parts import read_part
 
 from .channel_model import Thread, run_thread
 from .internals import keys_in

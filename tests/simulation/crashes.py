@@ -6,10 +6,10 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING
 
-from tiercluster.cluster.session.operations import DeleteOp
 from tiercluster.node.common.cold_messages import ColdKill
 from tiercluster.node.store.ledger import batches
 from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS, FaultPlan
+from tiercluster.store.operations import DeleteOp
 from tiercluster.tiermap import TIERS, Tier
 from tiercluster.values.keys import Space
 

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from tiercluster.cluster.protocol.messages import Get
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.large.parts import Part
 from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record, record_at
 from tiercluster.node.common.effects import Origin
 from tiercluster.node.common.failures import Failure
@@ -19,6 +18,7 @@ from tiercluster.node.store.entries.key_hashes import ALL_WORDS
 from tiercluster.node.store.entries.store import EntryStore, Found
 from tiercluster.node.store.ledger.table import address_of, id_at
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM
+from tiercluster.store.parts import Part
 from tiercluster.tiermap import TIERS
 
 if TYPE_CHECKING:

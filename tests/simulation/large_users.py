@@ -16,14 +16,14 @@ from typing import Any
 
 from tests.harness.small_parts import small_parts
 from tiercluster.calls import api, files, scans
-from tiercluster.cluster.options import make_options
+from tiercluster.cluster.large import download, transfer, upload
 from tiercluster.cluster.protocol.messages import MovePart
-from tiercluster.cluster.session.steps import Pause, Procedure
 from tiercluster.errors import TierclusterError
-from tiercluster.large import download, transfer, upload
-from tiercluster.large.parts import Part, read_part
 from tiercluster.node.store.parts import collector, table
 from tiercluster.node.store.parts import files as part_files
+from tiercluster.store.options import make_options
+from tiercluster.store.parts import Part, read_part
+from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Space
 
 from .client_model import SimClient

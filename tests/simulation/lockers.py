@@ -19,12 +19,12 @@ from unittest.mock import patch
 from tiercluster.calls import api, holds, locks
 from tiercluster.calls.api import Swallowed
 from tiercluster.calls.locks import LockState
-from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.messages import CLAIM, Mode
-from tiercluster.cluster.session.operations import LockOp, Operation
-from tiercluster.cluster.session.steps import Pause, Procedure
 from tiercluster.errors import TierclusterError
 from tiercluster.node.peers import locks as lock_table
+from tiercluster.store.operations import LockOp, Operation
+from tiercluster.store.options import make_options
+from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Space
 
 from .client_model import SimClient

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from tiercluster.large.part_files import file_bytes
-from tiercluster.large.parts import Part
-from tiercluster.large.placement import Placement
+from tiercluster.cluster.large.placement import Placement
+from tiercluster.store.part_files import file_bytes
+from tiercluster.store.parts import Part
 from tiercluster.tiermap import TierMap
 
 from . import internals

@@ -13,10 +13,8 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING
 
-from tiercluster.large.channels import NotOpened, Timeouts
-from tiercluster.large.part_files import file_bytes
-from tiercluster.large.parts import Part, bytes_of, pieces, read_part
-from tiercluster.large.tickets import MAGIC, read_ticket
+from tiercluster.cluster.large.channels import NotOpened, Timeouts
+from tiercluster.cluster.large.tickets import MAGIC, read_ticket
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
     ColdCreatePart,
@@ -30,6 +28,8 @@ from tiercluster.node.common.cold_messages import (
     ColdSyncParts,
 )
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.store.part_files import file_bytes
+from tiercluster.store.parts import Part, bytes_of, pieces, read_part
 
 from .channel_model import End, Thread, connect, run_thread
 from .network import Host, Network

@@ -7,17 +7,17 @@ from typing import Any
 from xxhash import xxh3_128_digest
 
 from tiercluster.calls.api import Api
+from tiercluster.cluster.large.download import Download
+from tiercluster.cluster.large.transfer import Transfer
+from tiercluster.cluster.large.upload import Upload
 from tiercluster.cluster.protocol.messages import PartState
-from tiercluster.large.download import Download
-from tiercluster.large.parts import lease_key
-from tiercluster.large.transfer import Transfer
-from tiercluster.large.upload import Upload
 from tiercluster.node.store.parts import collector
 from tiercluster.node.store.parts.collector import Collector
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.store.parts.room import Room
 from tiercluster.node.store.parts.service import PartService
+from tiercluster.store.parts import lease_key
 
 from .large_users import KEPT, STALE, WHOLE
 from .part_checkers import COPIED, FITS, LEFT

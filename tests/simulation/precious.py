@@ -21,9 +21,9 @@ from math import inf
 from random import Random
 
 from tiercluster.calls.api import Api
-from tiercluster.cluster.options import make_options
-from tiercluster.cluster.session.steps import Pause, Procedure
 from tiercluster.errors import TierclusterError
+from tiercluster.store.options import make_options
+from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Space
 
 from .client_model import SimClient

@@ -8,10 +8,10 @@ from typing import Any
 
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.scans import KeyScan, delete_matching, delete_prefix
-from tiercluster.cluster.options import make_options
-from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.steps import Procedure, Step
 from tiercluster.errors import TierclusterError
+from tiercluster.store.operations import Operation
+from tiercluster.store.options import make_options
+from tiercluster.store.steps import Procedure, Step
 from tiercluster.values.keys import Space
 
 from .checkers import Call, Checkers

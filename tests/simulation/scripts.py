@@ -6,9 +6,9 @@ from itertools import count
 from typing import Any
 
 from tiercluster.calls.api import Swallowed
-from tiercluster.cluster.session.steps import FileWork, Pause, Procedure
+from tiercluster.cluster.large import transfer
 from tiercluster.errors import TierclusterError
-from tiercluster.large import transfer
+from tiercluster.store.steps import FileWork, Pause, Procedure
 
 from .channel_model import Thread, run_job, run_thread
 from .client_model import SimClient

@@ -12,9 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from tiercluster.calls.api import Api
-from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.routing import holders, slot_of
-from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import TierclusterError
 from tiercluster.node.cold import ledger
 from tiercluster.node.common.cold_messages import ColdKill
@@ -23,6 +21,8 @@ from tiercluster.node.peers.replication import backfill
 from tiercluster.node.store.ledger import table
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
+from tiercluster.store.options import make_options
+from tiercluster.store.steps import Procedure
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import Space
 

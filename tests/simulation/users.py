@@ -9,8 +9,8 @@ from random import Random
 from typing import Any
 
 from tiercluster.cluster.session.event_loop import MergedRead
-from tiercluster.cluster.session.operations import GetOp, PeekOp, TouchOp
 from tiercluster.node.redis.port import CALL_S
+from tiercluster.store.operations import GetOp, PeekOp, TouchOp
 from tiercluster.values.keys import DATABASES, Space
 
 from . import procedures

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tiercluster.cluster.protocol.messages import Fault, Incr, Kind, Mode, Propose
-from tiercluster.cluster.session.operations import (
+from tiercluster.node.control.admin_requests import DECIDE_S
+from tiercluster.node.control.quorum import ALONE_S
+from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS
+from tiercluster.store.operations import (
     DeleteOp,
     GetOp,
     IncrOp,
@@ -15,9 +18,6 @@ from tiercluster.cluster.session.operations import (
     StoreOp,
     TouchOp,
 )
-from tiercluster.node.control.admin_requests import DECIDE_S
-from tiercluster.node.control.quorum import ALONE_S
-from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS
 from tiercluster.tiermap import (
     TIERS,
     ChangeVoters,

@@ -17,7 +17,6 @@ import tiercluster.cluster.session.session
 import tiercluster.node.peers.replication.replica_state
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
-from tiercluster.cluster.session.operations import GetOp, StoreOp
 from tiercluster.memoize import claims
 from tiercluster.node.control import disk_placement
 from tiercluster.node.control.quorum import ALONE_S
@@ -28,6 +27,7 @@ from tiercluster.node.store import second_copies
 from tiercluster.node.store.entries import accounts, store
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.writer import MAX_HELD
+from tiercluster.store.operations import GetOp, StoreOp
 from tiercluster.tiermap import NodeState, TierState, growth
 
 from .busy_host import HELD_UP_S

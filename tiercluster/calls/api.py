@@ -13,29 +13,15 @@ from datetime import timedelta
 from math import inf
 from typing import Any, NamedTuple, TypeVar, cast
 
+from tiercluster.cluster.large import upload
+from tiercluster.cluster.large.download import Download, PartGone, out_of_memory
+from tiercluster.cluster.large.thresholds import as_file_if_quicker
+from tiercluster.cluster.large.transfer import Access, Transfer
+from tiercluster.cluster.large.upload import NotKept
 from tiercluster.cluster.near_cache.copies import ABSENT, FOREVER
 from tiercluster.cluster.near_cache.near_cache import NearCache
-from tiercluster.cluster.options import Options
 from tiercluster.cluster.protocol.messages import UNSTORED, Incr, Mode, Place, Use
 from tiercluster.cluster.protocol.routing import Router, slot_of
-from tiercluster.cluster.session.operations import (
-    Attachment,
-    DeleteOp,
-    Fetched,
-    GetOp,
-    IncrOp,
-    OnceStoreOp,
-    PeekOp,
-    StoreOp,
-    TouchOp,
-)
-from tiercluster.cluster.session.steps import (
-    FileWork,
-    Just,
-    Procedure,
-    with_deadline,
-    with_one_timeout,
-)
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import (
@@ -46,12 +32,26 @@ from tiercluster.errors import (
     Unavailable,
     public_name,
 )
-from tiercluster.large import upload
-from tiercluster.large.download import Download, PartGone, out_of_memory
-from tiercluster.large.parts import bytes_of, read_manifest
-from tiercluster.large.thresholds import as_file_if_quicker
-from tiercluster.large.transfer import Access, Transfer
-from tiercluster.large.upload import NotKept
+from tiercluster.store.operations import (
+    Attachment,
+    DeleteOp,
+    Fetched,
+    GetOp,
+    IncrOp,
+    OnceStoreOp,
+    PeekOp,
+    StoreOp,
+    TouchOp,
+)
+from tiercluster.store.options import Options
+from tiercluster.store.parts import bytes_of, read_manifest
+from tiercluster.store.steps import (
+    FileWork,
+    Just,
+    Procedure,
+    with_deadline,
+    with_one_timeout,
+)
 from tiercluster.values.keys import Key, Space
 from tiercluster.values.numbers import integer
 from tiercluster.values.serialization import (
@@ -314,7 +314,7 @@ class Api:
         """A large value by way of ``disk_cache``; None if there is none, or it fails."""
         if (on_disk := self.options.disk_cache) is None:
             return None
-        from tiercluster.large import disk_cache  # noqa: PLC0415 - most clients never need it
+        from tiercluster.cluster.large import disk_cache  # noqa: PLC0415 - most clients never need it
 
         report = functools.partial(self.swallowed.note, consequence="read from the cluster")
         timeout = self.options.timeout

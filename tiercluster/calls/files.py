@@ -9,14 +9,14 @@ from functools import partial
 from io import BytesIO
 from typing import Any
 
+from tiercluster.cluster.large.download import Download, PartGone
+from tiercluster.cluster.large.upload import Upload
 from tiercluster.cluster.protocol.messages import Use
-from tiercluster.cluster.session.operations import GetOp
-from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.threads import process
 from tiercluster.errors import SerializationError, Unavailable
-from tiercluster.large.download import Download, PartGone
-from tiercluster.large.parts import bytes_of, read_manifest
-from tiercluster.large.upload import Upload
+from tiercluster.store.operations import GetOp
+from tiercluster.store.parts import bytes_of, read_manifest
+from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.numbers import integer

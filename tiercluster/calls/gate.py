@@ -15,11 +15,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
+from tiercluster.cluster.large.transfer import Stalled
 from tiercluster.cluster.protocol.routing import SLOTS, Router
 from tiercluster.cluster.session.attempt import Overloaded
-from tiercluster.cluster.session.operations import MapOp, Operation, Patience, PeekOp
 from tiercluster.cluster.session.session import ClientClosed
-from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
 from tiercluster.common.units import short_time
@@ -33,7 +32,8 @@ from tiercluster.errors import (
     Unavailable,
     public_name,
 )
-from tiercluster.large.transfer import Stalled
+from tiercluster.store.operations import MapOp, Operation, Patience, PeekOp
+from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Space
 
 from .breaker import Breaker, State

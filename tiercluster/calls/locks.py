@@ -11,11 +11,11 @@ import math
 from contextlib import suppress
 from hashlib import blake2b
 
-from tiercluster.cluster.session.operations import PeekOp
-from tiercluster.cluster.session.steps import Pause, Procedure
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, LockLost, TierclusterError
+from tiercluster.store.operations import PeekOp
+from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Key, encode_key
 from tiercluster.values.limits import MAX_TTL_S
 from tiercluster.values.numbers import number

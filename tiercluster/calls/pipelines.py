@@ -15,7 +15,8 @@ from functools import partial
 from typing import Any, Self
 
 from tiercluster.cluster.protocol.messages import UNSTORED, Mode
-from tiercluster.cluster.session.operations import (
+from tiercluster.errors import SerializationError, TierclusterError, Unavailable
+from tiercluster.store.operations import (
     DeleteOp,
     GetOp,
     OnceStoreOp,
@@ -23,8 +24,7 @@ from tiercluster.cluster.session.operations import (
     StoreOp,
     TouchOp,
 )
-from tiercluster.cluster.session.steps import Procedure
-from tiercluster.errors import SerializationError, TierclusterError, Unavailable
+from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import (
     DEFAULT,

@@ -17,8 +17,8 @@ from typing import NamedTuple
 from xxhash import xxh3_128_hexdigest
 
 from tiercluster.cluster.protocol.messages import Incr
-from tiercluster.cluster.session.operations import Fetched, GetOp, IncrOp
-from tiercluster.cluster.session.steps import Procedure
+from tiercluster.store.operations import Fetched, GetOp, IncrOp
+from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Key, encode_key
 from tiercluster.values.limits import MAX_TTL_S
 from tiercluster.values.numbers import integer, number

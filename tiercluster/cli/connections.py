@@ -14,10 +14,10 @@ from tiercluster.client.admin import Admin
 from tiercluster.client.local.client import local
 from tiercluster.client.local.node import LocalNode, sleep
 from tiercluster.cluster.protocol.node_status import NodeStatus
-from tiercluster.cluster.session.steps import run
 from tiercluster.errors import TierclusterError
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.workers.resources import raise_limit
+from tiercluster.store.steps import run
 from tiercluster.tiermap import Member, NodeState, TierMap
 
 from .exit_codes import Code, Stop

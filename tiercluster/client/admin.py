@@ -9,7 +9,6 @@ from typing import Any
 
 from tiercluster.calls.cluster import fetch_events, report_of
 from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
-from tiercluster.cluster.options import check_timeout, seeds_of
 from tiercluster.cluster.protocol.last_copies import refuse_loss
 from tiercluster.cluster.protocol.messages import (
     Decided,
@@ -25,11 +24,12 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
-from tiercluster.cluster.session.operations import MapOp, NodeOp, Operation
 from tiercluster.cluster.session.session import Pool
-from tiercluster.cluster.session.steps import Step, run
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, NoQuorum, Refused, Unavailable, UnknownRef
+from tiercluster.store.operations import MapOp, NodeOp, Operation
+from tiercluster.store.options import check_timeout, seeds_of
+from tiercluster.store.steps import Step, run
 from tiercluster.tiermap import (
     Command,
     Event,

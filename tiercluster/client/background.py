@@ -24,15 +24,15 @@ from tiercluster.calls.holds import MAX_SLACK_S, QUICK_RELEASE_S, RENEW_S, ROUND
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.cluster.near_cache.near_cache import NearCache
 from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.options import Options
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.operations import Operation
 from tiercluster.cluster.session.session import ClientClosed, Counts, Pool, Session
-from tiercluster.cluster.session.steps import Compute, Pause, Procedure, Step, run, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand
 from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.memoize.hits import Hits
+from tiercluster.store.operations import Operation
+from tiercluster.store.options import Options
+from tiercluster.store.steps import Compute, Pause, Procedure, Step, run, with_deadline
 from tiercluster.tiermap import Event
 from tiercluster.values.keys import Space
 

@@ -19,11 +19,8 @@ from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
 from tiercluster.cluster.near_cache.copies import ABSENT
 from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.options import Options
 from tiercluster.cluster.protocol.messages import Mode
-from tiercluster.cluster.session.operations import GetOp, Operation
 from tiercluster.cluster.session.session import Pool
-from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import catalog
 from tiercluster.memoize.batches import batch_caching
@@ -33,6 +30,9 @@ from tiercluster.memoize.function_keys import KeyMaker, Version
 from tiercluster.memoize.outside import Dependency
 from tiercluster.memoize.reports import FunctionStats
 from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.store.operations import GetOp, Operation
+from tiercluster.store.options import Options
+from tiercluster.store.steps import Pause, Procedure, Step, run
 from tiercluster.tiermap import Event
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, ENVELOPE, TTL, Default, Serializer

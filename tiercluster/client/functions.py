@@ -15,7 +15,6 @@ from dataclasses import replace
 from types import FunctionType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
-from tiercluster.cluster.session.steps import Procedure
 from tiercluster.memoize import autoreload, bugs
 from tiercluster.memoize.arguments import signature_of
 from tiercluster.memoize.batches import calls_of
@@ -29,6 +28,7 @@ from tiercluster.memoize.origins import (
 )
 from tiercluster.memoize.reach import Tracked, Tracking
 from tiercluster.memoize.reports import CachedResult, Explanation, summary_html
+from tiercluster.store.steps import Procedure
 from tiercluster.values.classes import SCRIPT, Scope, current_scope, module_of
 from tiercluster.values.keys import Key
 

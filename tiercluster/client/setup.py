@@ -17,9 +17,16 @@ from typing import Any, Generic, Self, TypeVar
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.public_names import shown_as
 from tiercluster.calls.results import Stats
+from tiercluster.cluster.large.transfer import Access
 from tiercluster.cluster.near_cache.near_cache import NearCache, NearFigures
 from tiercluster.cluster.net.curve_keys import CurveKeys, line_of, load_client_keys
-from tiercluster.cluster.options import (
+from tiercluster.cluster.session.members import proxy_of
+from tiercluster.common.credentials import credentials_in, hmac_key_in, is_line
+from tiercluster.memoize import catalog
+from tiercluster.memoize.fingerprints import StandsFor
+from tiercluster.memoize.reports import FUNCTION_HEADINGS, FunctionStats, Table, summary_html
+from tiercluster.store.operations import Patience
+from tiercluster.store.options import (
     DEFAULT_DISK_CACHE_SIZE,
     DEFAULT_NODES,
     OnError,
@@ -29,14 +36,7 @@ from tiercluster.cluster.options import (
     disk_cache_options,
     make_options,
 )
-from tiercluster.cluster.session.members import proxy_of
-from tiercluster.cluster.session.operations import Patience
-from tiercluster.cluster.session.steps import Procedure
-from tiercluster.common.credentials import credentials_in, hmac_key_in, is_line
-from tiercluster.large.transfer import Access
-from tiercluster.memoize import catalog
-from tiercluster.memoize.fingerprints import StandsFor
-from tiercluster.memoize.reports import FUNCTION_HEADINGS, FunctionStats, Table, summary_html
+from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Space, encode_namespace
 from tiercluster.values.serialization import TTL, Serializer, ValueCodec
 from tiercluster.values.signed import HmacKey, secret_of

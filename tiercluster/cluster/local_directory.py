@@ -35,11 +35,11 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
 from tiercluster.common.formats import check_formats
+from tiercluster.common.links import cut_off, is_hard_link, ways_out
 from tiercluster.errors import Unavailable
 from tiercluster.platforms import file_locks
 from tiercluster.platforms.proc import OWN_PROCESS, file_system_type
 
-from .links import cut_off, is_hard_link, ways_out
 from .net.curve_keys import CLIENT, SERVER, CurveKeys, load_client_keys, make_keys
 
 DATA, COPIES = "data", "copies"

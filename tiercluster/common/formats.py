@@ -20,15 +20,15 @@ from .files import replace_file
 
 FORMATS: Final[Mapping[str, int]] = {
     "blocks": 1,  # node/cold/log.py, node/common/blocks.py
-    "copies": 1,  # large/disk_cache.py
+    "copies": 1,  # cluster/large/disk_cache.py
     "hashes": 1,  # node/store/entries/key_hashes.py, and their secret in the map
     "index": 3,  # node/cold/directory.py, node/cold/marker.py, node/maintenance/restart.py
     "ledger": 2,  # node/cold/ledger.py, node/store/ledger/; its header has the format of the index
     "map": 1,  # tiermap/*encoding.py, node/workers/saved_map.py
-    "parts": 1,  # large/part_files.py
+    "parts": 1,  # store/part_files.py
     "raft": 1,  # tiermap/raft/: the journal, snapshot, vote and member files
     "shards": 1,  # cli/run/machine.py
-    "values": 1,  # values/, large/parts.py: keys and their slots, encodings, envelopes, manifests
+    "values": 1,  # values/, store/parts.py: keys and their slots, encodings, envelopes, manifests
 }
 # The oldest versions that can be read. No release wrote the ones before them.
 OLDEST_FORMATS: Final[Mapping[str, int]] = {"index": 3, "ledger": 2}

@@ -26,10 +26,10 @@ from cashews.utils import Bitarray
 from tiercluster import AsyncClient
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.client.async_client import disconnect
-from tiercluster.cluster.session.operations import PeekOp
-from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.chance import chance
 from tiercluster.errors import InvalidKey, SerializationError, TierclusterError, ValueTooLarge
+from tiercluster.store.operations import PeekOp
+from tiercluster.store.steps import Procedure
 
 from .keys import KeyGlob, fit
 from .procedures import Draft, draft_and_version, run_async

@@ -8,7 +8,7 @@ from hashlib import sha256
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.scans import delete_matching, delete_prefix
-from tiercluster.cluster.session.steps import Procedure
+from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import decode_text, encode_text
 from tiercluster.values.limits import MAX_KEY_BYTES
 

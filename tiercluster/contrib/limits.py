@@ -16,8 +16,8 @@ from tiercluster import AsyncClient, Client
 from tiercluster.calls.api import Api
 from tiercluster.calls.cluster import fetch_map
 from tiercluster.calls.rate_limits import count_call, windows
-from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import TierclusterError
+from tiercluster.store.steps import Procedure
 
 from .keys import fit
 from .procedures import Draft, run, run_async, update

@@ -9,8 +9,8 @@ from typing import Any
 
 from tiercluster import Client
 from tiercluster.client.setup import api_of, with_codec
-from tiercluster.cluster.options import arguments_of_url
 from tiercluster.common.credentials import hmac_key_in
+from tiercluster.store.options import arguments_of_url
 from tiercluster.values.serialization import Serializer
 from tiercluster.values.signed import secret_of
 

@@ -21,10 +21,10 @@ from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
-from tiercluster.cluster.session.lockstep import BARRIER, Lockstep
-from tiercluster.cluster.session.steps import Compute, FileWork, Just, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError
+from tiercluster.store.lockstep import BARRIER, Lockstep
+from tiercluster.store.steps import Compute, FileWork, Just, Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, Metadata
 

@@ -18,8 +18,8 @@ from traceback import walk_tb
 from types import FrameType
 from typing import Any, TypeVar
 
-from tiercluster.cluster.session.steps import Compute, Just, Procedure
 from tiercluster.errors import TierclusterError
+from tiercluster.store.steps import Compute, Just, Procedure
 
 from . import switches
 from .caveats import Caveat, Caveats

@@ -22,11 +22,11 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
 from tiercluster.cluster.near_cache.copies import FOREVER
-from tiercluster.cluster.session.operations import GetOp
-from tiercluster.cluster.session.steps import Compute, Just, Procedure, with_one_timeout
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError, TierclusterError
+from tiercluster.store.operations import GetOp
+from tiercluster.store.steps import Compute, Just, Procedure, with_one_timeout
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_TTL_S
 from tiercluster.values.numbers import number

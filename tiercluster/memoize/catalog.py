@@ -30,9 +30,14 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Swallowed
+from tiercluster.cluster.large.transfer import Transfer
 from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS, Incr, Mode, Reply, Use
 from tiercluster.cluster.protocol.routing import slot_of, tag_in_slot
-from tiercluster.cluster.session.operations import (
+from tiercluster.common import codec
+from tiercluster.common.clock import monotonic
+from tiercluster.common.codec import Size
+from tiercluster.errors import DeadlineExceeded, TierclusterError
+from tiercluster.store.operations import (
     Attachment,
     DeleteOp,
     GetOp,
@@ -42,13 +47,8 @@ from tiercluster.cluster.session.operations import (
     PeekOp,
     StoreOp,
 )
-from tiercluster.cluster.session.steps import Procedure, with_deadline
-from tiercluster.common import codec
-from tiercluster.common.clock import monotonic
-from tiercluster.common.codec import Size
-from tiercluster.errors import DeadlineExceeded, TierclusterError
-from tiercluster.large.parts import Part, manifest_in
-from tiercluster.large.transfer import Transfer
+from tiercluster.store.parts import Part, manifest_in
+from tiercluster.store.steps import Procedure, with_deadline
 from tiercluster.values.keys import (
     CATALOG,
     MAX_USER_NAMESPACE_BYTES,

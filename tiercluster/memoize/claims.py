@@ -28,7 +28,10 @@ from typing import Final, TypeVar
 
 from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.messages import UNSTORED, Mode
-from tiercluster.cluster.session.operations import (
+from tiercluster.common.chance import chance
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
+from tiercluster.store.operations import (
     Attachment,
     DeleteOp,
     GetOp,
@@ -36,10 +39,7 @@ from tiercluster.cluster.session.operations import (
     Operation,
     PeekOp,
 )
-from tiercluster.cluster.session.steps import Procedure, with_deadline, with_one_timeout
-from tiercluster.common.chance import chance
-from tiercluster.common.clock import monotonic
-from tiercluster.errors import TierclusterError
+from tiercluster.store.steps import Procedure, with_deadline, with_one_timeout
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (

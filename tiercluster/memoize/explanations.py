@@ -12,12 +12,12 @@ from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
-from tiercluster.cluster.session.operations import Attachment, GetOp
-from tiercluster.cluster.session.steps import FileWork, Procedure
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
-from tiercluster.large.parts import read_manifest
+from tiercluster.store.operations import Attachment, GetOp
+from tiercluster.store.parts import read_manifest
+from tiercluster.store.steps import FileWork, Procedure
 from tiercluster.values.classes import module_of
 from tiercluster.values.keys import Key, decode_text, encode_key
 from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, Envelope, Metadata, in_envelope

@@ -6,10 +6,10 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import Final
 
-from tiercluster.cluster.session.steps import Procedure, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import TierclusterError
+from tiercluster.store.steps import Procedure, with_deadline
 from tiercluster.values.keys import Key
 
 from .catalog import add_hits

@@ -16,10 +16,10 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import NOT_CACHED, Api
 from tiercluster.calls.gate import FAILURES, Kept
-from tiercluster.cluster.session.operations import Attachment
-from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
+from tiercluster.store.operations import Attachment
+from tiercluster.store.steps import Procedure
 from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metadata
 
 from .claims import Claim

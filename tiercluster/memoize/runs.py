@@ -12,9 +12,9 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
-from tiercluster.cluster.session.steps import FileWork, Procedure
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
+from tiercluster.store.steps import FileWork, Procedure
 
 from . import environment
 from .catalog import Catalog

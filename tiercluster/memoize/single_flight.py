@@ -34,8 +34,6 @@ from tiercluster.calls.api import Api
 from tiercluster.calls.holds import Hold, RollingHold
 from tiercluster.cluster.near_cache.copies import FOREVER
 from tiercluster.cluster.protocol.messages import Mode
-from tiercluster.cluster.session.operations import OnceStoreOp, PeekOp
-from tiercluster.cluster.session.steps import Compute, Just, Pause, Procedure, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import (
     AccessDenied,
@@ -44,6 +42,8 @@ from tiercluster.errors import (
     TierclusterError,
     Unavailable,
 )
+from tiercluster.store.operations import OnceStoreOp, PeekOp
+from tiercluster.store.steps import Compute, Just, Pause, Procedure, with_deadline
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (

@@ -10,8 +10,8 @@ from functools import partial
 from typing import Final
 
 from tiercluster.calls.api import Api
-from tiercluster.cluster.session.operations import GetOp
-from tiercluster.cluster.session.steps import FileWork, Procedure
+from tiercluster.store.operations import GetOp
+from tiercluster.store.steps import FileWork, Procedure
 
 from .default_keys import Call, DefaultKeys
 from .traces import unpacked

@@ -23,8 +23,8 @@ from typing import Final, assert_never
 from weakref import WeakValueDictionary
 
 from tiercluster.calls.api import Api
-from tiercluster.cluster.session.steps import FileWork, Procedure
 from tiercluster.errors import SerializationError
+from tiercluster.store.steps import FileWork, Procedure
 from tiercluster.values.keys import encode_key
 from tiercluster.values.signed import VARIABLE
 

@@ -23,7 +23,7 @@ LOCKS_MARK = b"\0lock:"
 TAGS_MARK = b"\0tags:"
 RATES_MARK = b"\0rate:"
 CATALOG = b"\0functions"  # the namespace of `memoize/catalog.py`
-UPLOADS = b"\0uploads"  # that of the leases in `large/parts.py`
+UPLOADS = b"\0uploads"  # that of the leases in `store/parts.py`
 MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
 
 # The encoded prefixes of the databases that Redis clients SELECT. Database 0 has no namespace.

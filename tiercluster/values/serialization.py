@@ -19,7 +19,7 @@ The number of tags then has the bit `_TRACED`, and the end is: size of the value
 The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; other code, such
 as the near cache, cannot read them and so cannot serve a value whose tags were invalidated.
 
-A value that does not fit one entry is `Large`: it is stored in files (`large/parts.py`).
+A value that does not fit one entry is `Large`: it is stored in files (`store/parts.py`).
 """
 
 from __future__ import annotations

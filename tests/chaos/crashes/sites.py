@@ -15,8 +15,8 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
 from tiercluster.client.local.node import LocalNode, sleep
 from tiercluster.cluster.local_directory import LocalDirectory, LockFile
-from tiercluster.cluster.session.steps import run
 from tiercluster.errors import DeadlineExceeded
+from tiercluster.store.steps import run
 
 MEMORY = {"hot": "4MiB", "warm": "4MiB"}  # little, so that entries are in all tiers
 TIMEOUT_S = 15.0  # after each crash of a cluster, the calls under way take this long to fail

@@ -18,10 +18,10 @@ from tiercluster.cli.exit_codes import Stop
 from tiercluster.cli.run import dev
 from tiercluster.cli.run.children import MAX_EVENTS
 from tiercluster.cli.run.dev import Ended, Nodes, Ready, StopRequested, plans
-from tiercluster.cluster.options import DEFAULT_PORT
 from tiercluster.common.ports import HIGHEST
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT
+from tiercluster.store.options import DEFAULT_PORT
 from tiercluster.tiermap.raft.data_directory import DataDirectory, Marker
 
 # A node as its parent sees it: ready, then running until its input ends or it is told to stop.

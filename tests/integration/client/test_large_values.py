@@ -185,7 +185,7 @@ def test_a_file_whose_write_has_failed_cannot_be_stored(
 ) -> None:
     with pytest.raises(errors.ValueTooLarge):
         caller.open("k", "wb", size=2**40)
-    monkeypatch.setattr("tiercluster.large.upload.DISK_SHARE", 0.0)
+    monkeypatch.setattr("tiercluster.cluster.large.upload.DISK_SHARE", 0.0)
     file = caller.open("k", "wb")
     with pytest.raises(errors.ValueTooLarge):
         file.write(LARGE)

@@ -28,9 +28,9 @@ from tiercluster.client import admin as admin_module
 from tiercluster.client.admin import Admin
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.operations import Operation
 from tiercluster.common.clock import monotonic
 from tiercluster.node.monitoring.health.view import View
+from tiercluster.store.operations import Operation
 from tiercluster.tiermap import Command
 
 HOST = "terminal"

@@ -6,10 +6,10 @@ import pytest
 
 from tiercluster.calls import holds
 from tiercluster.calls.unconfirmed import Unconfirmed
-from tiercluster.cluster.session.operations import DeleteOp, LockOp, Operation
-from tiercluster.cluster.session.steps import run
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import AccessDenied, Unavailable
+from tiercluster.store.operations import DeleteOp, LockOp, Operation
+from tiercluster.store.steps import run
 
 KEYS = LOST, KEPT = b"\1ak", b"\1bk"
 

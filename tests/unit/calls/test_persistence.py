@@ -10,11 +10,11 @@ from tests.harness.memory_node import Going, Memory
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.unconfirmed import Unconfirmed
-from tiercluster.cluster.options import make_options
-from tiercluster.cluster.session.operations import GetOp, OnceStoreOp
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.single_flight import get_or_set
 from tiercluster.node.store.entries.retention import pinned_for
+from tiercluster.store.operations import GetOp, OnceStoreOp
+from tiercluster.store.options import make_options
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, PERSISTENT, tag_ids
 

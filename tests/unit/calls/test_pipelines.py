@@ -12,8 +12,8 @@ from tests.harness.seeds import seeds
 from tiercluster.calls.pipelines import MAX_CALLS
 from tiercluster.client.client import Pipeline
 from tiercluster.cluster.protocol.messages import Mode
-from tiercluster.cluster.session.operations import GetOp, OnceStoreOp, StoreOp
 from tiercluster.errors import CannotWrite, InvalidKey, Unavailable
+from tiercluster.store.operations import GetOp, OnceStoreOp, StoreOp
 from tiercluster.values.serialization import Encoding
 
 

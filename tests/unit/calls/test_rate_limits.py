@@ -9,8 +9,8 @@ import pytest
 from tests.harness.memory_node import Going, Memory
 from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.results import Allowance
-from tiercluster.cluster.session.operations import IncrOp
 from tiercluster.errors import Unavailable
+from tiercluster.store.operations import IncrOp
 
 
 def ask(memory: Memory, limit: int = 3, cost: int = 1) -> Allowance:

@@ -9,12 +9,12 @@ import pytest
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.calls.unconfirmed import Unconfirmed
-from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Scan
 from tiercluster.cluster.protocol.routing import POSITION_BITS, Router, slot_of
-from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, MapOp, ScanOp
-from tiercluster.cluster.session.steps import Procedure, run
 from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
+from tiercluster.store.operations import DeleteOp, DeletePrefixOp, MapOp, ScanOp
+from tiercluster.store.options import make_options
+from tiercluster.store.steps import Procedure, run
 from tiercluster.tiermap import Member, TierMap
 from tiercluster.values.keys import Space
 

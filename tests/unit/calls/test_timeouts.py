@@ -11,12 +11,12 @@ import pytest
 from tests.harness.memory_node import Memory
 from tiercluster.calls import pipelines
 from tiercluster.calls.api import Api, Swallowed
-from tiercluster.cluster.options import make_options
-from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.steps import Procedure, Step, run
 from tiercluster.contrib import procedures
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.store.operations import Operation
+from tiercluster.store.options import make_options
+from tiercluster.store.steps import Procedure, Step, run
 from tiercluster.values.keys import Space
 
 TIMEOUT_S = 1.0

@@ -11,10 +11,10 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.unconfirmed import MAX_KEYS, MAX_SWEEPS, Sweep, Unconfirmed
 from tiercluster.client.client import Pipeline
 from tiercluster.cluster.protocol.messages import Mode
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, StoreOp, TouchOp
-from tiercluster.cluster.session.steps import Pause
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.store.operations import DeleteOp, GetOp, StoreOp, TouchOp
+from tiercluster.store.steps import Pause
 
 AWAY, K, LONG_S = Unavailable("away"), b"\0k", 3600.0
 

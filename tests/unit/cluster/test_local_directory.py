@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tiercluster.cluster.links import SCRATCH
 from tiercluster.cluster.local_directory import PARTS, LocalDirectory, LockFile
+from tiercluster.common.links import SCRATCH
 
 PART = f"{'0' * 32}-0.part"
 PLANTS: dict[str, Callable[[Path, Path], object]] = {

@@ -14,9 +14,9 @@ import pytest
 from tests.harness.small_parts import small_parts
 from tiercluster.common.clock import monotonic
 from tiercluster.common.recent import Recent
-from tiercluster.large import part_files
-from tiercluster.large.part_files import CHECKSUM_BYTES, DamagedFile, PartFile, file_bytes
-from tiercluster.large.parts import Part, pieces, read_part
+from tiercluster.store import part_files
+from tiercluster.store.part_files import CHECKSUM_BYTES, DamagedFile, PartFile, file_bytes
+from tiercluster.store.parts import Part, pieces, read_part
 
 PIECE = 16
 CONTENT = Random(1).randbytes(2 * PIECE + 5)

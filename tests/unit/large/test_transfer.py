@@ -19,6 +19,9 @@ from tests.harness.memory_cluster import failed
 from tests.harness.memory_node import calls
 from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_read, is_write, value
 from tiercluster.calls import files, scans
+from tiercluster.cluster.large import download
+from tiercluster.cluster.large.tickets import MAX_DETOURS, Detours
+from tiercluster.cluster.large.transfer import MAX_QUEUED_S, MAX_UPLOADS, SLICE_S
 from tiercluster.cluster.protocol.messages import (
     Kind,
     Mode,
@@ -27,13 +30,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Via,
 )
-from tiercluster.cluster.session.operations import GetOp, Operation
-from tiercluster.cluster.session.steps import Pause, with_deadline
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, ValueTooLarge
-from tiercluster.large import download
-from tiercluster.large.parts import Manifest, Part, read_part
-from tiercluster.large.tickets import MAX_DETOURS, Detours
-from tiercluster.large.transfer import MAX_QUEUED_S, MAX_UPLOADS, SLICE_S
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.peers.replication import backfill
@@ -42,6 +39,9 @@ from tiercluster.node.store.entries import store
 from tiercluster.node.store.entries.store import GRACE_S
 from tiercluster.node.store.ledger.writer import SWEEP_S
 from tiercluster.node.store.parts import collector, service, tasks
+from tiercluster.store.operations import GetOp, Operation
+from tiercluster.store.parts import Manifest, Part, read_part
+from tiercluster.store.steps import Pause, with_deadline
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, NO_METADATA, RAW, in_envelope
 
 # --- where parts are, and when they leave ---------------------------------------------------------

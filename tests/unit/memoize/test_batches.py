@@ -18,13 +18,13 @@ from scipy import sparse
 from tests.harness.memory_node import Going, Memory
 from tiercluster import cached_off, cached_refresh
 from tiercluster.cluster.protocol.messages import Mode
-from tiercluster.cluster.session import lockstep
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, OnceStoreOp, Operation
-from tiercluster.cluster.session.steps import Compute, run
 from tiercluster.common.recent import Recent
 from tiercluster.errors import Unavailable
 from tiercluster.memoize import batches, caveats
 from tiercluster.memoize.batch_arguments import MAX_COLUMNS
+from tiercluster.store import lockstep
+from tiercluster.store.operations import DeleteOp, GetOp, OnceStoreOp, Operation
+from tiercluster.store.steps import Compute, run
 from tiercluster.values.serialization import PERSISTENT
 
 FACTOR = [2]

@@ -14,14 +14,14 @@ import pytest
 
 from tests.harness.memory_node import Going, Memory
 from tests.harness.seeds import seeds
-from tiercluster.cluster.options import OnError
 from tiercluster.cluster.protocol.messages import Store
-from tiercluster.cluster.session.operations import GetOp, LockOp, OnceStoreOp, StoreOp
-from tiercluster.cluster.session.steps import Compute
 from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
 from tiercluster.memoize.function_keys import FunctionKeys
 from tiercluster.memoize.single_flight import SINGLE_FLIGHT_LOCK_S, get_or_set
+from tiercluster.store.operations import GetOp, LockOp, OnceStoreOp, StoreOp
+from tiercluster.store.options import OnError
+from tiercluster.store.steps import Compute
 from tiercluster.values.keys import encode_key
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import COST, COSTLY_S, ENCODING, ENVELOPE

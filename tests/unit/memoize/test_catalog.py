@@ -23,9 +23,9 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, cached_off
 from tiercluster.client import background
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.cluster.session import steps
 from tiercluster.memoize import cached_calls, catalog, hits, reports
 from tiercluster.node.workers import functions_page
+from tiercluster.store import steps
 from tiercluster.values.keys import CATALOG, Space
 from tiercluster.values.limits import MAX_VALUE_BYTES
 

@@ -14,7 +14,10 @@ from tiercluster.calls import gate
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.gate import STORE_TRIES, Gate, ask_every_owner
 from tiercluster.calls.unconfirmed import Unconfirmed
-from tiercluster.cluster.session.operations import (
+from tiercluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
+from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.store.operations import (
     DeleteOp,
     GetOp,
     LockOp,
@@ -23,10 +26,7 @@ from tiercluster.cluster.session.operations import (
     PeekOp,
     StoreOp,
 )
-from tiercluster.cluster.session.steps import Compute, Pause, Procedure
-from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
-from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.store.steps import Compute, Pause, Procedure
 from tiercluster.values.serialization import COSTLY_S
 
 KINDS = (GetOp, PeekOp, StoreOp, OnceStoreOp, DeleteOp, LockOp)

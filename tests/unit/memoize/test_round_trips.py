@@ -12,6 +12,8 @@ from tests.harness import memory_node
 from tests.harness.memory_cluster import MemoryCluster, failed, joined
 from tests.harness.memory_node import Going, Memory
 from tests.harness.memory_parts import keep_disks_busy
+from tiercluster.cluster.large import transfer, upload
+from tiercluster.cluster.large.thresholds import CLUSTER_FILE_BYTES, as_file_if_quicker
 from tiercluster.cluster.protocol.messages import (
     MISS,
     Get,
@@ -23,13 +25,11 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.round_trip import Path
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, tag_in_slot
 from tiercluster.cluster.session.event_loop import MergedRead
-from tiercluster.cluster.session.lockstep import MAX_ATTACHED_BYTES, Lockstep
-from tiercluster.cluster.session.operations import Attachment, GetOp, Operation
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.large import transfer, upload
-from tiercluster.large.thresholds import CLUSTER_FILE_BYTES, as_file_if_quicker
 from tiercluster.memoize import claims
 from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
+from tiercluster.store.lockstep import MAX_ATTACHED_BYTES, Lockstep
+from tiercluster.store.operations import Attachment, GetOp, Operation
 from tiercluster.values.serialization import RAW, RAW_FLAGS
 
 KEY, RECORD = b"\0{k}", b"\0{k}record"

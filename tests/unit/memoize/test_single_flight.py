@@ -10,8 +10,6 @@ from tests.harness.memory_node import Memory, Outcome, Takes, calls
 from tiercluster.calls.api import Api
 from tiercluster.calls.holds import MAX_SLACK_S, RENEW_S
 from tiercluster.cluster.protocol.messages import LOCK_GRACE_S
-from tiercluster.cluster.session.operations import GetOp, LockOp, StoreOp
-from tiercluster.cluster.session.steps import Compute, Pause, Procedure
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.single_flight import (
     MAX_SINGLE_FLIGHT_LOCK_S,
@@ -19,6 +17,8 @@ from tiercluster.memoize.single_flight import (
     SINGLE_FLIGHT_LOCK_S,
     get_or_set,
 )
+from tiercluster.store.operations import GetOp, LockOp, StoreOp
+from tiercluster.store.steps import Compute, Pause, Procedure
 
 
 def test_nothing_is_computed_under_a_lock_that_expired_before_its_grant_came(

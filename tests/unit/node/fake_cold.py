@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 import cbor2
 
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.large.parts import read_part
 from tiercluster.node.cold.ledger import LedgerTables
 from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, record_at
 from tiercluster.node.common.cold_messages import (
@@ -45,6 +44,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.store.entries.store import Found, NeedsFetch
 from tiercluster.node.store.ledger.batches import Commit
+from tiercluster.store.parts import read_part
 
 
 @dataclass

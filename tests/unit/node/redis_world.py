@@ -10,10 +10,10 @@ import hiredis
 
 from tiercluster.cluster.protocol.messages import Status
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.operations import Operation
 from tiercluster.node.redis.command_queue import CommandQueue, Run
 from tiercluster.node.redis.resp import encode
 from tiercluster.node.redis.state import ClientState, ServerState
+from tiercluster.store.operations import Operation
 
 from .core_world import ALONE, CoreWorld
 

@@ -30,7 +30,6 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
-from tiercluster.large.parts import Part
 from tiercluster.node.common.cold_messages import ColdCommand
 from tiercluster.node.common.effects import (
     Answer,
@@ -51,6 +50,7 @@ from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.shard.near_cache import InvalidationBatch
 from tiercluster.node.shard.requests import DATA, keys_of
 from tiercluster.node.store.entries.store import LACKING, OUT, Found, NeedsFetch
+from tiercluster.store.parts import Part
 from tiercluster.tiermap import (
     TIERS,
     AdminState,

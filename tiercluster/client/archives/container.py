@@ -31,11 +31,11 @@ from tiercluster.common.codec import Range, Size, Unsigned
 from tiercluster.common.files import sync_directory
 from tiercluster.common.formats import FORMATS
 from tiercluster.errors import ArchiveError, TierclusterError
-from tiercluster.large.parts import PIECE_BYTES
 from tiercluster.memoize import catalog
 from tiercluster.memoize.records import MAX_ENTRY_BYTES, Record, unpacked
 from tiercluster.memoize.traces import MAX_TRACE_BYTES
 from tiercluster.platforms.files import sync_file
+from tiercluster.store.parts import PIECE_BYTES
 from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
 from tiercluster.values.limits import MAX_COST_S, MAX_KEY_BYTES, MAX_TTL_S, MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer

@@ -20,16 +20,16 @@ from tiercluster.calls import cluster, scans
 from tiercluster.calls.api import READ_TRIES, Api
 from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
+from tiercluster.cluster.large.download import Download, PartGone
 from tiercluster.cluster.protocol.messages import Reply, Values
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES
-from tiercluster.cluster.session.operations import KeyIndices
-from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import SerializationError, UnknownRef
-from tiercluster.large.download import Download, PartGone
-from tiercluster.large.parts import PART_PIECES, bytes_of, read_manifest
 from tiercluster.memoize import catalog
 from tiercluster.memoize.records import MAX_ENTRY_BYTES, Record
 from tiercluster.memoize.traces import MAX_TRACE_BYTES
+from tiercluster.store.operations import KeyIndices
+from tiercluster.store.parts import PART_PIECES, bytes_of, read_manifest
+from tiercluster.store.steps import Procedure
 from tiercluster.tiermap import NodeState, TierMap, TierState
 from tiercluster.values.keys import Key, decode_text, encode_key, encode_namespace
 from tiercluster.values.limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES

@@ -23,15 +23,15 @@ from typing import Any, Final, NamedTuple
 from tiercluster.calls.api import NO_ROOM, Api
 from tiercluster.calls.local_secret import existing_keys
 from tiercluster.client.client import Client
+from tiercluster.cluster.large.upload import NotKept
 from tiercluster.cluster.protocol.messages import UNSTORED, Mode
-from tiercluster.cluster.session.operations import OnceStoreOp
-from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import AccessDenied, SerializationError, Unavailable, ValueTooLarge
-from tiercluster.large.parts import PIECE_BYTES
-from tiercluster.large.upload import NotKept
 from tiercluster.memoize import catalog
 from tiercluster.memoize.records import Record, unpacked
+from tiercluster.store.operations import OnceStoreOp
+from tiercluster.store.parts import PIECE_BYTES
+from tiercluster.store.steps import Procedure
 from tiercluster.values import signed
 from tiercluster.values.keys import Space, decode_text, encode_namespace
 from tiercluster.values.serialization import (

@@ -6,8 +6,8 @@ import os
 from typing import Any, Self, Unpack
 
 from tiercluster.client.async_client import AsyncClient
-from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.steps import Step
+from tiercluster.store.operations import Operation
+from tiercluster.store.steps import Step
 
 from .client import ClientOptions, LocalHandle, checked, join_first
 from .node import LINGER_S, LocalNode, Size

@@ -12,14 +12,14 @@ from typing import Any, TypedDict, Unpack
 from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.client import Client
 from tiercluster.client.setup import Handle
+from tiercluster.cluster.large.transfer import Access
 from tiercluster.cluster.local_directory import LocalDirectory
 from tiercluster.cluster.net.curve_keys import KEY_CHARACTERS, CurveKeys
-from tiercluster.cluster.options import Options
-from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.steps import FileWork, Procedure, Step, run
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError, Unavailable
-from tiercluster.large.transfer import Access
+from tiercluster.store.operations import Operation
+from tiercluster.store.options import Options
+from tiercluster.store.steps import FileWork, Procedure, Step, run
 from tiercluster.values.serialization import TTL, Serializer
 from tiercluster.values.signed import HmacKey
 

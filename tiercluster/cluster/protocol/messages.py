@@ -157,7 +157,7 @@ class Use(IntEnum):
 
 
 class Via(IntEnum):
-    """The way of a part's bytes; see `large/transfer.py`."""
+    """The way of a part's bytes; see `cluster/large/transfer.py`."""
 
     CHANNEL = 0
     RELAY = 1

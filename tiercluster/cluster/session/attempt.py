@@ -45,9 +45,8 @@ from tiercluster.errors import (
     Unavailable,
     UnknownRef,
 )
+from tiercluster.store.operations import KeyIndices, MapOp, Operation
 from tiercluster.tiermap import Member, NodeState, Tier, TierMap
-
-from .operations import KeyIndices, MapOp, Operation
 
 MAX_SHED = 3  # SHED answers to one subcall, after which the call fails
 MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one subcall of a SET, after which it fails

@@ -26,9 +26,9 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock, process
 from tiercluster.errors import DeadlineExceeded, TierclusterError
+from tiercluster.store.operations import GetOp, KeyIndices, Operation, check, cut
 
 from .attempt import Attempt
-from .operations import GetOp, KeyIndices, Operation, check, cut
 from .session import MAX_SESSIONS, ClientClosed, Counts, Pool, Session, SharedCall, SharedSession
 
 MIN_S = 0.002  # with less time left, a merged read is not retried alone

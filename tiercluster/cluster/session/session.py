@@ -56,10 +56,10 @@ from tiercluster.errors import (
     Unavailable,
 )
 from tiercluster.platforms.polling import has_greenlets
+from tiercluster.store.operations import KeyIndices, MapOp, Operation, Patience
 
 from .attempt import Attempt, RetryBudget, Sent, Subcall
 from .members import ANYBODY, HURRIED_RENEW_S, PROBE_S, RENEW_S, Members, Outages
-from .operations import KeyIndices, MapOp, Operation, Patience
 
 MAX_SESSIONS = 10  # of a pool; each takes five file descriptors for each node
 CHORES_S = 0.05  # between checks of all connections while the fast path succeeds

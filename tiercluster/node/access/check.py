@@ -37,7 +37,7 @@ from tiercluster.cluster.protocol.messages import (
     kinds_for,
 )
 from tiercluster.errors import SerializationError
-from tiercluster.large.parts import read_part, value_id
+from tiercluster.store.parts import read_part, value_id
 from tiercluster.tiermap.command_encoding import decode_command
 from tiercluster.values.keys import encode_text, is_internal, scope_of
 from tiercluster.values.labels import label_of

@@ -23,8 +23,6 @@ from struct import Struct
 
 from tiercluster.common.files import sync_directory, write_all
 from tiercluster.errors import SerializationError
-from tiercluster.large.part_files import DamagedFile, PartFile
-from tiercluster.large.parts import bytes_of, pieces, read_part
 from tiercluster.node.common.blocks import KEY_AT, Packer, Record, front_for
 from tiercluster.node.store.ledger.batches import (
     CHECKED_BYTES,
@@ -38,9 +36,11 @@ from tiercluster.node.store.ledger.batches import (
     Removed,
     SlotRows,
 )
-from tiercluster.node.store.tiers.ranking import LAST, TOKEN_PRIORITY, Rank
 from tiercluster.platforms.files import drop_cached, sync_file
 from tiercluster.platforms.proc import OWN_PROCESS
+from tiercluster.store.part_files import DamagedFile, PartFile
+from tiercluster.store.parts import bytes_of, pieces, read_part
+from tiercluster.store.ranking import LAST, TOKEN_PRIORITY, Rank
 
 from .directory import LEDGER, NAME, remove_ledger
 from .disk import Damaged

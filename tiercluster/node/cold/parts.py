@@ -22,12 +22,10 @@ from functools import lru_cache
 from socket import socket
 from typing import TYPE_CHECKING
 
+from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts, connect
+from tiercluster.cluster.large.tickets import MAGIC, read_ticket
 from tiercluster.common.files import sync_directory
 from tiercluster.errors import ProtocolError
-from tiercluster.large.channels import Channel, NotOpened, Timeouts, connect
-from tiercluster.large.part_files import DamagedFile, PartFile
-from tiercluster.large.parts import RELAYED_PIECES, SUFFIX, bytes_of, pieces, read_part
-from tiercluster.large.tickets import MAGIC, read_ticket
 from tiercluster.node.common.cold_messages import (
     MAX_TRANSFERS,
     ColdAnswer,
@@ -44,6 +42,8 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.store.tiers.injected_faults import Faults
 from tiercluster.platforms.files import drop_cached, sync_file
+from tiercluster.store.part_files import DamagedFile, PartFile
+from tiercluster.store.parts import RELAYED_PIECES, SUFFIX, bytes_of, pieces, read_part
 
 from .directory import NAME
 from .disk import Flusher

@@ -7,7 +7,7 @@ from collections.abc import Sequence, Set
 from functools import lru_cache
 from typing import NamedTuple
 
-from tiercluster.cluster.session.operations import UnixTime
+from tiercluster.store.operations import UnixTime
 from tiercluster.values.limits import MAX_TTL_S
 from tiercluster.values.serialization import MAX_INT, MIN_INT
 

@@ -24,8 +24,8 @@ from tiercluster.cluster.protocol.messages import (
     WireError,
 )
 from tiercluster.cluster.protocol.routing import slots_of
-from tiercluster.cluster.session.operations import KeyIndices, Operation, check
 from tiercluster.errors import ProtocolError
+from tiercluster.store.operations import KeyIndices, Operation, check
 
 from .resp import Answer, CommandError, Encoded, Request
 from .state import ClientState, CommandSteps, Steps

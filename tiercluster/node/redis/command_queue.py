@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator, Sequence
 from types import GeneratorType
 from typing import Protocol, cast
 
-from tiercluster.cluster.session.operations import Operation
 from tiercluster.errors import TierclusterError
 from tiercluster.node.access.backpressure import Output
+from tiercluster.store.operations import Operation
 from tiercluster.values.limits import MAX_KEY_BYTES
 
 from .long_work import PIECE_BYTES, SLICE_KEYS

@@ -16,7 +16,8 @@ from math import inf
 
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
 from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router
-from tiercluster.cluster.session.operations import (
+from tiercluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.store.operations import (
     DeleteOp,
     DeletePrefixOp,
     GetOp,
@@ -25,8 +26,7 @@ from tiercluster.cluster.session.operations import (
     ScanOp,
     TouchOp,
 )
-from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.large.parts import read_manifest
+from tiercluster.store.parts import read_manifest
 from tiercluster.values.keys import DATABASES
 from tiercluster.values.serialization import ENCODING, is_manifest, unseal
 

@@ -33,10 +33,10 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.cluster.session.operations import KeyIndices, Operation
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import AccessDenied, DeadlineExceeded, ProtocolError, Unavailable
 from tiercluster.node.access.backpressure import TimeSlice
+from tiercluster.store.operations import KeyIndices, Operation
 from tiercluster.tiermap import TierMap
 
 from .changes import TransactOp

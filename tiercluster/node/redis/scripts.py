@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from itertools import islice
 
 from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Mode
-from tiercluster.cluster.session.operations import GetOp, StoreOp
 from tiercluster.errors import TierclusterError
 from tiercluster.node.settings import NodeSettings
+from tiercluster.store.operations import GetOp, StoreOp
 from tiercluster.values.keys import SCRIPTS
 from tiercluster.values.serialization import RAW_FLAGS
 

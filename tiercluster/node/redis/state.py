@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.protocol.usage import NodeUsage
-from tiercluster.cluster.session.operations import Operation
 from tiercluster.node.access.check import ANYBODY, AccessCheck, Credential
 from tiercluster.node.settings import NodeSettings
+from tiercluster.store.operations import Operation
 from tiercluster.tiermap import TierMap
 from tiercluster.values.keys import DATABASES
 

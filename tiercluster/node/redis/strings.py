@@ -10,8 +10,8 @@ from itertools import islice
 
 from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, UNSTORED, Incr, Mode, Reply
 from tiercluster.cluster.protocol.routing import slots_of
-from tiercluster.cluster.session.operations import GetOp, IncrOp, KeyIndices, OnceStoreOp, StoreOp
 from tiercluster.errors import ProtocolError, SerializationError, Unavailable
+from tiercluster.store.operations import GetOp, IncrOp, KeyIndices, OnceStoreOp, StoreOp
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import RAW
 

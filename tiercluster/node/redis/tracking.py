@@ -21,7 +21,7 @@ from tiercluster.cluster.protocol.messages import (
     Reply,
     Watched,
 )
-from tiercluster.cluster.session.operations import Operation
+from tiercluster.store.operations import Operation
 from tiercluster.values.serialization import ENVELOPE
 
 from .changes import TransactOp

@@ -13,7 +13,10 @@ from math import inf
 from typing import NoReturn, Protocol
 
 from tiercluster.cluster.protocol.messages import Mode
-from tiercluster.cluster.session.operations import (
+from tiercluster.node.store.entries.store import Found
+from tiercluster.node.store.entries.verbs import expires_at, seconds_left
+from tiercluster.node.store.tiers.entry import GONE, NEVER
+from tiercluster.store.operations import (
     DeleteOp,
     GetOp,
     Operation,
@@ -22,9 +25,6 @@ from tiercluster.cluster.session.operations import (
     TouchOp,
     UnixTime,
 )
-from tiercluster.node.store.entries.store import Found
-from tiercluster.node.store.entries.verbs import expires_at, seconds_left
-from tiercluster.node.store.tiers.entry import GONE, NEVER
 from tiercluster.values.serialization import ENCODING, PERSISTENT, RAW
 
 from .resp import Answer, CommandError

@@ -22,9 +22,9 @@ from itertools import compress, count
 from math import ceil, inf
 from typing import NamedTuple
 
+from tiercluster.cluster.large.placement import slot_of_part
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS, NodeUsage, Usage
-from tiercluster.large.placement import slot_of_part
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.peers.locks import LockTable

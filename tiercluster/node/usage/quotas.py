@@ -21,9 +21,9 @@ from itertools import accumulate, compress
 from math import inf, log2
 from typing import Any, NamedTuple
 
+from tiercluster.cluster.large.placement import takes_parts
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.cluster.protocol.usage import Usage
-from tiercluster.large.placement import takes_parts
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import (
@@ -42,7 +42,7 @@ from tiercluster.node.store.ledger.table import address_of
 from tiercluster.node.store.ledger.worths import band_in
 from tiercluster.node.store.parts.service import PartService
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
-from tiercluster.node.store.tiers.ranking import BANDS_AN_OCTAVE, is_valuable
+from tiercluster.store.ranking import BANDS_AN_OCTAVE, is_valuable
 from tiercluster.values.keys import Space, scope_prefix
 from tiercluster.values.serialization import PERSISTENT
 

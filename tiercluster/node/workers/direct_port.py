@@ -7,7 +7,7 @@ the port fall back to ZeroMQ. With keys it has TLS, and trust comes from the cli
     direct port (TLS)      the client checks the fingerprint, and only then sends the token;
                            the connection has the role of the key that the token stands for
 
-The channels for parts (`large/channels.py`) arrive here, too, and are passed on unread.
+The channels for parts (`cluster/large/channels.py`) arrive here, too, and are passed on unread.
 """
 
 from __future__ import annotations

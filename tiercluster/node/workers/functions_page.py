@@ -11,13 +11,13 @@ import zmq
 
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.options import make_options
-from tiercluster.cluster.session.operations import Operation
 from tiercluster.cluster.session.session import Pool
-from tiercluster.cluster.session.steps import Step, run, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import catalog
+from tiercluster.store.operations import Operation
+from tiercluster.store.options import make_options
+from tiercluster.store.steps import Step, run, with_deadline
 from tiercluster.values.keys import Space
 
 MAX_ENTRIES = 5000  # of the catalog; decoding them takes time from the shard's thread

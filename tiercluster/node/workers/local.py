@@ -25,7 +25,6 @@ from pathlib import Path
 import structlog
 
 from tiercluster import __version__
-from tiercluster.cluster.links import cut_off, ways_out
 from tiercluster.cluster.local_directory import (
     NODE_ID,
     START_S,
@@ -38,6 +37,7 @@ from tiercluster.common.clock import awake_time, monotonic
 from tiercluster.common.codec import PROTOCOL
 from tiercluster.common.files import sync_directory
 from tiercluster.common.formats import check_formats
+from tiercluster.common.links import cut_off, ways_out
 from tiercluster.common.ports import HOST, reserved_ports
 from tiercluster.errors import Unavailable
 from tiercluster.node.access.security import NODES

@@ -19,10 +19,10 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
+from tiercluster.cluster.large.tickets import MAGIC, PREAMBLE_BYTES
 from tiercluster.cluster.net.stream import READ_BYTES, Stream
 from tiercluster.cluster.net.tls import TlsStream
 from tiercluster.common.addresses import join, resolve
-from tiercluster.large.tickets import MAGIC, PREAMBLE_BYTES
 from tiercluster.node.access.backpressure import (
     STRANGER_READ_BYTES,
     Connection,

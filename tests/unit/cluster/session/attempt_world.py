@@ -7,8 +7,8 @@ from typing import Any
 from tiercluster.cluster.protocol.messages import Incr, Reply, Status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import Attempt, Sent, Subcall
-from tiercluster.cluster.session.operations import IncrOp
 from tiercluster.errors import DeadlineExceeded
+from tiercluster.store.operations import IncrOp
 from tiercluster.tiermap import Member, NodeState, TierMap
 
 KEYS = tuple(b"\0key%d" % i for i in range(40))

@@ -25,8 +25,8 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.messages import Counter as Counted
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import POLL_S, Subcall
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, NodeOp, StoreOp
 from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
+from tiercluster.store.operations import DeleteOp, GetOp, NodeOp, StoreOp
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
 from .attempt_world import KEYS, incr, map_of, owner_of, world_of
@@ -288,7 +288,7 @@ def test_no_piece_has_more_keys_than_a_message() -> None:
 
 
 def test_the_pieces_in_flight_to_one_node_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tiercluster.cluster.session.operations.MAX_REQUEST_KEYS", 1)
+    monkeypatch.setattr("tiercluster.store.operations.MAX_REQUEST_KEYS", 1)
     monkeypatch.setattr("tiercluster.cluster.session.attempt.MAX_ASKED", 2)
     world = world_of(DeleteOp(KEYS))
     assert Counter(node for node, *_ in world.step()) == {"n1": 2, "n2": 2, "n3": 2}

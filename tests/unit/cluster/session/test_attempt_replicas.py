@@ -18,7 +18,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import Attempt, Subcall
-from tiercluster.cluster.session.operations import (
+from tiercluster.store.operations import (
     DeleteOp,
     DeletePrefixOp,
     GetOp,

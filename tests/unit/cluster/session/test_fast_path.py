@@ -25,9 +25,9 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.operations import GetOp, Operation, StoreOp
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import ProtocolError
+from tiercluster.store.operations import GetOp, Operation, StoreOp
 from tiercluster.tiermap import Member, TierMap, encode_map
 
 from .fake_connection import FakeConnection

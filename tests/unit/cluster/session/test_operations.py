@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tiercluster.cluster.protocol.messages import Kind
-from tiercluster.cluster.session import operations
-from tiercluster.cluster.session.operations import Operation
+from tiercluster.store import operations
+from tiercluster.store.operations import Operation
 
 
 @pytest.mark.parametrize(

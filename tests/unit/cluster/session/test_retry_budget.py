@@ -16,8 +16,8 @@ from tiercluster.cluster.session.attempt import (
     Attempt,
     RetryBudget,
 )
-from tiercluster.cluster.session.operations import GetOp
 from tiercluster.errors import Unavailable
+from tiercluster.store.operations import GetOp
 
 from .attempt_world import KEYS, World, incr, map_of
 

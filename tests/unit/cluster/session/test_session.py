@@ -22,9 +22,9 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.members import PROBE_EVERY_S
-from tiercluster.cluster.session.operations import IncrOp, MapOp
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import NoQuorum, Unavailable
+from tiercluster.store.operations import IncrOp, MapOp
 from tiercluster.tiermap import Member, TierMap, encode_map
 
 from .fake_connection import FakeConnection

@@ -21,8 +21,8 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.round_trip import Path
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import MAX_RESTARTS, MAX_SLOW_TRIES, Attempt
-from tiercluster.cluster.session.operations import GetOp, Operation, StoreOp
 from tiercluster.cluster.session.session import KEPT_S, WINDOW_BYTES, Session
+from tiercluster.store.operations import GetOp, Operation, StoreOp
 from tiercluster.tiermap import Member, TierMap
 
 from .fake_connection import FakeConnection

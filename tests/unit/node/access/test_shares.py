@@ -15,6 +15,7 @@ from tests.harness.memory_parts import PIECE
 from tests.harness.small_parts import small_parts
 from tests.unit.node.core_world import ALONE, CoreWorld
 from tests.unit.node.shard_world import World, key, settings
+from tiercluster.cluster.large.tickets import read_ticket
 from tiercluster.cluster.protocol.messages import (
     KINDS,
     TRUSTED,
@@ -34,8 +35,6 @@ from tiercluster.cluster.protocol.messages import (
     Via,
     WatchGet,
 )
-from tiercluster.large.parts import Part
-from tiercluster.large.tickets import read_ticket
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.check import Credential, bind
 from tiercluster.node.access.rights import Rights
@@ -50,6 +49,7 @@ from tiercluster.node.shard.subscribers import Subscribers
 from tiercluster.node.store.entries import clears
 from tiercluster.node.store.parts.service import ChannelOffer
 from tiercluster.node.store.parts.table import room_for
+from tiercluster.store.parts import Part
 
 GUEST = Credential("guest", Role.CLIENT, public_key=b"guest's")
 TEAM = Credential("team", Role.CLIENT, public_key=b"team's")

@@ -10,12 +10,12 @@ import pytest
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.messages import KINDS, Kind, Request, Role, Status
-from tiercluster.large.parts import Part, value_id
 from tiercluster.node.access.check import AccessCheck, Credential
 from tiercluster.node.access.rights import Right, Rights
 from tiercluster.node.redis.lua_compiler import sha1_of
 from tiercluster.node.redis.port import RedisPort
 from tiercluster.node.redis.table import TABLE
+from tiercluster.store.parts import Part, value_id
 
 NONE, READ, WRITE = Right
 OWN, KEY = b"\2cik", b"\4teamk"

@@ -16,8 +16,6 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
-from tiercluster.large.part_files import PartFile
-from tiercluster.large.parts import Part
 from tiercluster.node.cold import ledger, marker
 from tiercluster.node.cold.directory import LEDGER
 from tiercluster.node.cold.store import ColdStore, Opened
@@ -25,7 +23,9 @@ from tiercluster.node.common.blocks import Packer, Record, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.ledger.batches import Commit, Committed, Put
 from tiercluster.node.store.tiers.injected_faults import Faults
-from tiercluster.node.store.tiers.ranking import LAST
+from tiercluster.store.part_files import PartFile
+from tiercluster.store.parts import Part
+from tiercluster.store.ranking import LAST
 
 FAULTS = Faults(lambda seconds: None)
 VALUE = b"an incompressible value"

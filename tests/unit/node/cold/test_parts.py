@@ -20,10 +20,9 @@ from unittest.mock import Mock
 import pytest
 
 from tests.harness.small_parts import small_parts
-from tiercluster.large import channels
-from tiercluster.large.channels import Channel, NotOpened, Timeouts, connect
-from tiercluster.large.parts import Part
-from tiercluster.large.tickets import MAGIC, PREAMBLE_BYTES, ChannelTicket
+from tiercluster.cluster.large import channels
+from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts, connect
+from tiercluster.cluster.large.tickets import MAGIC, PREAMBLE_BYTES, ChannelTicket
 from tiercluster.node.cold import disk as disk_module
 from tiercluster.node.cold import parts
 from tiercluster.node.cold.directory import NAME
@@ -42,6 +41,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.node.workers.certificate import new_certificate
+from tiercluster.store.parts import Part
 
 PIECE, WAIT_S, ADDRESS = 1000, 60.0, "127.0.0.1:1"
 CONTENT = Random(1).randbytes(3 * PIECE + 500)

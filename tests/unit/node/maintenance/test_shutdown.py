@@ -11,7 +11,6 @@ import pytest
 from tests.unit.node.shard_world import World, fill, key, noise, only, settings
 from tiercluster.cluster.protocol.messages import DeletePrefix, MovePart, Touch, Via
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.large import parts
 from tiercluster.node.common.cold_messages import ColdOpen
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import ColdAwaited, Probed, StoreClosed, TierTripped
@@ -20,6 +19,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.store.entries.packed_index import Leaf
 from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.store import parts
 from tiercluster.tiermap import AdminState, Health, MapState, Tier
 
 WALL = 1_000_000.0  # the wall clock is so far ahead of the first process's clock

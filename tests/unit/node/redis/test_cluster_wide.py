@@ -11,12 +11,12 @@ import pytest
 from tests.harness.memory_cluster import MemoryCluster, joined
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.operations import Operation
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node.monitoring.unknown_commands import FEATURES, OTHER, tried
 from tiercluster.node.redis import info
 from tiercluster.node.redis.command_queue import Run
 from tiercluster.node.redis.table import TABLE
+from tiercluster.store.operations import Operation
 
 KEYS = [f"key{number}" for number in range(100)]
 

@@ -11,9 +11,9 @@ from tests.unit.node.redis_world import RedisWorld
 from tests.unit.node.shard_world import key, only
 from tiercluster.cluster.protocol.codec import decode_request, encode_request
 from tiercluster.cluster.protocol.messages import Mode, Peek, Peeked, Request, Store, Touch
-from tiercluster.cluster.session.operations import PeekOp, StoreOp, TouchOp, UnixTime
 from tiercluster.node.access.backpressure import UnreadAnswers
 from tiercluster.node.shard.loop import ShardLoop
+from tiercluster.store.operations import PeekOp, StoreOp, TouchOp, UnixTime
 from tiercluster.tiermap import Tier
 
 AT_MS = 4_102_444_800_123

@@ -23,12 +23,12 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, IncrOp, Operation, StoreOp
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.node.redis.command_queue import Run
 from tiercluster.node.redis.long_work import SLICE_KEYS
 from tiercluster.node.redis.port import CALL_S, RedisPort
+from tiercluster.store.operations import DeleteOp, GetOp, IncrOp, Operation, StoreOp
 
 KEY = b"\0k"
 

@@ -25,7 +25,6 @@ from tiercluster.cluster.protocol.usage import (
     Usage,
     decode_usage,
 )
-from tiercluster.large import parts
 from tiercluster.node.common.cold_messages import ColdRead
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
@@ -33,6 +32,7 @@ from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.usage import census
 from tiercluster.node.usage.census import PERIOD_S, STABLE_AFTER_S
+from tiercluster.store import parts
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import Space, namespace_of, namespaced_key
 

@@ -14,13 +14,13 @@ from tests.unit.node.shard_world import key
 from tests.unit.node.store.ledger.world import Node, store
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.cluster.protocol.messages import Mode, MovePart, Peek, Status, Store, Via
-from tiercluster.large.parts import Part
 from tiercluster.node.common.cold_messages import ColdCommit
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import accounts
 from tiercluster.node.store.entries.accounts import ENTRY_BYTES, SHARED
 from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.usage import quotas
+from tiercluster.store.parts import Part
 from tiercluster.tiermap import DiskUnplaced, Drain, LimitNamespace, Tier
 from tiercluster.values.keys import Space, scope_prefix
 from tiercluster.values.serialization import PERSISTENT, cost_flags

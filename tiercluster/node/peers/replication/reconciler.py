@@ -23,6 +23,7 @@ from functools import partial
 from math import inf
 from typing import TypeVar
 
+from tiercluster.cluster.large.placement import counts_as_copy, others_needed, takes_parts
 from tiercluster.cluster.protocol.messages import (
     MAX_OFFERED_ROWS,
     OK,
@@ -38,7 +39,6 @@ from tiercluster.cluster.protocol.messages import (
     WantRows,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
-from tiercluster.large.placement import counts_as_copy, others_needed, takes_parts
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import Answer, Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
@@ -53,7 +53,7 @@ from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, wit
 from tiercluster.node.store.parts.tasks import MAX_CALLS
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tiers.entry import COLD
-from tiercluster.node.store.tiers.ranking import Amount, is_valuable
+from tiercluster.store.ranking import Amount, is_valuable
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import is_token
 

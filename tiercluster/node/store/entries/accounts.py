@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.store.tiers.ranking import NEWCOMERS_SHARE
+from tiercluster.store.ranking import NEWCOMERS_SHARE
 from tiercluster.values.keys import CATALOG, UPLOADS, namespaced_key, scope_of
 
 ENTRY_BYTES = 64  # charged beside key and value: an entry's rows in the index and on the disk

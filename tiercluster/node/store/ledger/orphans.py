@@ -20,7 +20,6 @@ from xxhash import xxh32_intdigest
 
 from tiercluster.cluster.protocol.messages import Flags, Kind, Retire
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.large.parts import Part, manifest_in
 from tiercluster.memoize import records
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.peer_requests import PeerRequests
@@ -31,6 +30,7 @@ from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.store.parts.collector import BUSY_PAUSE_S, BUSY_S, QUIET_PAUSE_S, Collector
 from tiercluster.node.store.parts.tasks import Steps, Task, ask
 from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.store.parts import Part, manifest_in
 from tiercluster.values.keys import CATALOG, namespaced_key, scope_of
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import PERSISTENT

@@ -26,8 +26,8 @@ from tiercluster.node.store.entries.key_hashes import ALL_WORDS, KeyHashes
 from tiercluster.node.store.entries.packed_index import Leaf, PackedIndex, size_of
 from tiercluster.node.store.tiers.cold import ColdTier
 from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
-from tiercluster.node.store.tiers.ranking import LAST, TOKEN_PRIORITY, Rank
 from tiercluster.node.store.tiers.warm import Numbers
+from tiercluster.store.ranking import LAST, TOKEN_PRIORITY, Rank
 from tiercluster.values.keys import is_token
 from tiercluster.values.serialization import is_manifest
 

@@ -15,7 +15,7 @@ from functools import cache
 
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.store.entries.packed_index import SIZES, size_of
-from tiercluster.node.store.tiers.ranking import (
+from tiercluster.store.ranking import (
     MAX_HITS,
     Amount,
     Ranking,

@@ -31,8 +31,8 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.errors import SerializationError
-from tiercluster.large.parts import Manifest, Part, lease_key, read_manifest
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.store.parts import Manifest, Part, lease_key, read_manifest
 from tiercluster.tiermap import NodeState
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal

@@ -13,9 +13,8 @@ from itertools import islice
 from math import inf
 from typing import NamedTuple
 
+from tiercluster.cluster.large.placement import Placement, takes_parts
 from tiercluster.cluster.protocol.messages import UNBOUND, PartState, Sender
-from tiercluster.large.parts import Part
-from tiercluster.large.placement import Placement, takes_parts
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.rights import Right
 from tiercluster.node.common.cold_messages import (
@@ -33,6 +32,7 @@ from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.store.parts import Part
 
 from .table import HeldPart
 from .tasks import Done

@@ -20,6 +20,14 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
 
+from tiercluster.cluster.large.placement import (
+    Placement,
+    counts_as_copy,
+    others_needed,
+    slot_of_part,
+    takes_parts,
+)
+from tiercluster.cluster.large.tickets import Detours
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
     Evicts,
@@ -32,21 +40,13 @@ from tiercluster.cluster.protocol.messages import (
     Use,
     Via,
 )
-from tiercluster.large.parts import Part, bytes_of
-from tiercluster.large.placement import (
-    Placement,
-    counts_as_copy,
-    others_needed,
-    slot_of_part,
-    takes_parts,
-)
-from tiercluster.large.tickets import Detours
 from tiercluster.node.common.cold_messages import ColdMovePart
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.stand_in_rate import STAND_IN_PART_BYTES_PER_S, StandInRate
 from tiercluster.node.store.second_copies import SecondCopies
-from tiercluster.node.store.tiers.ranking import Amount
+from tiercluster.store.parts import Part, bytes_of
+from tiercluster.store.ranking import Amount
 
 from .files import PartFiles
 from .table import HeldPart, LargeValue, PartTable, room_for

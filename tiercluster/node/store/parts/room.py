@@ -19,6 +19,7 @@ from itertools import takewhile
 from math import inf
 from operator import attrgetter
 
+from tiercluster.cluster.large.placement import slot_of_part
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
     DropValues,
@@ -26,14 +27,13 @@ from tiercluster.cluster.protocol.messages import (
     Kind,
     PartState,
 )
-from tiercluster.large.parts import Part
-from tiercluster.large.placement import slot_of_part
 from tiercluster.node.access.shares import holding_more, may_take
 from tiercluster.node.common.effects import Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
-from tiercluster.node.store.tiers.ranking import LAST, Rank, highest_lesser
+from tiercluster.store.parts import Part
+from tiercluster.store.ranking import LAST, Rank, highest_lesser
 
 from .collector import Collector
 from .replicator import Replicator

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from tiercluster.cluster.large.tickets import NUMBER_BYTES, ChannelTicket
 from tiercluster.cluster.protocol.messages import (
     TRUSTED,
     Ack,
@@ -34,8 +35,6 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.errors import SerializationError
-from tiercluster.large.parts import PART_PIECES, RELAYED_PIECES, Part, bytes_of, read_part
-from tiercluster.large.tickets import NUMBER_BYTES, ChannelTicket
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.shares import may_take
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS, ColdMovePart, ColdPartDone
@@ -46,6 +45,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.second_copies import SecondCopies
+from tiercluster.store.parts import PART_PIECES, RELAYED_PIECES, Part, bytes_of, read_part
 
 from .collector import Collector
 from .files import PartFiles

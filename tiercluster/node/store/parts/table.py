@@ -5,7 +5,7 @@
 The table alone says which files count. Their space is accounted for from the reservation on, and is
 free at the removal; the cold process unlinks files before it creates later ones.
 
-Live values are ranked together with the rows of the ledger (`node/store/tiers/ranking.py`).
+Live values are ranked together with the rows of the ledger (`store/ranking.py`).
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from typing import Any
 from xxhash import xxh32_intdigest
 
 from tiercluster.cluster.protocol.messages import TRUSTED
-from tiercluster.large.part_files import file_bytes
-from tiercluster.large.parts import ID_BYTES, Part, bytes_of, read_part
 from tiercluster.node.store.ledger.batches import PartRow
 from tiercluster.node.store.tiers.cold import ColdTier
-from tiercluster.node.store.tiers.ranking import LAST, Rank, Tally, band_of, gain_of, is_valuable
+from tiercluster.store.part_files import file_bytes
+from tiercluster.store.parts import ID_BYTES, Part, bytes_of, read_part
+from tiercluster.store.ranking import LAST, Rank, Tally, band_of, gain_of, is_valuable
 from tiercluster.values.keys import scope_of
 from tiercluster.values.serialization import head_of, is_manifest
 

@@ -19,8 +19,15 @@ from array import array
 from bisect import bisect_right
 
 from tiercluster.cluster.protocol.messages import Evicts
+from tiercluster.store.ranking import (
+    LAST,
+    MUCH_LESS,
+    NEWCOMERS_SHARE,
+    Rank,
+    Ranking,
+    highest_lesser,
+)
 
-from .ranking import LAST, MUCH_LESS, NEWCOMERS_SHARE, Rank, Ranking, highest_lesser
 from .warm import LARGEST_SHARE, Block
 
 DUE_SHARE = 32  # the oldest 1 / DUE_SHARE of a full disk is due for eviction

@@ -10,12 +10,12 @@ import pytest
 from tests.harness.memory_parts import PIECE, Nodes, make, three, value
 from tests.unit.node.shard_world import World, key, settings
 from tiercluster.cluster.protocol.messages import Peek, Scan
-from tiercluster.cluster.session.operations import GetOp
 from tiercluster.node.cold.log import HEADER, BlockLog, path_of
 from tiercluster.node.common.blocks import MAX_FRONT_BYTES, Packer, Record, front_for, record_of
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.tiers.injected_faults import Faults
+from tiercluster.store.operations import GetOp
 from tiercluster.values.keys import namespaced_key
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, RAW, Metadata, in_envelope

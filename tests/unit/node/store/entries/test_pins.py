@@ -7,11 +7,11 @@ import pytest
 from tests.unit.node.shard_world import World, counter, key, noise, settings
 from tiercluster.cluster.protocol.messages import Get, Inspect, Kind, Mode, Store
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
-from tiercluster.large.parts import lease_key
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.tiering import CLAIMED_SHARE
 from tiercluster.node.store.tiers.entry import GONE, HOT, OVERHEAD_BYTES
 from tiercluster.node.store.tiers.eviction import FOR_VALUES, FOR_WORK, PINNED_SHARE, S3Fifo
+from tiercluster.store.parts import lease_key
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import (
     ENVELOPE,

@@ -11,13 +11,13 @@ from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, make, three, 
 from tests.harness.records import put_record
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Retire
-from tiercluster.cluster.session.operations import Attachment, PeekOp
-from tiercluster.large.parts import ID_BYTES, Manifest
 from tiercluster.memoize import catalog
 from tiercluster.memoize.claims import Claim
 from tiercluster.memoize.records import Record
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.ledger import orphans
+from tiercluster.store.operations import Attachment, PeekOp
+from tiercluster.store.parts import ID_BYTES, Manifest
 from tiercluster.values.keys import CATALOG, Space
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (

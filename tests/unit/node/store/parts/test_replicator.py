@@ -12,8 +12,8 @@ import pytest
 
 from tests.harness.memory_cluster import failed, joined
 from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_write, value
+from tiercluster.cluster.large.placement import Placement
 from tiercluster.cluster.protocol.messages import Kind
-from tiercluster.large.placement import Placement
 from tiercluster.node.common import stand_in_rate
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB

@@ -11,6 +11,7 @@ import pytest
 from tests.harness.memory_parts import PIECE
 from tests.harness.small_parts import PART_PIECES, RELAYED_PIECES, small_parts
 from tests.unit.node.shard_world import World, counter, key, settings
+from tiercluster.cluster.large.tickets import read_ticket
 from tiercluster.cluster.protocol.messages import (
     DropValues,
     Evicts,
@@ -20,8 +21,6 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Via,
 )
-from tiercluster.large.parts import MAX_BYTES, Part
-from tiercluster.large.tickets import read_ticket
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS, ColdDied, ColdMovePart
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
@@ -30,6 +29,7 @@ from tiercluster.node.store.parts.replicator import WRITER_S
 from tiercluster.node.store.parts.service import TICKET_S, ChannelOffer
 from tiercluster.node.store.parts.table import room_for
 from tiercluster.node.store.tiers.entry import COLD
+from tiercluster.store.parts import MAX_BYTES, Part
 from tiercluster.tiermap import AdminState, Tier
 from tiercluster.values.limits import MAX_COST_S
 

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 
 from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS, Evicts, PartState
-from tiercluster.large.parts import Part
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.parts import room
 from tiercluster.node.store.parts.room import COLLECTOR_S, Room
@@ -19,7 +18,8 @@ from tiercluster.node.store.parts.table import (
     room_for,
 )
 from tiercluster.node.store.tiers.cold import ColdTier
-from tiercluster.node.store.tiers.ranking import MAX_HITS
+from tiercluster.store.parts import Part
+from tiercluster.store.ranking import MAX_HITS
 
 SIZE = 10 * MiB
 

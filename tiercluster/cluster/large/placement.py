@@ -10,9 +10,8 @@ from __future__ import annotations
 from xxhash import xxh3_64_intdigest
 
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of
+from tiercluster.store.parts import Part
 from tiercluster.tiermap import Member, NodeState, Tier, TierMap, has_working_disk
-
-from .parts import Part
 
 
 def slot_of_part(part: Part) -> int:

@@ -33,17 +33,17 @@ from tiercluster.cluster.local_directory import (
     LockFile,
     network_file_system,
 )
-from tiercluster.cluster.options import DiskCacheOptions
-from tiercluster.cluster.session.steps import FileWork, Pause, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.common.units import short_size
 from tiercluster.errors import DiskCacheError, TierclusterError, Unavailable
 from tiercluster.platforms import file_locks
+from tiercluster.store.options import DiskCacheOptions
+from tiercluster.store.part_files import WRITTEN_PIECES, DamagedFile, PartFile, file_bytes
+from tiercluster.store.parts import PART_PIECES, Part, bytes_of
+from tiercluster.store.steps import FileWork, Pause, Procedure
 
 from .download import Download
-from .part_files import WRITTEN_PIECES, DamagedFile, PartFile, file_bytes
-from .parts import PART_PIECES, Part, bytes_of
 
 T = TypeVar("T")
 

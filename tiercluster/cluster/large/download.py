@@ -18,17 +18,17 @@ from io import BytesIO
 
 from tiercluster.cluster.protocol.messages import MovePart, PartState, Use, Via
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.operations import check
-from tiercluster.cluster.session.steps import FileWork, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError, TierclusterError, Unavailable
 from tiercluster.platforms.memory import prefer_huge_pages
+from tiercluster.store.operations import check
+from tiercluster.store.part_files import PartFile
+from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
+from tiercluster.store.steps import FileWork, Procedure
 from tiercluster.tiermap import Tier
 from tiercluster.values.sections import Buffer
 
 from .channels import Channel
-from .part_files import PartFile
-from .parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from .transfer import MAX_CHANNELS, Access, Job, Transfer, try_file
 
 KEEP_S = 1.0  # between two reminders to keep the parts of a value that is being read

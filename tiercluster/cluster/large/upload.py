@@ -34,7 +34,9 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.node_status import decode_status
-from tiercluster.cluster.session.operations import (
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable, ValueTooLarge
+from tiercluster.store.operations import (
     DeleteOp,
     NodeOp,
     Operation,
@@ -42,9 +44,18 @@ from tiercluster.cluster.session.operations import (
     TouchOp,
     check,
 )
-from tiercluster.cluster.session.steps import Pause, Procedure, with_deadline
-from tiercluster.common.clock import monotonic
-from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable, ValueTooLarge
+from tiercluster.store.part_files import PartFile
+from tiercluster.store.parts import (
+    ID_BYTES,
+    PART_PIECES,
+    Manifest,
+    Part,
+    bytes_of,
+    lease_key,
+    pieces,
+    value_id,
+)
+from tiercluster.store.steps import Pause, Procedure, with_deadline
 from tiercluster.tiermap import NodeState
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import (
@@ -57,8 +68,6 @@ from tiercluster.values.serialization import (
 )
 
 from .channels import Channel
-from .part_files import PartFile
-from .parts import ID_BYTES, PART_PIECES, Manifest, Part, bytes_of, lease_key, pieces, value_id
 from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, Transfer
 
 LEASE_S = 30.0  # after which the parts of a writer that has crashed are removed

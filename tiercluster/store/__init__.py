@@ -1,0 +1,1 @@
+"""What calls and stores agree on: operations, steps, the form of large values, and `Store`."""
