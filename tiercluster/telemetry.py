@@ -19,10 +19,10 @@ from opentelemetry import metrics, trace
 from tiercluster import __version__
 from tiercluster.calls.api import PLACES
 from tiercluster.client import async_client, client
-from tiercluster.cluster.protocol.messages import Place
 from tiercluster.cluster.protocol.routing import Router, slots_of
+from tiercluster.cluster.session.operations import MapOp
 from tiercluster.errors import TierclusterError, public_name
-from tiercluster.store.operations import GetOp, MapOp, Operation
+from tiercluster.store.operations import GetOp, Operation, Place
 from tiercluster.store.steps import Step
 
 __all__ = ["AsyncClient", "Client"]
@@ -61,7 +61,7 @@ class AsyncClient(async_client.AsyncClient):
 
 @contextmanager
 def _reported(operation: Operation, namespace: str) -> Iterator[None]:
-    name, began = operation.kind.name, perf_counter()
+    name, began = operation.name or type(operation).__name__, perf_counter()
     attributes: dict[str, str | bool] = {
         "db.system.name": "tiercluster",
         "db.operation.name": name,

@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.cluster.protocol.messages import Delete, Peek, Peeked, Status
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import MapOp, build_request, read_reply
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.node.peers.locks import is_lock
-from tiercluster.store.operations import MapOp, Operation
+from tiercluster.store.operations import Operation
 from tiercluster.store.options import make_options
 from tiercluster.store.steps import Compute, Pause, Procedure, Step
 from tiercluster.values.keys import Space
@@ -103,12 +104,13 @@ class Memory:
     def _send(self, operation: Operation) -> None:
         operation.until = min(operation.until, self.now + self.api.options.timeout)
         operation.router = Router(self.cluster.map)
+        operation.store_id = self.cluster.map.identity
         self._keys |= dict.fromkeys(operation.keys)
         part = tuple(range(len(operation.keys)))
         while part:
-            reply = self.cluster["n1"].ask(*operation.build_request(part))
+            reply = self.cluster["n1"].ask(*build_request(operation, part))
             assert reply.status is Status.OK, reply
-            part = operation.read_reply(part, reply)
+            part = read_reply(operation, part, reply)
 
     def run(self, procedure: Procedure[Any], answer: Any = None) -> Any:
         """Run a script to its end; ``answer`` is that of the step that it waits for, if any."""

@@ -22,11 +22,12 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import MapOp, build_request, read_reply
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node.settings import MiB, TierSettings
 from tiercluster.node.store.parts import collector
 from tiercluster.node.store.parts.table import PartTable
-from tiercluster.store.operations import MapOp, Operation
+from tiercluster.store.operations import Operation
 from tiercluster.store.parts import Part, read_part
 from tiercluster.store.steps import Pause, Procedure, Step, run
 
@@ -89,6 +90,7 @@ class Nodes:
         if self.now >= step.until:
             raise DeadlineExceeded("too late")
         step.router = Router(self.cluster.map)
+        step.store_id = self.cluster.map.identity
         if not isinstance(step, MapOp):
             self.send(step)
 
@@ -98,9 +100,9 @@ class Nodes:
             node = self.cluster[operation.answered_by]
             if not node.is_running:
                 raise Unavailable(f"{node.id} does not run")
-            reply = node.ask(*operation.build_request((index,)))
+            reply = node.ask(*build_request(operation, (index,)))
             assert reply.status is Status.OK, reply
-            assert not operation.read_reply((index,), reply)
+            assert not read_reply(operation, (index,), reply)
 
     def once_before(
         self, is_meant: Callable[[Operation], bool], do: Callable[[], object], skip: int = 0

@@ -196,7 +196,7 @@ def test_values_are_persistent_unless_that_is_turned_off(shared: tuple[Path, Cli
 SHOW_SYNCS = """
 import gc, pickle
 from asyncio import run
-from tiercluster.store.operations import NodeOp
+from tiercluster.cluster.session.operations import NodeOp
 NodeOp.read_reply = lambda self, part, reply: print(reply.kind.name) or ()
 c = tiercluster.local(place)
 """

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tiercluster.cluster.protocol.messages import Fault, Incr, Kind, Mode, Propose
+from tiercluster.cluster.protocol.messages import Fault, Kind, Mode, Propose
+from tiercluster.cluster.session.operations import NodeOp
 from tiercluster.node.control.admin_requests import DECIDE_S
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS
 from tiercluster.store.operations import (
     DeleteOp,
     GetOp,
+    Incr,
     IncrOp,
-    NodeOp,
     OnceStoreOp,
     Operation,
     StoreOp,

@@ -20,7 +20,6 @@ from tiercluster.cluster.large.transfer import Access, Transfer
 from tiercluster.cluster.large.upload import NotKept
 from tiercluster.cluster.near_cache.copies import ABSENT, FOREVER
 from tiercluster.cluster.near_cache.near_cache import NearCache
-from tiercluster.cluster.protocol.messages import UNSTORED, Incr, Mode, Place, Use
 from tiercluster.cluster.protocol.routing import Router, slot_of
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
@@ -33,15 +32,20 @@ from tiercluster.errors import (
     public_name,
 )
 from tiercluster.store.operations import (
+    UNSTORED,
     Attachment,
     DeleteOp,
     Fetched,
     GetOp,
+    Incr,
     IncrOp,
+    Mode,
     OnceStoreOp,
     PeekOp,
+    Place,
     StoreOp,
     TouchOp,
+    Use,
 )
 from tiercluster.store.options import Options
 from tiercluster.store.parts import bytes_of, read_manifest

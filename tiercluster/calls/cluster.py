@@ -17,8 +17,8 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.routing import Router, SlotRoute, holders, slot_of
+from tiercluster.cluster.session.operations import MapOp, NodeOp
 from tiercluster.errors import ProtocolError, Unavailable
-from tiercluster.store.operations import MapOp, NodeOp
 from tiercluster.store.steps import Procedure
 from tiercluster.tiermap import Event, Member, decode_event
 from tiercluster.values.keys import Key

@@ -11,10 +11,9 @@ from typing import Any
 
 from tiercluster.cluster.large.download import Download, PartGone
 from tiercluster.cluster.large.upload import Upload
-from tiercluster.cluster.protocol.messages import Use
 from tiercluster.common.threads import process
 from tiercluster.errors import SerializationError, Unavailable
-from tiercluster.store.operations import GetOp
+from tiercluster.store.operations import GetOp, Use
 from tiercluster.store.parts import bytes_of, read_manifest
 from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Key

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar
 from tiercluster.cluster.large.transfer import Stalled
 from tiercluster.cluster.protocol.routing import SLOTS, Router
 from tiercluster.cluster.session.attempt import Overloaded
+from tiercluster.cluster.session.operations import MapOp
 from tiercluster.cluster.session.session import ClientClosed
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
@@ -32,7 +33,7 @@ from tiercluster.errors import (
     Unavailable,
     public_name,
 )
-from tiercluster.store.operations import MapOp, Operation, Patience, PeekOp
+from tiercluster.store.operations import Operation, Patience, PeekOp
 from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Space
 
@@ -58,14 +59,14 @@ class Kept:
     """A result that waits for the cluster.
 
     Attributes:
-        cluster: The identity of the cluster in which its key was claimed.
+        store_id: The identity of the store in which its key was claimed.
         store: Stores it if that claim is intact, and returns whether it was.
         end: Called when it has been stored or given up.
     """
 
     size_bytes: int
     cost_s: float
-    cluster: tuple[str, str]
+    store_id: Hashable
     store: Callable[[], Procedure[bool]]
     end: Callable[[], None]
     tries: int = 0
@@ -195,7 +196,7 @@ class Gate:
         result = self.kept[0]
         result.tries += 1
         try:
-            if result.cluster == router.tier_map.identity:
+            if result.store_id == router.tier_map.identity:
                 yield from result.store()
         except TierclusterError as error:
             if isinstance(error, FAILURES) and result.tries < STORE_TRIES:

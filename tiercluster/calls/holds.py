@@ -25,11 +25,10 @@ from secrets import randbits
 from typing import TypeVar
 from weakref import WeakSet
 
-from tiercluster.cluster.protocol.messages import CLAIM, LOCK_GRACE_S, Mode
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
 from tiercluster.errors import AccessDenied, NotRemembered, TierclusterError
-from tiercluster.store.operations import GetOp, LockOp
+from tiercluster.store.operations import CLAIM, LOCK_GRACE_S, GetOp, LockOp, Mode
 from tiercluster.store.steps import Procedure, with_deadline
 from tiercluster.values.keys import namespace_of
 

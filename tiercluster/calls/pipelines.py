@@ -14,11 +14,12 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, Self
 
-from tiercluster.cluster.protocol.messages import UNSTORED, Mode
 from tiercluster.errors import SerializationError, TierclusterError, Unavailable
 from tiercluster.store.operations import (
+    UNSTORED,
     DeleteOp,
     GetOp,
+    Mode,
     OnceStoreOp,
     PeekOp,
     StoreOp,

@@ -16,8 +16,7 @@ from typing import NamedTuple
 
 from xxhash import xxh3_128_hexdigest
 
-from tiercluster.cluster.protocol.messages import Incr
-from tiercluster.store.operations import Fetched, GetOp, IncrOp
+from tiercluster.store.operations import Fetched, GetOp, Incr, IncrOp
 from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Key, encode_key
 from tiercluster.values.limits import MAX_TTL_S

@@ -12,9 +12,10 @@ from typing import NamedTuple
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE, Count, Kind, Reclaim, UsageQuery
 from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router, slot_of, slots_with
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
+from tiercluster.cluster.session.operations import DeletePrefixOp, NodeOp, ScanOp
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, InvalidKey, TierclusterError, Unavailable
-from tiercluster.store.operations import DeleteOp, DeletePrefixOp, NodeOp, PeekOp, ScanOp
+from tiercluster.store.operations import DeleteOp, PeekOp
 from tiercluster.store.steps import Pause, Procedure, with_deadline
 from tiercluster.values.keys import Key, decode_text, encode_key
 from tiercluster.values.numbers import integer

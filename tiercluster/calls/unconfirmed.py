@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from tiercluster.cluster.near_cache.near_cache import NearCache
 from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Hello, Kind
+from tiercluster.cluster.session.operations import MapOp, NodeOp
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import (
@@ -28,16 +29,7 @@ from tiercluster.errors import (
     NotRemembered,
     TierclusterError,
 )
-from tiercluster.store.operations import (
-    DeleteOp,
-    GetOp,
-    MapOp,
-    NodeOp,
-    Operation,
-    PeekOp,
-    StoreOp,
-    TouchOp,
-)
+from tiercluster.store.operations import DeleteOp, GetOp, Operation, PeekOp, StoreOp, TouchOp
 from tiercluster.store.steps import Pause, Procedure, with_deadline
 from tiercluster.values.keys import namespace_of
 

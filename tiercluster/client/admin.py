@@ -24,10 +24,11 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
+from tiercluster.cluster.session.operations import MapOp, NodeOp
 from tiercluster.cluster.session.session import Pool
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, NoQuorum, Refused, Unavailable, UnknownRef
-from tiercluster.store.operations import MapOp, NodeOp, Operation
+from tiercluster.store.operations import Operation
 from tiercluster.store.options import check_timeout, seeds_of
 from tiercluster.store.steps import Step, run
 from tiercluster.tiermap import (

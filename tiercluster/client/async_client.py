@@ -31,7 +31,6 @@ from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
 from tiercluster.cluster.near_cache.copies import ABSENT
 from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.event_loop import Loops
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import catalog
@@ -42,7 +41,7 @@ from tiercluster.memoize.function_keys import KeyMaker, Version
 from tiercluster.memoize.outside import Dependency
 from tiercluster.memoize.reports import FunctionStats
 from tiercluster.memoize.single_flight import get_or_set
-from tiercluster.store.operations import Operation
+from tiercluster.store.operations import Mode, Operation
 from tiercluster.store.options import Options
 from tiercluster.store.steps import (
     ChannelWork,

@@ -19,7 +19,6 @@ from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
 from tiercluster.cluster.near_cache.copies import ABSENT
 from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import catalog
@@ -30,7 +29,7 @@ from tiercluster.memoize.function_keys import KeyMaker, Version
 from tiercluster.memoize.outside import Dependency
 from tiercluster.memoize.reports import FunctionStats
 from tiercluster.memoize.single_flight import get_or_set
-from tiercluster.store.operations import GetOp, Operation
+from tiercluster.store.operations import GetOp, Mode, Operation
 from tiercluster.store.options import Options
 from tiercluster.store.steps import Pause, Procedure, Step, run
 from tiercluster.tiermap import Event

@@ -9,10 +9,9 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from tiercluster import AsyncClient, Client
 from tiercluster.calls.api import NOT_CACHED, Api, NotSigned
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.common.chance import chance
 from tiercluster.errors import CannotWrite, SerializationError, TierclusterError, Unavailable
-from tiercluster.store.operations import GetOp
+from tiercluster.store.operations import GetOp, Mode
 from tiercluster.store.steps import Compute, Pause, Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import NO_METADATA, TTL, Large, Metadata, checked_tags

@@ -31,7 +31,7 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.cluster.large.transfer import Transfer
-from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS, Incr, Mode, Reply, Use
+from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS
 from tiercluster.cluster.protocol.routing import slot_of, tag_in_slot
 from tiercluster.common import codec
 from tiercluster.common.clock import monotonic
@@ -41,11 +41,13 @@ from tiercluster.store.operations import (
     Attachment,
     DeleteOp,
     GetOp,
+    Incr,
     IncrOp,
-    KeyIndices,
+    Mode,
     OnceStoreOp,
     PeekOp,
     StoreOp,
+    Use,
 )
 from tiercluster.store.parts import Part, manifest_in
 from tiercluster.store.steps import Procedure, with_deadline
@@ -502,15 +504,9 @@ def _token(encoded_key: bytes, data: bytes | None) -> bytes | None:
 
 
 class ShortGetOp(GetOp):
-    """Ends with one reply from each owner. ``left_out``: the keys whose values did not fit."""
+    """A read that leaves out the values that do not fit one answer."""
 
-    def __init__(self, keys: Sequence[bytes], meta: bool = False) -> None:
-        super().__init__(keys, meta)
-        self.left_out: set[bytes] = set()
-
-    def read_reply(self, symbol: KeyIndices, reply: Reply) -> KeyIndices:
-        self.left_out.update(self.keys[at] for at in super().read_reply(symbol, reply))
-        return ()
+    is_short = True
 
 
 def _read(

@@ -22,19 +22,21 @@ Nodes pin a placeholder against eviction, and also the entry that makes its ADD 
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, TypeVar
 
 from tiercluster.calls.api import Api
-from tiercluster.cluster.protocol.messages import UNSTORED, Mode
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.store.operations import (
+    UNSTORED,
     Attachment,
     DeleteOp,
     GetOp,
+    Mode,
     OnceStoreOp,
     Operation,
     PeekOp,
@@ -80,7 +82,7 @@ class Claim:
         self._token = chance.getrandbits(63) or 1
         self._state = _State.NONE
         self._version = 0  # of the claimed entry
-        self.cluster = ("", "")  # the identity of the one that has given that version
+        self.store_id: Hashable = None  # of the store that has given that version
         self.is_far = False  # whether it has answered over a slow link
 
     @property
@@ -150,8 +152,8 @@ class Claim:
     def _note_answer(self, operation: Operation, version: int) -> None:
         """``version``: that of our placeholder, as `_put` returns it."""
         self.is_far = operation.path.slack_s > 0
-        if operation.router is not None:
-            self.cluster = operation.router.tier_map.identity
+        if operation.store_id is not None:
+            self.store_id = operation.store_id
         if version not in (0, UNSTORED):
             self._version = version
             self._state = _State.OWN

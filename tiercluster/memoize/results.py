@@ -178,7 +178,7 @@ class _Write(NamedTuple):
             store = partial(self._replace(data=_copied(self.data)).late, monotonic())
         except MemoryError:
             return False
-        return gate.keep(Kept(size_bytes, cost_s, self.claim.cluster, store, end))
+        return gate.keep(Kept(size_bytes, cost_s, self.claim.store_id, store, end))
 
     def late(self, kept_at: float) -> Procedure[bool]:
         """Store it for the rest of its TTL, unless this client has tried to invalidate it."""

@@ -33,7 +33,6 @@ from xxhash import xxh3_128_digest
 from tiercluster.calls.api import Api
 from tiercluster.calls.holds import Hold, RollingHold
 from tiercluster.cluster.near_cache.copies import FOREVER
-from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import (
     AccessDenied,
@@ -42,7 +41,7 @@ from tiercluster.errors import (
     TierclusterError,
     Unavailable,
 )
-from tiercluster.store.operations import OnceStoreOp, PeekOp
+from tiercluster.store.operations import Mode, OnceStoreOp, PeekOp
 from tiercluster.store.steps import Compute, Just, Pause, Procedure, with_deadline
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import CLAIM_S

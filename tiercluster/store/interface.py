@@ -14,13 +14,12 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, fields
 from typing import NamedTuple, Protocol
 
-from tiercluster.cluster.protocol.messages import Use
 from tiercluster.errors import Unavailable
 from tiercluster.values.keys import Space
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import Large, Metadata
 
-from .operations import Operation
+from .operations import Operation, Use
 from .parts import Manifest
 from .steps import Procedure
 

@@ -127,7 +127,7 @@ def _merge(operations: list[Any]) -> Operation:
 def _answer(operation: Any, bulk: Any, at: int) -> None:
     """Give one operation its share of the answer."""
     operation.until, operation.waived_s = bulk.until, bulk.waived_s
-    operation.router, operation.path = bulk.router, bulk.path
+    operation.note_answer_of(bulk)
     if isinstance(operation, GetOp):
         if bulk.datas[at] is not None:
             operation.take_over(0, bulk, at)

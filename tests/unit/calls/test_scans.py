@@ -11,8 +11,9 @@ from tiercluster.calls.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Scan
 from tiercluster.cluster.protocol.routing import POSITION_BITS, Router, slot_of
+from tiercluster.cluster.session.operations import DeletePrefixOp, MapOp, ScanOp
 from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
-from tiercluster.store.operations import DeleteOp, DeletePrefixOp, MapOp, ScanOp
+from tiercluster.store.operations import DeleteOp
 from tiercluster.store.options import make_options
 from tiercluster.store.steps import Procedure, run
 from tiercluster.tiermap import Member, TierMap

@@ -30,6 +30,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Via,
 )
+from tiercluster.cluster.session.operations import kind_of
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS
 from tiercluster.node.common.failures import FailureKind
@@ -118,7 +119,7 @@ def test_a_slow_writer_keeps_its_parts_and_one_that_stalls_is_told(three: Nodes)
     three.before = lambda operation: is_write(operation) and three.wait(0.1)
     assert three.set("k", value(1)) is True
     assert three.get("k") == value(1)
-    three.once_before(lambda step: step.kind is Kind.FIND_PARTS, lambda: three.wait(5.1))
+    three.once_before(lambda step: kind_of(step) is Kind.FIND_PARTS, lambda: three.wait(5.1))
     assert three.set("k", value(2)) is False
     assert three.get("k") is None
 
@@ -166,7 +167,7 @@ def test_the_parts_of_a_file_are_looked_for_once(make: Make) -> None:
     (one := make(1, 1)).set("k", value(1))
     one.steps.clear()
     one.run(one.run(files.open_file(one.api, "k", "rb", None, (), 0)).read(1))
-    assert [step.kind for step in one.steps if isinstance(step, Operation)].count(
+    assert [kind_of(step) for step in one.steps if isinstance(step, Operation)].count(
         Kind.FIND_PARTS
     ) == 1
     assert one.statuses()[0].tier("cold").hits == 1
@@ -184,7 +185,7 @@ def test_a_node_that_shares_its_files_counts_a_hit_with_the_read_of_the_manifest
 
 
 def test_a_manifest_is_not_stored_after_the_lease_may_have_ended(three: Nodes) -> None:
-    three.once_before(lambda step: step.kind is Kind.STORE, lambda: three.wait(5.1), skip=1)
+    three.once_before(lambda step: kind_of(step) is Kind.STORE, lambda: three.wait(5.1), skip=1)
     with pytest.raises(DeadlineExceeded):
         three.set("k", value(1))
 
@@ -403,7 +404,7 @@ def test_a_call_ends_with_its_timeout_however_many_parts_wait_for_silent_nodes(
     three: Nodes,
 ) -> None:
     def silent(operation: Operation) -> None:
-        if operation.kind is Kind.MOVE_PART:
+        if kind_of(operation) is Kind.MOVE_PART:
             three.wait(min(operation.until - three.now, 1))
             raise DeadlineExceeded("silent")
 
@@ -439,7 +440,7 @@ def test_only_so_many_detours_are_remembered() -> None:
 @pytest.mark.slow
 def test_one_silent_node_does_not_use_up_the_timeout(three: Nodes) -> None:
     def silent(operation: Operation) -> None:
-        if operation.kind in (Kind.MOVE_PART, Kind.FIND_PARTS) and operation.node == "n2":
+        if kind_of(operation) in (Kind.MOVE_PART, Kind.FIND_PARTS) and operation.node == "n2":
             three.wait(operation.until - three.now)
             raise DeadlineExceeded("silent")
 

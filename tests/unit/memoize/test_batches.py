@@ -18,6 +18,7 @@ from scipy import sparse
 from tests.harness.memory_node import Going, Memory
 from tiercluster import cached_off, cached_refresh
 from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.session.operations import build_request, read_reply
 from tiercluster.common.recent import Recent
 from tiercluster.errors import Unavailable
 from tiercluster.memoize import batches, caveats
@@ -437,7 +438,7 @@ def test_repeated_items_are_named_if_the_function_draws_by_chance(
 def test_a_failing_owner_costs_only_its_own_items(memory: Memory, mode: Mode) -> None:
     def carry_out(step: Any) -> Any:
         if type(step) is OnceStoreOp and step.mode is mode and len(step.keys) == 3:
-            step.read_reply((0, 2), memory.cluster["n1"].ask(*step.build_request((0, 2))))
+            read_reply(step, (0, 2), memory.cluster["n1"].ask(*build_request(step, (0, 2))))
             raise Unavailable("the owner of the second key is down")
         return memory.carry_out(step)
 

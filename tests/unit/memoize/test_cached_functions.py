@@ -15,6 +15,7 @@ import pytest
 from tests.harness.memory_node import Going, Memory
 from tests.harness.seeds import seeds
 from tiercluster.cluster.protocol.messages import Store
+from tiercluster.cluster.session.operations import build_request
 from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
 from tiercluster.memoize.function_keys import FunctionKeys
@@ -420,7 +421,7 @@ def test_the_owner_learns_that_a_value_was_costly(memory: Memory, how: str, cost
         "tagged": api.set("r", 1, TTL_S, ["t"], cost_s),
     }
     memory.run(calls[how])
-    fields, _ = [one for one in memory.steps if isinstance(one, StoreOp)][-1].build_request((0,))
+    fields, _ = build_request([one for one in memory.steps if isinstance(one, StoreOp)][-1], (0,))
     assert isinstance(fields, Store)
     assert (fields.flags[0] & COST > 0) == (cost_s > COSTLY_S)
     assert (fields.flags[0] & ENCODING == ENVELOPE) == (how == "tagged")

@@ -22,14 +22,14 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Store,
 )
-from tiercluster.cluster.protocol.round_trip import Path
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, tag_in_slot
 from tiercluster.cluster.session.event_loop import MergedRead
+from tiercluster.cluster.session.operations import kind_of
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize import claims
 from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
 from tiercluster.store.lockstep import MAX_ATTACHED_BYTES, Lockstep
-from tiercluster.store.operations import Attachment, GetOp, Operation
+from tiercluster.store.operations import Attachment, GetOp, Operation, Path
 from tiercluster.values.serialization import RAW, RAW_FLAGS
 
 KEY, RECORD = b"\0{k}", b"\0{k}record"
@@ -47,7 +47,7 @@ def cached(memory: Memory, key: Any = None, stale_s: float = 0.0) -> CachedCalls
 def requests_of(memory: Memory, calls: CachedCalls, count: int) -> list[Kind]:
     memory.steps.clear()
     assert memory.run(calls.call((count,), {})) == noise(count)
-    return [step.kind for step in memory.steps if isinstance(step, Operation)]
+    return [kind_of(step) for step in memory.steps if isinstance(step, Operation)]
 
 
 @pytest.mark.parametrize("key", [None, "noise:{count}", "noise:{{all}}:{count}"])

@@ -10,6 +10,7 @@ import hiredis
 
 from tiercluster.cluster.protocol.messages import Status
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import build_request, kind_of, read_reply
 from tiercluster.node.redis.command_queue import CommandQueue, Run
 from tiercluster.node.redis.resp import encode
 from tiercluster.node.redis.state import ClientState, ServerState
@@ -51,13 +52,13 @@ class RedisWorld:
 
     def _carry_out(self, operation: Operation) -> None:
         part = tuple(range(len(operation.keys)))
-        fields, body = operation.build_request(part)
+        fields, body = build_request(operation, part)
         for _ in range(TRIES):
-            reply = self.core.ask(next(_RIDS), fields, body, kind=operation.kind)
+            reply = self.core.ask(next(_RIDS), fields, body, kind=kind_of(operation))
             if reply.status is not Status.RETRY:
                 break
         operation.router = self.server.router
-        operation.read_reply(part, reply)
+        read_reply(operation, part, reply)
 
     def finish(self, index: int = 0) -> None:
         """Carry out one of the operations that wait."""

@@ -21,20 +21,17 @@ from tiercluster.calls.api import READ_TRIES, Api
 from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.large.download import Download, PartGone
-from tiercluster.cluster.protocol.messages import Reply, Values
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES
 from tiercluster.errors import SerializationError, UnknownRef
 from tiercluster.memoize import catalog
 from tiercluster.memoize.records import MAX_ENTRY_BYTES, Record
 from tiercluster.memoize.traces import MAX_TRACE_BYTES
-from tiercluster.store.operations import KeyIndices
 from tiercluster.store.parts import PART_PIECES, bytes_of, read_manifest
 from tiercluster.store.steps import Procedure
 from tiercluster.tiermap import NodeState, TierMap, TierState
 from tiercluster.values.keys import Key, decode_text, encode_key, encode_namespace
 from tiercluster.values.limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
 from tiercluster.values.serialization import (
-    COST,
     COST_SHIFT,
     COSTS_S,
     MANIFEST,
@@ -160,25 +157,18 @@ def _failures(tier_map: TierMap) -> Iterator[str]:
 
 
 class _Read(catalog.ShortGetOp):
-    """Keeps the bits of each entry's cost, which other reads drop."""
+    """A read that knows how long, and at what cost, each entry is to be kept."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         super().__init__(keys, meta=True)
         self._read_at = time.time()
-        self._marks: dict[int, int] = {}
-
-    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
-        left = super().read_reply(subset, reply)
-        assert isinstance(reply.fields, Values)
-        self._marks.update(zip(subset, reply.fields.flags, strict=True))
-        return left
 
     def retention(self, index: int, cost_s: float = 0.0) -> Retention:
         """``cost_s``: the exact one, if the entry has an envelope."""
         found = self.found(index)
         assert found is not None
         ttl_s = None if found.ttl is None else min(max(found.ttl, 0.0), MAX_TTL_S)
-        cost_s = min(cost_s, MAX_COST_S) or COSTS_S[(self._marks[index] & COST) >> COST_SHIFT]
+        cost_s = min(cost_s, MAX_COST_S) or COSTS_S[found.cost_bits >> COST_SHIFT]
         return Retention(self._read_at, ttl_s, cost_s, found.is_persistent)
 
 

@@ -24,12 +24,11 @@ from tiercluster.calls.api import NO_ROOM, Api
 from tiercluster.calls.local_secret import existing_keys
 from tiercluster.client.client import Client
 from tiercluster.cluster.large.upload import NotKept
-from tiercluster.cluster.protocol.messages import UNSTORED, Mode
 from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import AccessDenied, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.memoize import catalog
 from tiercluster.memoize.records import Record, unpacked
-from tiercluster.store.operations import OnceStoreOp
+from tiercluster.store.operations import UNSTORED, Mode, OnceStoreOp
 from tiercluster.store.parts import PIECE_BYTES
 from tiercluster.store.steps import Procedure
 from tiercluster.values import signed

@@ -34,6 +34,7 @@ from tiercluster.cluster.local_directory import (
 )
 from tiercluster.cluster.protocol.messages import Kind, Sync
 from tiercluster.cluster.session.members import ChangingSeeds
+from tiercluster.cluster.session.operations import NodeOp
 from tiercluster.cluster.session.session import ClientClosed, Pool
 from tiercluster.common.clock import awake_time
 from tiercluster.common.codec import PROTOCOL
@@ -42,7 +43,6 @@ from tiercluster.common.units import exact_size, size_argument
 from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
 from tiercluster.platforms import file_locks
 from tiercluster.platforms.proc import this_network
-from tiercluster.store.operations import NodeOp
 from tiercluster.store.steps import Pause, Procedure, Step, run
 
 Size = int | str | None

@@ -18,10 +18,10 @@ from io import BytesIO
 
 from tiercluster.cluster.protocol.messages import MovePart, PartState, Use, Via
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import check
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError, TierclusterError, Unavailable
 from tiercluster.platforms.memory import prefer_huge_pages
-from tiercluster.store.operations import check
 from tiercluster.store.part_files import PartFile
 from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.store.steps import FileWork, Procedure

@@ -33,12 +33,12 @@ from tiercluster.cluster.protocol.messages import (
     Use,
     Via,
 )
-from tiercluster.cluster.protocol.round_trip import NEAR, Path
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
-from tiercluster.store.operations import KeyIndices, MapOp, NodeOp, Operation, check
+from tiercluster.store.operations import NEAR, Operation, Path
 from tiercluster.store.part_files import PartFile
 from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.store.steps import ChannelWork, FileWork, Just, Pause, Procedure

@@ -34,16 +34,10 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.node_status import decode_status
+from tiercluster.cluster.session.operations import NodeOp, check
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable, ValueTooLarge
-from tiercluster.store.operations import (
-    DeleteOp,
-    NodeOp,
-    Operation,
-    StoreOp,
-    TouchOp,
-    check,
-)
+from tiercluster.store.operations import DeleteOp, Operation, StoreOp, TouchOp
 from tiercluster.store.part_files import PartFile
 from tiercluster.store.parts import (
     ID_BYTES,

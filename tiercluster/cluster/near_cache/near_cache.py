@@ -15,10 +15,11 @@ from types import TracebackType
 from typing import Any, NamedTuple
 
 from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.session.operations import DeletePrefixOp, ScanOp, WatchOp
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
-from tiercluster.store.operations import DeletePrefixOp, GetOp, Operation, ScanOp, WatchOp
+from tiercluster.store.operations import GetOp, Operation
 from tiercluster.values.keys import Key
 
 from .copies import ABSENT, FOREVER, Copies, Decoder, Read

@@ -25,11 +25,12 @@ import zmq
 from tiercluster.cluster.protocol.codec import decode_reply
 from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, Kind, Reply
-from tiercluster.cluster.protocol.round_trip import NEAR, Path, RoundTrip
+from tiercluster.cluster.protocol.round_trip import RoundTrip
 from tiercluster.common.credentials import HOW_TO_GET
 from tiercluster.common.names import NAMES
 from tiercluster.errors import TierclusterError, Unauthorized, Unavailable
 from tiercluster.platforms.polling import wait_for_descriptors
+from tiercluster.store.operations import NEAR, Path
 
 from .curve_keys import CurveKeys
 from .direct import QUICK_WAIT_MS, ConnectDirect, Direct, Offer

@@ -13,10 +13,15 @@ from enum import Enum, IntEnum, auto
 from functools import partial
 from math import copysign
 from operator import itemgetter
-from struct import Struct
 from typing import Annotated, Any, NamedTuple, TypeVar, dataclass_transform
 
 from tiercluster.common.codec import Form, Range, Size, Unsigned, other_protocol, packed
+from tiercluster.store.operations import CLAIM as CLAIM
+from tiercluster.store.operations import LOCK_GRACE_S as LOCK_GRACE_S
+from tiercluster.store.operations import UNSTORED as UNSTORED
+from tiercluster.store.operations import Mode as Mode
+from tiercluster.store.operations import Place as Place
+from tiercluster.store.operations import Use as Use
 from tiercluster.tiermap.types import Address
 from tiercluster.values.limits import (
     MAX_COST_S,
@@ -49,11 +54,8 @@ QUERY_SEQ = 0  # in place of the number of a `Replicate`
 NO_BODY = "the value of the refused request is no longer kept"  # see `Slow`
 MISS = -1  # in place of a value's size
 LEFT_OUT = -2
-UNSTORED = -1  # in place of the version of a conditional write
 EVER = 2**62  # in place of a map version, or of ms: later, or longer, than any
-LOCK_GRACE_S = 10.0  # for which an owner grants no lock of a slot whose locks a crash has taken
-IN_DOUBT = -1  # in place of the version of such a lock
-CLAIM = Struct(">qq?")  # the value of a lock: its holder, its version, whether to put it back
+IN_DOUBT = -1  # in place of the version of a lock during its LOCK_GRACE_S
 
 
 class WireError(ValueError):
@@ -111,23 +113,7 @@ class Status(IntEnum):
 OK = Status.OK  # for the data path: on Python 3.11 the lookup of a member costs more than a call
 
 
-class Mode(IntEnum):
-    SET = 0
-    ADD = 1
-    REPLACE = 2
-    CAS = 3
-
-
 _CAS = int(Mode.CAS)  # like OK
-
-
-class Place(IntEnum):
-    """Where a value was found."""
-
-    HOT = 0
-    WARM = 1
-    COLD = 2
-    REMOTE = 3  # a replica had it: the owner's tier has failed
 
 
 class PartState(IntEnum):
@@ -146,14 +132,6 @@ class PartState(IntEnum):
     NO_ROOM = 9
     NOT_WORTH_IT = 10  # see `Evicts`
     OVER_QUOTA = 11  # no room in this node's share of the namespace's limit
-
-
-class Use(IntEnum):
-    """What a FindParts means for the values of the parts."""
-
-    NONE = 0
-    KEEP = 1  # they are being read: keep them for a moment, even if they are overwritten
-    HIT = 2  # the same, and count a read
 
 
 class Via(IntEnum):
@@ -603,9 +581,7 @@ class Delete(Fields):
 
 @message
 class Incr(Fields):
-    """An absent counter starts at ``initial`` and lives for ``ttl``; an existing one keeps its
-    remaining time. A sum above ``most`` is not stored, and answered with version 0. ``persist``
-    makes the counter persistent; one that is persistent stays so."""
+    """See `store.operations.Incr`."""
 
     key: EncodedKey
     delta: int

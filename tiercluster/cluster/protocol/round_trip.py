@@ -6,7 +6,7 @@ V. Paxson et al.: Computing TCP's Retransmission Timer. RFC 6298, 2011.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
 ALPHA: Final = 1 / 8
 BETA: Final = 1 / 4
@@ -16,17 +16,6 @@ LAN_S: Final = 0.1  # every wait has this much room for the network already
 GRANULARITY_S: Final = 0.002
 RECEIVING_S: Final = 0.05  # a message that takes longer is reported to its sender this often
 MAX_S: Final = 2.0  # a longer round trip counts as this
-
-
-class Path(NamedTuple):
-    """How a member was reached. ``endpoint``: the IP address and port at which it answered; empty
-    behind a proxy. ``slack_s``: see `RoundTrip`."""
-
-    endpoint: str = ""
-    slack_s: float = 0.0
-
-
-NEAR: Final = Path()
 
 
 class RoundTrip:

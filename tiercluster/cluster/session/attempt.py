@@ -45,8 +45,10 @@ from tiercluster.errors import (
     Unavailable,
     UnknownRef,
 )
-from tiercluster.store.operations import KeyIndices, MapOp, Operation
+from tiercluster.store.operations import Operation
 from tiercluster.tiermap import Member, NodeState, Tier, TierMap
+
+from .operations import KeyIndices, MapOp, read_reply, split
 
 MAX_SHED = 3  # SHED answers to one subcall, after which the call fails
 MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one subcall of a SET, after which it fails
@@ -273,7 +275,7 @@ class Attempt:
         self.subcalls = [subcall for subcall in self.subcalls if subcall.node is not None]
         for subcall in waiting:
             for indices in router.by_owner(operation.keys, subcall.subset).values():
-                self.subcalls += map(subcall.narrowed, operation.split(tuple(indices)))
+                self.subcalls += map(subcall.narrowed, split(operation, tuple(indices)))
 
     def _within_window(self, router: Router) -> list[Subcall]:
         """The subcalls that were sent, and those for which their node has room."""
@@ -398,7 +400,7 @@ class Attempt:
     def _complete(self, subcall: Subcall, reply: Reply) -> None:
         left: KeyIndices = ()
         try:
-            left = self.operation.read_reply(subcall.subset, reply)
+            left = read_reply(self.operation, subcall.subset, reply)
         except ProtocolError as error:
             self.fail(error)
         self.subcalls.remove(subcall)

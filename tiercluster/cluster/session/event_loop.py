@@ -26,9 +26,10 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock, process
 from tiercluster.errors import DeadlineExceeded, TierclusterError
-from tiercluster.store.operations import GetOp, KeyIndices, Operation, check, cut
+from tiercluster.store.operations import GetOp, Operation
 
 from .attempt import Attempt
+from .operations import ClusterOp, KeyIndices, check, cut
 from .session import MAX_SESSIONS, ClientClosed, Counts, Pool, Session, SharedCall, SharedSession
 
 MIN_S = 0.002  # with less time left, a merged read is not retried alone
@@ -394,7 +395,7 @@ class PendingCall(Protocol):
 C = TypeVar("C", bound=PendingCall)
 
 
-class MergedRead(Operation):
+class MergedRead(ClusterOp):
     """Concurrent reads of single keys, as one request to their owner. ``answered``: whether each
     read has been answered.
 
@@ -425,8 +426,7 @@ class MergedRead(Operation):
             read = self.reads[i]
             if size != LEFT_OUT:
                 read.datas[0], read.flags[0] = data, flags
-                read.answered_by, read.router = self.answered_by, self.router
-                read.path = self.path
+                read.note_answer_of(self)
                 self.answered[i] = True
                 self.calls += 1
         for i, version in zip(subset, fields.claimed, strict=False):

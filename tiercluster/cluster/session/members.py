@@ -38,7 +38,6 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.addresses import is_loopback
 from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
-from tiercluster.store.operations import MapOp
 from tiercluster.tiermap import (
     Member,
     NodeState,
@@ -50,6 +49,7 @@ from tiercluster.tiermap import (
 )
 
 from .attempt import MAX_RESTARTS, MAX_SLOW_TRIES, SILENCE_S, Attempt, Pace, lost_quorum_error
+from .operations import MapOp
 
 RENEW_S = 2.0  # between renewals of the subscription to map changes
 HURRIED_RENEW_S = 0.1  # while an answer is overdue

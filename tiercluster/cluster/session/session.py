@@ -56,10 +56,11 @@ from tiercluster.errors import (
     Unavailable,
 )
 from tiercluster.platforms.polling import has_greenlets
-from tiercluster.store.operations import KeyIndices, MapOp, Operation, Patience
+from tiercluster.store.operations import Operation, Patience
 
 from .attempt import Attempt, RetryBudget, Sent, Subcall
 from .members import ANYBODY, HURRIED_RENEW_S, PROBE_S, RENEW_S, Members, Outages
+from .operations import WIRE_FORMS, KeyIndices, MapOp, build_request, fits_one_message, kind_of
 
 MAX_SESSIONS = 10  # of a pool; each takes five file descriptors for each node
 CHORES_S = 0.05  # between checks of all connections while the fast path succeeds
@@ -339,8 +340,10 @@ class Session:
     def _encode(
         self, operation: Operation, subset: KeyIndices, rid: int, stamp: int
     ) -> list[bytes]:
-        asked, body = operation.build_request(subset)
-        kind, version = operation.kind, self.feed.version
+        kind, build, _ = WIRE_FORMS[type(operation)]
+        asked, body = build(operation, subset)
+        kind = kind or kind_of(operation)
+        version = self.feed.version
         return encode_request(Request(kind, rid, version, stamp, self.client, False, asked, body))
 
     def _await_reply(
@@ -354,11 +357,13 @@ class Session:
             reply = link.decode(frames, clock())
         except WireError as error:
             return _Detour(invalid=str(error))
-        if reply.rid != request.rid or reply.status is not OK or reply.kind is not operation.kind:
+        kind, _, read = WIRE_FORMS[type(operation)]
+        kind = kind or kind_of(operation)
+        if reply.rid != request.rid or reply.status is not OK or reply.kind is not kind:
             return _Detour(reply)
         self._note_answer(link, operation)
         try:
-            left = operation.read_reply(request.subset, reply)
+            left = read(operation, request.subset, reply)
         except ProtocolError:
             self.counts.bad_answers += 1
             self._count(operation)
@@ -399,6 +404,7 @@ class Session:
     def _note_answer(self, link: Link, operation: Operation) -> None:
         operation.answered_by, operation.router = link.node, self.feed.router
         operation.path = link.path
+        operation.store_id = self.feed.cluster
         if self._outages.current:
             self._outages.end(ANYBODY)
             self._outages.end(link.node)
@@ -524,7 +530,7 @@ class Session:
 
     def _dispatch(self, link: Link, reply: Reply, now: float) -> None:
         pending = self._pending.get(reply.rid)
-        if pending is not None and reply.kind is not pending[0].operation.kind:
+        if pending is not None and reply.kind is not kind_of(pending[0].operation):
             self._bad_answer(link, f"a {reply.kind.name} reply does not match the request")
             return
         self._pending.pop(reply.rid, None)
@@ -734,14 +740,14 @@ class Session:
     def _frames(
         self, operation: Operation, subcall: Subcall, link: Link, sent: Sent
     ) -> list[bytes]:
-        asked, body = operation.build_request(subcall.subset)
+        asked, body = build_request(operation, subcall.subset)
         slow = Slow(sent.kept_ms) if sent.kept_ms else None
         kept_by, body_of = subcall.body_at
         if kept_by == sent.node and not subcall.rid:
             slow, body = Slow(sent.kept_ms, body_of, len(body)), b""
         is_retry = bool(subcall.rid or subcall.prior)
         began_ms = link.stamp(subcall.began) if subcall.prior else 0
-        head = operation.kind, sent.rid, self.feed.version, sent.stamp, self.client, is_retry
+        head = kind_of(operation), sent.rid, self.feed.version, sent.stamp, self.client, is_retry
         return encode_request(Request(*head, asked, body, subcall.prior, began_ms, slow))
 
     # --- the whole session ------------------------------------------------------------------------
@@ -821,7 +827,7 @@ def _subsets_by_link(
         if link.path.slack_s or size_bytes >= link.quick_bytes:
             return ()
         return ((link, _ONE),)
-    if not keys or not operation.fits_one_message():
+    if not keys or not fits_one_message(operation):
         return ()
     node, every = operation.node or router.sole_owner(keys), range(len(keys))
     subsets = {node: every} if node else router.by_owner(keys, every)

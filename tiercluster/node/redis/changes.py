@@ -24,8 +24,8 @@ from tiercluster.cluster.protocol.messages import (
     WireError,
 )
 from tiercluster.cluster.protocol.routing import slots_of
+from tiercluster.cluster.session.operations import ClusterOp, KeyIndices, check
 from tiercluster.errors import ProtocolError
-from tiercluster.store.operations import KeyIndices, Operation, check
 
 from .resp import Answer, CommandError, Encoded, Request
 from .state import ClientState, CommandSteps, Steps
@@ -129,7 +129,7 @@ class Transaction:
         return Outcome(operation.answers, result.is_aborted, result.stamps)
 
 
-class TransactOp(Operation):
+class TransactOp(ClusterOp):
     """Its first key stands for all: they have one owner, and a retry never splits them.
     ``read_keys``: those that a client may cache afterwards."""
 

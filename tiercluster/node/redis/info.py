@@ -12,8 +12,8 @@ from tiercluster import __version__
 from tiercluster.cluster.protocol.messages import Kind, StatusQuery, UsageQuery
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
+from tiercluster.cluster.session.operations import NodeOp
 from tiercluster.errors import TierclusterError
-from tiercluster.store.operations import NodeOp
 from tiercluster.values.keys import DATABASES, namespace_of
 
 from .resp import Verbatim

@@ -16,16 +16,9 @@ from math import inf
 
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
 from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router
+from tiercluster.cluster.session.operations import DeletePrefixOp, ScanOp
 from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.store.operations import (
-    DeleteOp,
-    DeletePrefixOp,
-    GetOp,
-    Operation,
-    PeekOp,
-    ScanOp,
-    TouchOp,
-)
+from tiercluster.store.operations import DeleteOp, GetOp, Operation, PeekOp, TouchOp
 from tiercluster.store.parts import read_manifest
 from tiercluster.values.keys import DATABASES
 from tiercluster.values.serialization import ENCODING, is_manifest, unseal

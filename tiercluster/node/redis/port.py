@@ -33,10 +33,17 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import Attempt
+from tiercluster.cluster.session.operations import (
+    KeyIndices,
+    build_request,
+    fits_one_message,
+    kind_of,
+    read_reply,
+)
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import AccessDenied, DeadlineExceeded, ProtocolError, Unavailable
 from tiercluster.node.access.backpressure import TimeSlice
-from tiercluster.store.operations import KeyIndices, Operation
+from tiercluster.store.operations import Operation
 from tiercluster.tiermap import TierMap
 
 from .changes import TransactOp
@@ -219,18 +226,18 @@ class ClusterExecutor:
 
     def execute(self, operation: Operation, run: Run) -> bool:
         server, keys = self._server, operation.keys
-        if operation.kind in server.credential.checked and self._is_denied(operation, run):
+        if kind_of(operation) in server.credential.checked and self._is_denied(operation, run):
             return True
         subset = _ONE
         router = server.router
         if (operation.node or router.sole_owner(keys)) != server.node:
             return self._forward(operation, run)
         if len(keys) > 1:
-            if not operation.fits_one_message():
+            if not fits_one_message(operation):
                 return self._forward(operation, run)
             subset = tuple(range(len(keys)))
-        kind = operation.kind
-        (fields, body) = operation.build_request(subset)
+        kind = kind_of(operation)
+        (fields, body) = build_request(operation, subset)
         if run.queue.client.is_tracking:
             self._watch(run.queue.client.id, keys_read(operation))
         # The clock is read for each operation. The time at which the turn began would not do:
@@ -249,8 +256,10 @@ class ClusterExecutor:
 
     def _is_denied(self, operation: Operation, run: Run) -> bool:
         """The owner cannot check this: it sees only the credential of this node."""
-        fields, _ = operation.build_request(tuple(range(len(operation.keys))))
-        if refusal := self._server.access.refusal(self._server.credential, operation.kind, fields):
+        fields, _ = build_request(operation, tuple(range(len(operation.keys))))
+        if refusal := self._server.access.refusal(
+            self._server.credential, kind_of(operation), fields
+        ):
             self._server.counters["forbidden"] += 1
             run.error = AccessDenied(refusal[1].text)
         return refusal is not None
@@ -300,7 +309,7 @@ class ClusterExecutor:
         run, operation = call.run, call.operation
         operation.answered_by, operation.router = self._server.node, self._server.router
         try:
-            left_out = operation.read_reply(call.subset, reply)
+            left_out = read_reply(operation, call.subset, reply)
         except ProtocolError as error:
             run.error = error
             return True

@@ -8,10 +8,18 @@ from decimal import Decimal, InvalidOperation
 from functools import partial
 from itertools import islice
 
-from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, UNSTORED, Incr, Mode, Reply
+from tiercluster.cluster.protocol.messages import (
+    MAX_BODY_BYTES,
+    UNSTORED,
+    Fields,
+    Kind,
+    Mode,
+    Reply,
+)
 from tiercluster.cluster.protocol.routing import slots_of
+from tiercluster.cluster.session.operations import WIRE_FORMS, ClusterOp, KeyIndices
 from tiercluster.errors import ProtocolError, SerializationError, Unavailable
-from tiercluster.store.operations import GetOp, IncrOp, KeyIndices, OnceStoreOp, StoreOp
+from tiercluster.store.operations import GetOp, Incr, IncrOp, OnceStoreOp, StoreOp
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import RAW
 
@@ -46,10 +54,11 @@ FLOAT_US = 6  # the work of an addition, beyond that of any command
 # --- reads --------------------------------------------------------------------------------------
 
 
-class BoundedRead(GetOp):
+class BoundedRead(ClusterOp, GetOp):
     """A read that ends with the first answer of each owner, or with an error once its values exceed
     ``room_bytes``. ``left``: the keys that were left out."""
 
+    kind = Kind.GET
     size_bytes = 0
     left: KeyIndices = ()
 
@@ -57,8 +66,11 @@ class BoundedRead(GetOp):
         super().__init__(keys)
         self._room_bytes = room_bytes
 
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
+        return WIRE_FORMS[GetOp].build(self, subset)
+
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
-        self.left += super().read_reply(subset, reply)
+        self.left += WIRE_FORMS[GetOp].read(self, subset, reply)
         self.size_bytes = sum(map(len, filter(None, self.datas)))
         if self.size_bytes + bool(self.left) > self._room_bytes:
             raise ProtocolError(f"the values together exceed {MAX_BODY_BYTES} bytes")

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiercluster.cluster.protocol.messages import Incr, Reply, Status
+from tiercluster.cluster.protocol.messages import Reply, Status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import Attempt, Sent, Subcall
+from tiercluster.cluster.session.operations import kind_of
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.store.operations import IncrOp
+from tiercluster.store.operations import Incr, IncrOp
 from tiercluster.tiermap import Member, NodeState, TierMap
 
 KEYS = tuple(b"\0key%d" % i for i in range(40))
@@ -55,7 +56,7 @@ class World:
 
     def answer(self, subcall: Subcall, status: Status, fields: Any, body: bytes = b"") -> None:
         self.attempt.operation.answered_by = subcall.node or ""
-        reply = Reply(self.attempt.operation.kind, subcall.rid, 10, 0, status, fields, body)
+        reply = Reply(kind_of(self.attempt.operation), subcall.rid, 10, 0, status, fields, body)
         self.attempt.note_reply(subcall, reply, self.now)
 
 

@@ -11,7 +11,8 @@ from tiercluster.cluster.net.window import Window
 from tiercluster.cluster.protocol.codec import decode_reply, decode_request
 from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import Reply, Request
-from tiercluster.cluster.protocol.round_trip import NEAR, RoundTrip
+from tiercluster.cluster.protocol.round_trip import RoundTrip
+from tiercluster.store.operations import NEAR
 
 
 class FakeConnection:

@@ -25,8 +25,9 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.messages import Counter as Counted
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import POLL_S, Subcall
+from tiercluster.cluster.session.operations import NodeOp, kind_of, split
 from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
-from tiercluster.store.operations import DeleteOp, GetOp, NodeOp, StoreOp
+from tiercluster.store.operations import DeleteOp, GetOp, StoreOp
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
 from .attempt_world import KEYS, incr, map_of, owner_of, world_of
@@ -276,19 +277,19 @@ def test_pieces_are_small_enough_and_lose_nothing(sizes: list[int]) -> None:
 
     operation = Sized(tuple(b"\0k%d" % i for i in range(len(sizes))))
     subset = tuple(range(len(sizes)))
-    pieces = list(operation.split(subset))
+    pieces = list(split(operation, subset))
     assert tuple(i for piece in pieces for i in piece) == subset
     assert all(sum(sizes[i] for i in piece) <= MAX_VALUE_BYTES for piece in pieces)
 
 
 def test_no_piece_has_more_keys_than_a_message() -> None:
     operation = GetOp([b"\0k"] * (2 * MAX_REQUEST_KEYS + 1))
-    pieces = list(operation.split(tuple(range(2 * MAX_REQUEST_KEYS + 1))))
+    pieces = list(split(operation, tuple(range(2 * MAX_REQUEST_KEYS + 1))))
     assert [len(piece) for piece in pieces] == [MAX_REQUEST_KEYS, MAX_REQUEST_KEYS, 1]
 
 
 def test_the_pieces_in_flight_to_one_node_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tiercluster.store.operations.MAX_REQUEST_KEYS", 1)
+    monkeypatch.setattr("tiercluster.cluster.session.operations.MAX_REQUEST_KEYS", 1)
     monkeypatch.setattr("tiercluster.cluster.session.attempt.MAX_ASKED", 2)
     world = world_of(DeleteOp(KEYS))
     assert Counter(node for node, *_ in world.step()) == {"n1": 2, "n2": 2, "n3": 2}
@@ -302,7 +303,7 @@ def test_the_pieces_in_flight_to_one_node_are_limited(monkeypatch: pytest.Monkey
 
 def test_kinds_of_operations_are_those_of_their_requests() -> None:
     for operation, kind in ((GetOp(KEYS), Kind.GET), (incr(), Kind.INCR)):
-        assert operation.kind is kind
+        assert kind_of(operation) is kind
 
 
 @pytest.mark.parametrize("was_up", [True, False])

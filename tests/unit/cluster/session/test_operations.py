@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.cluster.session.operations import ClusterOp, DeletePrefixOp, ScanOp, WatchOp
 from tiercluster.store import operations
 from tiercluster.store.operations import Operation
 
@@ -13,14 +14,14 @@ from tiercluster.store.operations import Operation
     ("operation", "is_write", "is_repeatable"),
     [
         (operations.GetOp, False, True),
-        (operations.WatchOp, False, True),
+        (WatchOp, False, True),
         (operations.PeekOp, False, True),
-        (operations.ScanOp, False, True),
+        (ScanOp, False, True),
         (operations.LockOp, False, True),
         (operations.StoreOp, True, True),
         (operations.DeleteOp, True, True),
         (operations.TouchOp, True, True),
-        (operations.DeletePrefixOp, True, True),
+        (DeletePrefixOp, True, True),
         (operations.OnceStoreOp, True, False),
         (operations.IncrOp, True, False),
     ],
@@ -32,7 +33,7 @@ def test_which_operations_write_and_which_may_be_repeated(
 
 
 def test_a_new_operation_that_writes_is_not_repeated_unless_it_says_so() -> None:
-    class Append(Operation):
+    class Append(ClusterOp):
         kind = Kind.STORE
 
     assert (Append.is_write, Append.is_repeatable) == (True, False)

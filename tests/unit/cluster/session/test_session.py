@@ -11,7 +11,6 @@ import pytest
 from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import (
-    Incr,
     Kind,
     MapUpdate,
     Refusal,
@@ -22,9 +21,10 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.members import PROBE_EVERY_S
+from tiercluster.cluster.session.operations import MapOp
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import NoQuorum, Unavailable
-from tiercluster.store.operations import IncrOp, MapOp
+from tiercluster.store.operations import Incr, IncrOp
 from tiercluster.tiermap import Member, TierMap, encode_map
 
 from .fake_connection import FakeConnection

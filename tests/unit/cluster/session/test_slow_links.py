@@ -18,11 +18,10 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Stored,
 )
-from tiercluster.cluster.protocol.round_trip import Path
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import MAX_RESTARTS, MAX_SLOW_TRIES, Attempt
 from tiercluster.cluster.session.session import KEPT_S, WINDOW_BYTES, Session
-from tiercluster.store.operations import GetOp, Operation, StoreOp
+from tiercluster.store.operations import GetOp, Operation, Path, StoreOp
 from tiercluster.tiermap import Member, TierMap
 
 from .fake_connection import FakeConnection

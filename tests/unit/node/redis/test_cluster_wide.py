@@ -11,6 +11,7 @@ import pytest
 from tests.harness.memory_cluster import MemoryCluster, joined
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import build_request, read_reply
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node.monitoring.unknown_commands import FEATURES, OTHER, tried
 from tiercluster.node.redis import info
@@ -36,7 +37,7 @@ class Port(RedisWorld):
         if node in self.silent:
             self.now, run.error = operation.until, DeadlineExceeded("no answer")
         else:
-            operation.read_reply((0,), self.cluster[node].ask(*operation.build_request((0,))))
+            read_reply(operation, (0,), self.cluster[node].ask(*build_request(operation, (0,))))
         return True
 
     def play(self, command: str) -> Any:

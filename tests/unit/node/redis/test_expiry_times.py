@@ -11,6 +11,7 @@ from tests.unit.node.redis_world import RedisWorld
 from tests.unit.node.shard_world import key, only
 from tiercluster.cluster.protocol.codec import decode_request, encode_request
 from tiercluster.cluster.protocol.messages import Mode, Peek, Peeked, Request, Store, Touch
+from tiercluster.cluster.session.operations import build_request, kind_of
 from tiercluster.node.access.backpressure import UnreadAnswers
 from tiercluster.node.shard.loop import ShardLoop
 from tiercluster.store.operations import PeekOp, StoreOp, TouchOp, UnixTime
@@ -107,5 +108,7 @@ def test_an_expiry_time_travels_to_another_owner_as_it_is() -> None:
         (TouchOp(keys, at), Touch(keys, at, is_at=True)),
         (PeekOp(keys, is_at=True), Peek(keys, is_at=True)),
     ):
-        request = Request(operation.kind, 1, 1, 0, bytes(8), False, *operation.build_request((0,)))
+        request = Request(
+            kind_of(operation), 1, 1, 0, bytes(8), False, *build_request(operation, (0,))
+        )
         assert decode_request(encode_request(request)).fields == expected

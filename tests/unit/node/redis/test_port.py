@@ -11,7 +11,6 @@ import pytest
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
-    Incr,
     Kind,
     Mode,
     Peek,
@@ -28,7 +27,7 @@ from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.node.redis.command_queue import Run
 from tiercluster.node.redis.long_work import SLICE_KEYS
 from tiercluster.node.redis.port import CALL_S, RedisPort
-from tiercluster.store.operations import DeleteOp, GetOp, IncrOp, Operation, StoreOp
+from tiercluster.store.operations import DeleteOp, GetOp, Incr, IncrOp, Operation, StoreOp
 
 KEY = b"\0k"
 

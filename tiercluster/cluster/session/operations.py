@@ -1,0 +1,421 @@
+"""Operations as requests and replies, and the operations that only a cluster has.
+
+`build_request` makes the request for any subset of an operation's keys, and `read_reply` reads the
+reply for that subset. `Attempt` decides which node gets which subset, and when.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, ClassVar, NamedTuple, TypeVar, cast
+
+from tiercluster.cluster.protocol import messages
+from tiercluster.cluster.protocol.codec import values_of
+from tiercluster.cluster.protocol.messages import (
+    LEFT_OUT,
+    MAX_REQUEST_KEYS,
+    MISS,
+    REPEATABLE_WRITES,
+    WRITES,
+    Count,
+    Delete,
+    DeletePrefix,
+    Fields,
+    Flags,
+    Get,
+    Incr,
+    Kind,
+    Mode,
+    Page,
+    Peek,
+    Peeked,
+    Reply,
+    Result,
+    Scan,
+    Store,
+    Stored,
+    Touch,
+    Values,
+    Watched,
+    WatchGet,
+)
+from tiercluster.errors import ProtocolError
+from tiercluster.store.operations import (
+    Counter,
+    DeleteOp,
+    GetOp,
+    IncrOp,
+    LockOp,
+    Operation,
+    PeekOp,
+    StoreOp,
+    TouchOp,
+    UnixTime,
+)
+from tiercluster.values.limits import MAX_VALUE_BYTES
+
+T = TypeVar("T")
+KeyIndices = tuple[int, ...]  # into the keys of an operation
+_CAS = Mode.CAS
+
+
+class ClusterOp(Operation):
+    """An operation that makes its own messages. ``is_write`` and ``is_repeatable`` follow from
+    ``kind``, unless the class says otherwise."""
+
+    kind: ClassVar[Kind]
+
+    @property
+    def name(self) -> str:  # type: ignore[override]
+        return self.kind.name
+
+    def __init_subclass__(cls) -> None:
+        declared = vars(cls)
+        if "kind" in declared:
+            cls.is_write = declared.get("is_write", cls.kind in WRITES)
+            is_repeatable = not cls.is_write or cls.kind in REPEATABLE_WRITES
+            cls.is_repeatable = declared.get("is_repeatable", is_repeatable)
+
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
+        raise NotImplementedError
+
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
+        """Read the answer and return the keys that must be asked for again. ProtocolError if it
+        does not answer this subset."""
+        raise NotImplementedError
+
+
+def kind_of(operation: Operation) -> Kind:
+    """Return the kind of the operation's messages."""
+    return WIRE_FORMS[type(operation)].kind or cast(ClusterOp, operation).kind
+
+
+def build_request(operation: Operation, subset: KeyIndices) -> tuple[Fields, bytes]:
+    """Return the fields and the body of the request for these keys."""
+    return WIRE_FORMS[type(operation)].build(operation, subset)
+
+
+def read_reply(operation: Operation, subset: KeyIndices, reply: Reply) -> KeyIndices:
+    """Do for any operation what `ClusterOp.read_reply` describes."""
+    return WIRE_FORMS[type(operation)].read(operation, subset, reply)
+
+
+def fits_one_message(operation: Operation) -> bool:
+    """Whether all keys, and so any subset of them, fit in one message."""
+    return len(operation.keys) <= MAX_REQUEST_KEYS and operation.total_size() <= MAX_VALUE_BYTES
+
+
+def split(operation: Operation, subset: KeyIndices) -> Iterator[KeyIndices]:
+    """Split a subset into smaller ones that each fit in one message."""
+    if operation.total_size() <= MAX_VALUE_BYTES:  # only the number of keys matters
+        for at in range(0, len(subset), MAX_REQUEST_KEYS):
+            yield subset[at : at + MAX_REQUEST_KEYS]
+        return
+    start = body = 0
+    for at, size in enumerate(map(operation.size, subset)):
+        if at - start >= MAX_REQUEST_KEYS or (body + size > MAX_VALUE_BYTES and at > start):
+            yield subset[start:at]
+            start, body = at, 0
+        body += size
+    yield subset[start:]
+
+
+# --- the operations of every store ----------------------------------------------------------------
+
+
+def _build_get(operation: GetOp, subset: KeyIndices) -> tuple[Fields, bytes]:
+    claims = (operation.claim,) if operation.claim else ()
+    return Get(picked(operation.keys, subset), operation.meta, False, claims), b""
+
+
+def _read_get(operation: GetOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
+    fields = reply.fields
+    assert type(fields) is Values
+    if fields.claimed:
+        operation.claimed = fields.claimed[0]
+    if len(operation.keys) == len(fields.flags) == 1 and not operation.meta:
+        if fields.sizes == (len(reply.body),):
+            operation.datas[0], operation.flags[0] = reply.body, fields.flags[0]
+            return ()
+        if fields.sizes == (MISS,) and not reply.body:
+            return ()
+    n = len(subset)
+    metas = n if operation.meta else 0
+    lengths = [*map(len, (fields.sizes, fields.flags, fields.versions, fields.ttls))]
+    check(lengths == [n, n, metas, metas] and len(fields.places) == metas, "sizes of values")
+    datas, is_whole = cut(reply.body, fields.sizes), LEFT_OUT not in fields.sizes
+    if not is_whole:
+        check(max(fields.sizes) > LEFT_OUT, "nothing")
+    if n == len(operation.keys):
+        operation.datas, operation.flags = datas, bytearray(fields.flags)
+    else:
+        for i, data, flag in zip(subset, datas, fields.flags, strict=True):
+            operation.datas[i], operation.flags[i] = data, flag
+    if operation.meta:
+        columns = datas, fields.flags, fields.versions, fields.ttls, fields.places
+        for i, data, flags, version, ttl, place in zip(subset, *columns, strict=True):
+            operation.fill(i, data, flags, version, ttl, place, operation.answered_by)
+    if is_whole:
+        return ()
+    left = tuple(i for i, size in zip(subset, fields.sizes, strict=True) if size == LEFT_OUT)
+    if not operation.is_short:
+        return left
+    operation.left_out.update(picked(operation.keys, left))
+    return ()
+
+
+def _build_store(operation: StoreOp, subset: KeyIndices) -> tuple[Fields, bytes]:
+    keys, datas, flags = tuple(operation.keys), operation.datas, operation.flags
+    if len(subset) != len(keys):
+        keys = picked(keys, subset)
+        datas = picked(datas, subset)
+        flags = bytes(picked(flags, subset))
+    expected = (
+        picked(operation.each_expected or (operation.expected,), subset)
+        if operation.mode is _CAS
+        else ()
+    )
+    ttls = picked(operation.ttls, subset) if operation.ttls else (operation.ttl,)
+    sizes, is_at = tuple(map(len, datas)), type(operation.ttl) is UnixTime
+    attached = (
+        zip(*picked(operation.attachments, subset), strict=True) if operation.attachments else ()
+    )
+    fields = Store(operation.mode, keys, sizes, flags, ttls, expected, is_at, *attached)
+    return fields, datas[0] if len(datas) == 1 else b"".join(datas)
+
+
+def _read_store(operation: StoreOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
+    assert isinstance(reply.fields, Stored)
+    versions = reply.fields.versions
+    check(len(versions) == len(subset), "versions stored")
+    if len(subset) == len(operation.keys):
+        operation.versions = list(versions)
+        return ()
+    for i, version in zip(subset, versions, strict=True):
+        operation.versions[i] = version
+    return ()
+
+
+def _build_lock(operation: LockOp, subset: KeyIndices) -> tuple[Fields, bytes]:
+    operation.sends += 1
+    keys = picked(operation.keys, subset)
+    claims = picked(operation.claims, subset)
+    sizes = tuple(map(len, claims))
+    ttls = picked(operation.ttls, subset)
+    expected = (operation.expected,) if operation.mode is _CAS else ()
+    return Store(operation.mode, keys, sizes, bytes(len(subset)), ttls, expected), b"".join(claims)
+
+
+def _read_lock(operation: LockOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
+    assert isinstance(reply.fields, Stored)
+    check(len(reply.fields.versions) == len(subset), "versions of locks")
+    for i, version in zip(subset, reply.fields.versions, strict=True):
+        operation.answers[i] = version
+    return ()
+
+
+def _build_incr(operation: IncrOp, subset: KeyIndices) -> tuple[Fields, bytes]:
+    return Incr(*operation.fields), b""
+
+
+def _read_incr(operation: IncrOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
+    fields = reply.fields
+    assert isinstance(fields, messages.Counter)
+    operation.counter = Counter(fields.found, fields.integer, fields.value, fields.version)
+    return ()
+
+
+def _build_peek(operation: PeekOp, subset: KeyIndices) -> tuple[Fields, bytes]:
+    return Peek(picked(operation.keys, subset), operation.is_at, operation.with_heads), b""
+
+
+def _read_peek(operation: PeekOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
+    fields = reply.fields
+    assert isinstance(fields, Peeked)
+    columns = fields.versions, fields.ttls, fields.flags
+    check({*map(len, columns)} == {len(subset)}, "versions, TTLs and flags")
+    for i, version, ttl, flags in zip(subset, *columns, strict=True):
+        operation.versions[i], operation.ttls[i], operation.flags[i] = version, ttl, flags
+    if operation.with_heads:
+        check(len(fields.heads) == len(subset), "heads")
+        for i, head in zip(subset, fields.heads, strict=True):
+            operation.heads[i] = head
+    return ()
+
+
+def _build_delete(operation: DeleteOp, subset: KeyIndices) -> tuple[Fields, bytes]:
+    return Delete(picked(operation.keys, subset), operation.version), b""
+
+
+def _build_touch(operation: TouchOp, subset: KeyIndices) -> tuple[Fields, bytes]:
+    ttls = picked(operation.ttls, subset) if operation.ttls else ()
+    return Touch(
+        picked(operation.keys, subset), operation.ttl, ttls, type(operation.ttl) is UnixTime
+    ), b""
+
+
+def _read_flags(operation: DeleteOp | TouchOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
+    assert isinstance(reply.fields, Flags)
+    check(len(reply.fields.found) == len(subset), "flags")
+    for i, found in zip(subset, reply.fields.found, strict=True):
+        operation.found[i] = found
+    return ()
+
+
+class WireForm(NamedTuple):
+    """How a type of operation travels. Without a ``kind``, each operation names its own."""
+
+    kind: Kind | None
+    build: Callable[[Any, KeyIndices], tuple[Fields, bytes]]
+    read: Callable[[Any, KeyIndices, Reply], KeyIndices]
+
+
+class _WireForms(dict[type, WireForm]):
+    def __missing__(self, subclass: type) -> WireForm:
+        self[subclass] = self[subclass.__bases__[0]]
+        return self[subclass]
+
+
+WIRE_FORMS = _WireForms(
+    {
+        GetOp: WireForm(Kind.GET, _build_get, _read_get),
+        PeekOp: WireForm(Kind.PEEK, _build_peek, _read_peek),
+        StoreOp: WireForm(Kind.STORE, _build_store, _read_store),
+        LockOp: WireForm(Kind.STORE, _build_lock, _read_lock),
+        DeleteOp: WireForm(Kind.DELETE, _build_delete, _read_flags),
+        TouchOp: WireForm(Kind.TOUCH, _build_touch, _read_flags),
+        IncrOp: WireForm(Kind.INCR, _build_incr, _read_incr),
+        ClusterOp: WireForm(
+            None,
+            lambda operation, subset: operation.build_request(subset),
+            lambda operation, subset, reply: operation.read_reply(subset, reply),
+        ),
+    }
+)
+
+
+# --- the operations of a cluster ------------------------------------------------------------------
+
+
+class MapOp(ClusterOp):
+    """Asks any member for the newest tier map; ``router`` is the answer. Only requests with an id
+    above ``asked_after`` count: the answer to an earlier one may be older than the call."""
+
+    kind = Kind.SUBSCRIBE
+    keys = (b"",)
+    asked_after = 0
+
+
+class Kept(NamedTuple):
+    """A node's metadata for a key that it watches for us."""
+
+    at: int  # index of the key
+    node: str
+    subscription: int
+    seq: int
+    version: int
+    ttl: float | None
+
+
+class WatchOp(ClusterOp, GetOp):
+    """A read whose values go into the near cache: the nodes tell ``watcher`` when they change.
+    ``began`` and ``ticket`` date from just before it is sent."""
+
+    kind = Kind.WATCH_GET
+
+    def __init__(self, keys: Sequence[bytes], watcher: bytes, began: float, ticket: int) -> None:
+        super().__init__(keys)
+        self.watcher = watcher
+        self.began = began
+        self.ticket = ticket
+        self.kept: list[Kept] = []
+
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
+        return WatchGet(picked(self.keys, subset), self.watcher), b""
+
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
+        fields = reply.fields
+        assert isinstance(fields, Watched)
+        columns = zip(subset, fields.versions, fields.ttls, strict=False)
+        check(len(fields.versions) == len(fields.ttls) == len(subset), "meta")
+        left = _read_get(self, subset, replace(reply, fields=Values(fields.sizes, fields.flags)))
+        node, datas = self.answered_by, self.datas
+        subscription, seq = fields.subscription, fields.seq
+        if subscription:
+            self.kept += [
+                Kept(index, node, subscription, seq, version, ttl)
+                for index, version, ttl in columns
+                if datas[index] is not None
+            ]
+        return left
+
+
+class NodeOp(ClusterOp):
+    """A request to a specific member; ``result``: the fields of its answer."""
+
+    def __init__(self, kind: Kind, node: str, fields: Fields) -> None:
+        self.kind = kind  # type: ignore[misc]
+        self.node = node
+        self.keys = (b"",)
+        self.fields = fields
+        self.result: Result | None = None
+
+    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
+        return self.fields, b""
+
+    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
+        self.result = reply.fields
+        return ()
+
+
+class ScanOp(NodeOp):
+    """One page of one member's keys."""
+
+    def __init__(
+        self, node: str, prefix: bytes, cursor: int, limit: int, to_delete: bool = False
+    ) -> None:
+        super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit, to_delete))
+        self.to_delete = to_delete
+
+    @property
+    def page(self) -> Page:
+        assert isinstance(self.result, Page)
+        return self.result
+
+
+class DeletePrefixOp(NodeOp):
+    """One step of deleting the keys with a prefix from one member."""
+
+    kind = Kind.DELETE_PREFIX
+
+    def __init__(self, node: str, prefix: bytes, cursor: int) -> None:
+        super().__init__(self.kind, node, DeletePrefix(prefix, cursor))
+
+    @property
+    def count(self) -> Count:
+        assert isinstance(self.result, Count)
+        return self.result
+
+
+def picked(items: Sequence[T], subset: KeyIndices) -> tuple[T, ...]:
+    """The items of a subset. Subsets are in order, so one of full length is all of them."""
+    return tuple(items if len(subset) == len(items) else map(items.__getitem__, subset))
+
+
+def check(good: bool, what: str) -> None:
+    """Raise ProtocolError unless ``good``."""
+    if not good:
+        raise ProtocolError(f"the reply does not match the request: {what}")
+
+
+def cut(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:
+    """Split a body into its values; None where a size is MISS or LEFT_OUT. ProtocolError if the
+    sizes do not add up to the body."""
+    least = min(sizes, default=0)
+    total = sum(sizes) if least >= 0 else sum([size for size in sizes if size > 0])
+    check(least >= LEFT_OUT and total == len(body), "sizes")
+    if least >= 0:
+        return [*values_of(body, sizes)]
+    found = iter(values_of(body, [size for size in sizes if size >= 0]))
+    return [next(found) if size >= 0 else None for size in sizes]
