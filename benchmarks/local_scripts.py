@@ -22,8 +22,8 @@ import diskcache
 
 import tiercluster
 from tiercluster.client.setup import api_of
-from tiercluster.cluster.local_directory import LocalDirectory, LockFile
 from tiercluster.common.interpreter import python_command, python_environment
+from tiercluster.store.local_directory import LocalDirectory, LockFile
 
 VALUE = bytes(100)
 FILE_BYTES = 2**16  # both store such a value as a file here; a start reads none of them

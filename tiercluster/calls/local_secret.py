@@ -13,9 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from tiercluster.cluster.local_directory import LocalDirectory, default_parent
 from tiercluster.errors import SerializationError
 from tiercluster.platforms.files import sync_file
+from tiercluster.store.local_directory import LocalDirectory, default_parent
 from tiercluster.values.signed import Secret, checked_secrets
 
 SECRET_BYTES: Final = 32  # stored in hexadecimal, so that it can be copied into a variable

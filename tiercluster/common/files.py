@@ -3,8 +3,42 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
+from pathlib import Path
 
-from tiercluster.platforms.files import sync_file
+from tiercluster.platforms.files import BINARY_FLAGS, sync_file
+
+
+class OpenFile:
+    """An open file, by default created if need be. It is closed with its last reference."""
+
+    def __init__(self, path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> None:
+        self.path = path
+        self._open: list[int] = []
+        self.descriptor = os.open(path, flags | BINARY_FLAGS, 0o600)
+        self._open.append(self.descriptor)
+
+    def close(self) -> None:
+        with suppress(IndexError, OSError):  # closed already, perhaps by another thread
+            os.close(self._open.pop())
+
+    def __del__(self) -> None:
+        """Not `weakref.finalize`, which does nothing once the program has begun to exit."""
+        self.close()
+
+    @property
+    def is_in_place(self) -> bool:
+        """False once it was removed, moved or replaced."""
+        try:
+            return os.path.samestat(self.stat(), self.path.stat())
+        except OSError:
+            return False
+
+    def stat(self) -> os.stat_result:
+        return os.fstat(self.descriptor)
+
+    def read_at(self, start: int, count: int) -> bytes:
+        return os.pread(self.descriptor, count, start)
 
 
 def sync_directory(directory: str | os.PathLike[str]) -> None:

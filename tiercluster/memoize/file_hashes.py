@@ -150,7 +150,7 @@ class _Hasher:
 def _spawn(descriptor: int) -> int:
     """Start the process in a group of its own, which ctrl-c does not reach, and return its id. This
     neither copies the program's memory, nor runs its handlers for a fork."""
-    from tiercluster.cluster.local_directory import default_parent  # noqa: PLC0415 - slow to import
+    from tiercluster.store.local_directory import default_parent  # noqa: PLC0415 - slow to import
 
     python = interpreter()
     table = str(default_parent() / f"{TABLE}-{os.geteuid()}")

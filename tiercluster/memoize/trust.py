@@ -104,7 +104,7 @@ class Trust:
         """Those of the client, then the user's own. The first one signs."""
         # Imported late: a client that checks no trace needs nothing of a local cache.
         from tiercluster.calls.local_secret import LocalSecret, existing_keys  # noqa: PLC0415
-        from tiercluster.cluster import local_directory  # noqa: PLC0415
+        from tiercluster.store import local_directory  # noqa: PLC0415
 
         with suppress(SerializationError):
             secret = self._api.options.secret or LocalSecret(

@@ -8,6 +8,10 @@ import fcntl
 import os
 import sys
 
+# With which to open a file only to sync it; and those without which Windows would convert text.
+SYNC_FLAGS = os.O_RDWR if sys.platform == "win32" else os.O_RDONLY
+BINARY_FLAGS: int = getattr(os, "O_BINARY", 0)
+
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)  # by a file system
 _WAIT_WRITE_WAIT = 7  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE and _WAIT_AFTER
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 OWN_PROCESS = Path("/proc/self")  # its links lead to open files even after these were moved
@@ -15,10 +16,15 @@ def file_system_type(path: Path) -> str:
     mounts = MOUNTS.read_text(errors="replace").splitlines()
     device = path.stat().st_dev
     number = f"{os.major(device)}:{os.minor(device)}"
+    real = f"{os.path.realpath(path)}/"
+    by_folder = {"": ""}  # a subvolume of btrfs has a device number that is not listed
     for words in map(str.split, mounts):
-        if words[2:3] == [number] and "-" in words:
-            return words[words.index("-") + 1]
-    return ""
+        if "-" in words[5:]:
+            kind = words[words.index("-") + 1]
+            if words[2] == number:
+                return kind
+            by_folder[words[4].rstrip("/") + "/"] = kind
+    return by_folder[max(filter(real.startswith, by_folder), key=len)]
 
 
 def this_network() -> str:
@@ -28,6 +34,22 @@ def this_network() -> str:
         return f"{boot} {os.readlink('/proc/self/ns/net')}"
     except OSError:
         return ""
+
+
+def has_open(paths: Iterable[Path]) -> bool:
+    """Return False if this process has not opened one of these files; True if that is unknown."""
+    missing = {(status.st_dev, status.st_ino) for status in map(os.stat, paths)}
+    try:
+        descriptors = os.listdir(OWN_PROCESS / "fd")
+    except FileNotFoundError:
+        return True
+    for descriptor in reversed(descriptors):
+        with suppress(OSError):
+            status = os.fstat(int(descriptor))
+            missing.discard((status.st_dev, status.st_ino))
+        if not missing:
+            return True
+    return False
 
 
 def usable_cores(root: Path = Path("/")) -> int:

@@ -34,6 +34,7 @@ from tiercluster.common.files import write_all
 from tiercluster.common.recent import Recent
 from tiercluster.platforms.files import allocate
 from tiercluster.platforms.memory import load_pages
+from tiercluster.values.sections import Buffer
 
 from .parts import Part, pieces
 
@@ -76,9 +77,9 @@ class PartFile:
         trailer = description + len(description).to_bytes(LENGTH_BYTES, "big")
         write_all(self.descriptor, trailer, size_bytes - len(trailer))
 
-    def write(self, start: int, buffers: Iterable[bytes | memoryview]) -> None:
+    def write(self, start: int, buffers: Iterable[Buffer]) -> None:
         """Write the whole pieces that these buffers make up."""
-        unwritten = _divided(buffers, self._pieces.step)
+        unwritten = divided(buffers, self._pieces.step)
         while some := list(islice(unwritten, WRITTEN_PIECES)):
             starts = pieces(start, self._part.size_bytes)
             checksums = b"".join(map(self._checksum, starts, some))
@@ -159,7 +160,7 @@ def _from_both_ends(verify: Callable[[int], None], starts: range) -> None:
     until_they_meet(starts)
 
 
-def _divided(buffers: Iterable[bytes | memoryview], size_bytes: int) -> Iterator[list[memoryview]]:
+def divided(buffers: Iterable[Buffer], size_bytes: int) -> Iterator[list[memoryview]]:
     """The same bytes in groups of this size, without a copy. The last one may be smaller."""
     group, room = list[memoryview](), size_bytes
     for buffer in buffers:

@@ -32,6 +32,9 @@ MAX_HITS = 31  # that count; a value that was read a million times must be able 
 NEWCOMERS_SHARE = 5  # the last 1 / NEWCOMERS_SHARE of the disk that was written
 TOKEN_PRIORITY = 2.0**40  # the ledger adds the number of the newest token at the last use
 TOKENS_SHARE, TOKEN_ROW_BYTES = 4, 200  # see `kept_tokens`
+# An optional value may take 1 / HUGE_SHARE of the disk whatever it is worth, so that a cheap
+# function is cached, too. Beyond that it evicts nothing that is worth WORTH_FACTOR times as much.
+HUGE_SHARE = WORTH_FACTOR = 8
 BANDS_AN_OCTAVE = 2
 MUCH_LESS = 2 * BANDS_AN_OCTAVE  # bands: about a quarter of the worth
 
@@ -76,6 +79,12 @@ def gain_of(cost: float, hits: int, draw: float) -> float:
     # The write counts as 0.5 to 1.5 uses. With exactly one, values of equal cost would leave in the
     # order in which they came, and a loop over slightly more than the disk holds would never hit.
     return (0.5 + draw + min(hits, MAX_HITS)) * (cost + BASE_COST)
+
+
+def counted_bytes(value_bytes: int, limit_bytes: int) -> int:
+    """Return how much of the newcomers' share a new value has used up. One that would fill it
+    counts as smaller, or the next write, such as that of its own manifest, could evict it."""
+    return min(value_bytes, limit_bytes // NEWCOMERS_SHARE * 7 // 8)
 
 
 def kept_tokens(limit_bytes: int) -> int:
@@ -126,11 +135,9 @@ class Ranking:
 
     def stamp(self, size_bytes: int, value_bytes: int, limit_bytes: int) -> int:
         """Count a write, which brings its value to ``value_bytes``. Return where that value begins
-        among all bytes written. One that would fill the newcomers' share counts as smaller, or the
-        write of its own manifest could evict it."""
+        among all bytes written."""
         self.written += size_bytes
-        most_bytes = limit_bytes // NEWCOMERS_SHARE * 7 // 8
-        return max(self.written - min(value_bytes, most_bytes), 0) + 1
+        return max(self.written - counted_bytes(value_bytes, limit_bytes), 0) + 1
 
     def oldest_newcomer(self, limit_bytes: int, more_bytes: int = 0) -> int:
         """The lowest stamp of a newcomer, once so many more bytes are written."""

@@ -25,11 +25,11 @@ from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.archives import container, exports, imports
 from tiercluster.client.archives.container import Batch, Entry, Note, Retention
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.cluster.local_directory import LocalDirectory
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.common import codec
 from tiercluster.errors import ArchiveError, TierclusterError, UnknownRef
 from tiercluster.node.settings import TierSettings
+from tiercluster.store.local_directory import LocalDirectory
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, cost_flags
 

@@ -17,8 +17,8 @@ import os
 import re
 import shutil
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 from random import SystemRandom
@@ -26,18 +26,18 @@ from typing import NamedTuple, TypeVar
 
 from xxhash import xxh3_128_hexdigest
 
-from tiercluster.cluster.local_directory import (
+from tiercluster.common.clock import monotonic
+from tiercluster.common.formats import check_formats, record_formats
+from tiercluster.common.units import short_size
+from tiercluster.errors import DiskCacheError, TierclusterError, Unavailable
+from tiercluster.platforms import file_locks
+from tiercluster.store.local_directory import (
     COPIES,
     TAGS,
     LocalDirectory,
     LockFile,
     network_file_system,
 )
-from tiercluster.common.clock import monotonic
-from tiercluster.common.formats import check_formats, record_formats
-from tiercluster.common.units import short_size
-from tiercluster.errors import DiskCacheError, TierclusterError, Unavailable
-from tiercluster.platforms import file_locks
 from tiercluster.store.options import DiskCacheOptions
 from tiercluster.store.part_files import WRITTEN_PIECES, DamagedFile, PartFile, file_bytes
 from tiercluster.store.parts import PART_PIECES, Part, bytes_of
@@ -170,10 +170,8 @@ class _Copy:
                         path.unlink()
                 ours.file.close()
 
-    @contextmanager
-    def _folder(self) -> Iterator[Path]:
-        with self._directory.opened(with_copies=True) as directory:
-            yield directory.copies
+    def _folder(self) -> AbstractContextManager[Path]:
+        return self._directory.opened_copies()
 
     # --- a hit ------------------------------------------------------------------------------------
 

@@ -49,7 +49,7 @@ from .placement import Placement
 from .tickets import ChannelTicket, Detours, read_ticket
 
 if TYPE_CHECKING:
-    from tiercluster.cluster.local_directory import LocalDirectory
+    from tiercluster.store.local_directory import LocalDirectory
 
 MAX_CHANNELS = 4  # of one call, at a time
 MAX_UPLOADS = 4  # of one client, at a time

@@ -33,7 +33,7 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
 from tiercluster.store.parts import Part
-from tiercluster.store.ranking import LAST, Rank, highest_lesser
+from tiercluster.store.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank, highest_lesser
 
 from .collector import Collector
 from .replicator import Replicator
@@ -43,9 +43,6 @@ COLLECTOR_S = 0.5  # the longest that a writer waits for the collector
 LOADING_S = 5.0  # and before that, for the ledger to be read back
 POLL_S = 1.0  # a writer that waits for room asks again within this time
 MAX_WAITING = 1024  # parts
-# An optional value may take 1 / HUGE_SHARE of the disk whatever it is worth, so that a cheap
-# function is cached, too. Beyond that it evicts nothing that is worth WORTH_FACTOR times as much.
-HUGE_SHARE = WORTH_FACTOR = 8
 
 
 class Room:

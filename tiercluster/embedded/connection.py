@@ -1,0 +1,110 @@
+"""The `Connection` to an embedded store: it carries out operations in the caller's thread."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from copy import copy
+from math import inf
+from pathlib import Path
+from typing import Final
+
+from tiercluster.common.clock import monotonic
+from tiercluster.store.interface import ClientClosed, Counts, Overloaded
+from tiercluster.store.operations import Operation, StoreOp
+from tiercluster.store.parts import Manifest, manifest_in
+from tiercluster.values.serialization import PERSISTENT
+
+from . import value_files
+from .database import Database
+from .engine import Engine, engine_of
+from .entries import Transaction
+from .verbs import carry_out
+
+MIN_WAIT_S: Final = 0.25  # even after its deadline, a call waits for a short change by others
+
+
+class Size:
+    """The size that a client has asked for. It is set once in each database, so that two programs
+    with different sizes do not take turns."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self._size_bytes = size_bytes
+        self._store_id: bytes | None = None
+
+    def apply(self, engine: Engine, wait_s: float) -> None:
+        if self._store_id == engine.store_id:
+            return
+        with suppress(Overloaded):  # the next call tries again
+            if engine.read(Database.read_state, wait_s).limit_bytes != self._size_bytes:
+                engine.write(self._set, wait_s)
+            self._store_id = engine.store_id
+
+    def _set(self, change: Transaction) -> None:
+        change.state.limit_bytes = self._size_bytes
+        change.state.tidied_at = -inf
+        change.needs_sync = True
+
+
+class EmbeddedConnection:
+    """Serves any number of threads.
+
+    A timeout limits only the wait for a process that makes no progress. All other time is waived,
+    so that a long call does not leave the next one of its procedure without any."""
+
+    def __init__(self, parent: Path, size: Size | None) -> None:
+        self._engine = engine_of(parent)
+        self._engine.connections.add(self)
+        self._size = size
+        self._counts = Counts()
+        self._is_closed = False
+
+    def call(self, operation: Operation, timeout: float) -> None:
+        if manifests := persistent_files(operation):
+            self.sync(manifests, timeout)
+        self.carry_out(operation, timeout)
+
+    def sync(self, manifests: list[Manifest], timeout: float) -> None:
+        """Wait until the files of these values are on disk. No lock is held meanwhile."""
+        folders = self._engine.read(lambda database: database.folders, timeout)
+        try:
+            for manifest in manifests:
+                value_files.sync(folders, manifest)
+        except OSError as error:
+            raise self._engine.public_error(error) from error
+
+    def carry_out(self, operation: Operation, timeout: float) -> None:
+        if self._is_closed:
+            raise ClientClosed("the client is closed")
+        engine = self._engine
+        began = monotonic()
+        wait_s = max(min(operation.until - began, timeout), min(timeout, MIN_WAIT_S))
+        operation.until = began + wait_s
+        if self._size is not None:
+            self._size.apply(engine, wait_s)
+        carry_out(engine, operation, wait_s)
+        operation.store_id = engine.store_id
+        operation.waived_s = monotonic() - began
+        operation.until += operation.waived_s
+        hits, misses = operation.hits_and_misses()
+        counts = self._counts
+        counts.calls += operation.calls
+        counts.hits += hits
+        counts.misses += misses
+
+    def counts(self) -> Counts:
+        return copy(self._counts)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._engine.connections.discard(self)
+        if not self._engine.connections:
+            self._engine.close()
+
+
+def persistent_files(operation: Operation) -> list[Manifest]:
+    """Return the large values that must be on disk before the operation is carried out."""
+    if not isinstance(operation, StoreOp):
+        return []
+    values = zip(operation.datas, operation.flags, strict=True)
+    found = [manifest_in(data, flags) for data, flags in values if flags & PERSISTENT]
+    return list(filter(None, found))

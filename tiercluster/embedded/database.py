@@ -1,0 +1,216 @@
+"""One SQLite connection, with the guards that keep it from serving a value that has been replaced.
+
+| what happens | SQLite alone | the guard |
+| --- | --- | --- |
+| a power cut | undoes the last commits | `sync` before a removal is acknowledged |
+| the log is damaged | drops its end in silence | ``synced`` names a commit that must exist |
+| the program copies the folder | loses its locks | `pin` holds them a second time |
+| the folder is removed | goes on with the old files | `is_current` before each use |
+
+Everything here raises `Damaged`, OSError and the errors of sqlite3.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, closing, suppress
+from io import FileIO
+from pathlib import Path
+from typing import Any, Final
+
+from xxhash import xxh3_64_intdigest
+from zstandard import ZstdCompressor, ZstdDecompressor
+
+from tiercluster.common.clock import monotonic
+from tiercluster.common.files import OpenFile, replace_file
+from tiercluster.common.formats import check_formats
+from tiercluster.platforms.clocks import boot_id
+from tiercluster.platforms.files import sync_data
+from tiercluster.platforms.proc import has_open
+from tiercluster.platforms.range_locks import pin
+
+from .directory import STORE, Folders, free_bytes
+from .rows import ID_BYTES, SCHEMA, UNKNOWN_BOOT, Damaged, State, checked, read_state, with_checksum
+
+NAME: Final = "cache.db"
+PAGE_BYTES: Final = 4096
+CACHED_BYTES: Final = 64 * 2**20  # of pages, in each process
+# The default size is a share of the free space, within these bounds.
+FREE_SHARE: Final = 4
+MIN_DEFAULT_BYTES: Final = 256 * 2**20
+MAX_DEFAULT_BYTES: Final = 16 * 2**30
+# The log grows to a share of the cache's size. A longer one needs fewer checkpoints.
+LOG_SHARE: Final = 32
+MIN_LOG_BYTES: Final = 2**17
+MAX_LOG_BYTES: Final = 32 * 2**20
+
+# By the ending of a file's name, the byte on which a lock tells SQLite that the file is in use.
+# https://www.sqlite.org/walformat.html#locking_matrix
+_IN_USE_BYTES = {"": 2**30 + 2, "-shm": 128}
+_SETTINGS = f"""
+    PRAGMA trusted_schema = OFF; PRAGMA cell_size_check = ON; PRAGMA secure_delete = OFF;
+    PRAGMA synchronous = NORMAL; PRAGMA checkpoint_fullfsync = ON; PRAGMA temp_store = MEMORY;
+    PRAGMA mmap_size = 0; PRAGMA cache_size = {CACHED_BYTES // PAGE_BYTES};
+"""
+
+
+class Database:
+    """An open store, for one thread at a time.
+
+    Attributes:
+        state: As this process has last read or written it.
+        hits: The reads that no transaction has counted yet, by position.
+        report_at: When they are worth a transaction of their own, by the store's time.
+        log_bytes: The size at which the log is moved into the database.
+    """
+
+    def __init__(self, folders: Folders) -> None:
+        self.folders = folders
+        self.hits: dict[int, int] = {}
+        self.compressor = ZstdCompressor(level=1)
+        self.decompressor = ZstdDecompressor()
+        self._boot = _boot()
+        self._path = folders.directory.name / STORE / NAME
+        self._log_path = f"{self._path}-wal"
+        self.log_bytes = 0
+        with ExitStack() as opened:
+            self._open(opened)
+            self._opened = opened.pop_all()
+        self.report_at = float("inf")
+
+    def _open(self, opened: ExitStack) -> None:
+        store = self.folders.store
+        check_formats(store)
+        if not all((store / name).is_file() for name in (NAME, "synced")):
+            raise Damaged("a file is missing")
+        self._mark = opened.enter_context(FileIO(store / "synced", "r+"))
+        synced = self.synced_commit()  # before the state, which others may advance meanwhile
+        pinned = opened.enter_context(ExitStack())  # closed after SQLite's, whose locks that ends
+        self.sql = opened.enter_context(closing(_connect(self._path)))
+        self.sql.executescript(_SETTINGS)
+        if self.query("PRAGMA journal_mode") != [(b"wal",)]:
+            raise Damaged("it has no log")
+        _check_opened(store / NAME, store / f"{NAME}-wal", store / f"{NAME}-shm")
+        for ending, offset in _IN_USE_BYTES.items():
+            file = pinned.enter_context(FileIO(store / f"{NAME}{ending}", "r+"))
+            opened.enter_context(pin(file.fileno(), offset))
+        self._log = OpenFile(store / f"{NAME}-wal", os.O_RDWR)  # `sync` may outlast `close`
+        self._log_status = self._log.stat()
+        if self.query("SELECT sql FROM sqlite_master") != [(text,) for text in SCHEMA]:
+            raise Damaged("it has other tables")  # so a planted view or trigger never runs
+        if self.read_state().commit < synced:
+            raise Damaged("it has lost changes that were on disk")
+        self.fit_log(min(self.state.limit_bytes, self.used_bytes() + free_bytes(store)))
+
+    def close(self) -> None:
+        """Close it. The last user's SQLite moves the log into the database, and syncs that."""
+        with suppress(OSError, sqlite3.Error):
+            self._opened.close()
+
+    def is_current(self) -> bool:
+        """Return False if the store has been removed, moved or set aside."""
+        try:
+            return os.path.samestat(os.stat(self._log_path), self._log_status)
+        except OSError:
+            return False
+
+    def query(self, statement: str, parameters: Sequence[object] = ()) -> list[Any]:
+        """Return all rows: a cursor that is left open would go on showing the old values."""
+        return self.sql.execute(statement, parameters).fetchall()
+
+    # --- the state ------------------------------------------------------------------------------
+
+    def read_state(self) -> State:
+        """Read `state` anew, with its time advanced to the present."""
+        [(packed,)] = self.query("SELECT max(packed) FROM state")
+        state = read_state(packed)
+        clocks = self._boot, monotonic(), time.time()
+        state.time = state.time_at(*clocks)
+        state.boot, state.uptime, state.unix_time = clocks
+        self.state = state
+        return state
+
+    def now(self) -> float:
+        """Return the store's time."""
+        return self.state.time + (monotonic() - self.state.uptime)
+
+    def used_bytes(self) -> int:
+        """Return what the entries take on disk."""
+        [(pages,)] = self.query("PRAGMA page_count")
+        return int(pages) * PAGE_BYTES + self.state.file_bytes
+
+    # --- the log --------------------------------------------------------------------------------
+
+    def sync(self) -> None:
+        """Wait until all commits so far are on disk. This needs no lock of any kind."""
+        sync_data(self._log.descriptor)
+
+    def synced_commit(self) -> int:
+        self._mark.seek(0)
+        return int.from_bytes(checked(self._mark.read(PAGE_BYTES)))
+
+    def note_synced(self, state: State) -> None:
+        """Record that the commit with this state is on disk. This needs the directory's lock."""
+        if state.id == self.state.id and state.commit > self.synced_commit():
+            self._mark.seek(0)
+            self._mark.write(_mark_of(state.commit))
+
+    def fit_log(self, capacity_bytes: int) -> None:
+        """Choose `log_bytes` for a cache that can hold so much."""
+        size_bytes = min(max(capacity_bytes // LOG_SHARE, MIN_LOG_BYTES), MAX_LOG_BYTES)
+        if size_bytes != self.log_bytes:
+            self.query(f"PRAGMA wal_autocheckpoint = {size_bytes // PAGE_BYTES}")
+            self.query(f"PRAGMA journal_size_limit = {size_bytes * 5 // 4}")
+            self.log_bytes = size_bytes
+
+    def shrink(self) -> None:
+        """Give the space of deleted rows and of the log back, unless a reader still needs them.
+
+        This needs the directory's lock: before SQLite 3.51.3, a checkpoint beside a write could
+        corrupt the database."""
+        self.query("PRAGMA wal_checkpoint(TRUNCATE)")
+
+
+def create_database(folder: Path) -> None:
+    """Write the files of an empty database."""
+    share_bytes = free_bytes(folder) // FREE_SHARE
+    limit_bytes = min(max(share_bytes, MIN_DEFAULT_BYTES), MAX_DEFAULT_BYTES)
+    state = State(os.urandom(ID_BYTES), limit_bytes, _boot(), monotonic(), time.time())
+    (folder / NAME).touch()
+    with closing(_connect(folder / NAME)) as sql:
+        _check_opened(folder / NAME)
+        sql.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+        sql.executescript(f"PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = FULL")
+        sql.executescript(b";".join(SCHEMA).decode())
+        sql.execute("INSERT INTO state VALUES (?)", (state.pack(),))
+        sql.executescript("PRAGMA journal_mode = WAL")
+    with FileIO(folder / NAME, "r+") as file:
+        sync_data(file.fileno())
+    replace_file(folder / "synced", _mark_of(0))
+
+
+def _connect(path: Path) -> sqlite3.Connection:
+    """Open an existing file. The connection never waits for a lock."""
+    uri = f"{path.as_uri()}?mode=rw"
+    sql = sqlite3.connect(uri, timeout=0, isolation_level=None, check_same_thread=False, uri=True)
+    sql.text_factory = bytes
+    return sql
+
+
+def _check_opened(*paths: Path) -> None:
+    """Check that SQLite has opened these files. It resolves links, so it has used their usual path,
+    at which another user may have put others."""
+    if not has_open(paths):
+        raise FileNotFoundError("it was replaced while it was being opened")
+
+
+def _mark_of(commit: int) -> bytes:
+    return with_checksum(commit.to_bytes(8))
+
+
+def _boot() -> int:
+    name = boot_id()
+    return xxh3_64_intdigest(name.encode()) if name else UNKNOWN_BOOT

@@ -1,0 +1,276 @@
+"""The folders of an embedded store, and the processes that use them.
+
+    DIRECTORY/tiercluster-UID/     see `LocalDirectory`
+        lock        held during each change
+        users/      a `Marker` for each process that has the database open
+        store/
+            formats, cache.db, cache.db-wal, cache.db-shm
+            synced      see `Database`
+            reserve     given up on a full disk, because even a delete needs room in the log
+            files/      the large values
+        damaged/    the last store that was set aside, without its files
+
+Everything here raises OSError.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import platform
+import re
+import shutil
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from io import FileIO
+from pathlib import Path
+from typing import Final, NamedTuple, TypeVar
+
+from filelock import lock_descriptor
+from xxhash import xxh3_64_hexdigest
+
+from tiercluster.common.files import OpenFile, sync_directory
+from tiercluster.common.formats import record_formats
+from tiercluster.common.links import cut_off, is_hard_link, ways_out
+from tiercluster.errors import Unavailable
+from tiercluster.platforms.clocks import boot_id
+from tiercluster.platforms.files import allocate
+from tiercluster.platforms.machines import is_own_disk, machine_id
+from tiercluster.store.local_directory import COPIES, TAGS, LocalDirectory
+
+T = TypeVar("T")
+
+RESERVE_BYTES: Final = 2**19
+STORE: Final = "store"
+DAMAGED: Final = "damaged"
+OLD_DATA: Final = "data"  # of the node that earlier versions started
+
+_log = logging.getLogger("tiercluster")
+
+
+class Locked(Exception):
+    """Another process is changing the store."""
+
+
+class Marker:
+    """An empty file that is locked while some work goes on, and at most while its process lives."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        while True:  # until it is locked, another process may take it for abandoned
+            self._file = OpenFile(path)
+            if lock_descriptor(self._file.descriptor, blocking=False) and self._file.is_in_place:
+                return
+            path.unlink(missing_ok=True)
+
+    def remove(self) -> None:
+        self._file.close()
+        with suppress(OSError):
+            self.path.unlink()
+
+
+def is_marked(path: Path) -> bool:
+    """Return whether a `Marker` has this path. One that was abandoned is removed."""
+    with suppress(FileNotFoundError):
+        if not stat.S_ISREG(path.lstat().st_mode):
+            return False
+        with FileIO(path) as file:
+            if not lock_descriptor(file.fileno(), blocking=False):
+                return True
+            with suppress(PermissionError):  # Windows removes no file that is open
+                path.unlink()
+                return False
+        with suppress(PermissionError):
+            path.unlink()
+    return False
+
+
+class User(NamedTuple):
+    """The name of a process's marker, which says from where it sees the directory.
+
+    Attributes:
+        view: Equal for processes that share their file locks and their cached pages of this
+            directory: it stands for the boot, the mounted file system and the folder in it.
+        disk: "own" if no other machine can have mounted that file system, else "unknown".
+    """
+
+    host: str
+    machine: str
+    boot: str
+    view: str
+    disk: str
+    random: str
+
+    @classmethod
+    def here(cls, folder: Path) -> User:
+        host = re.sub(r"[^A-Za-z0-9-]", "-", platform.node())[:64]
+        machine = _hashed(host, machine_id())
+        boot = _hashed(boot_id() or machine)
+        status = folder.stat()
+        view = _hashed(boot, status.st_dev, status.st_ino)
+        disk = "own" if is_own_disk(folder) else "unknown"
+        return cls(host, machine, boot, view, disk, os.urandom(8).hex())
+
+    def has_outlived(self, other: User) -> bool:
+        """Return whether the marker of a user with another view is surely left over: it was copied
+        or moved here, or its machine has restarted."""
+        has_restarted = self.machine == other.machine and self.boot != other.boot
+        return has_restarted or self.disk == other.disk == "own"
+
+
+def _hashed(*facts: object) -> str:
+    return xxh3_64_hexdigest(repr(facts).encode())
+
+
+class Folders:
+    """The paths in an opened directory. They are valid for as long as this object exists."""
+
+    def __init__(self, directory: LocalDirectory) -> None:
+        """Create the directory if need be. Raise Unavailable if it is no place for a cache."""
+        if foreign := directory.foreign_cache():
+            _log.warning("local() begins with an empty cache: %s", foreign)
+        directory.prepare()
+        self.directory = directory.held()
+        self._top = self.directory.path
+        self._lock = str(self._top / "lock")
+        self._holder: FileIO | None = None
+        self._users = self._top / "users"
+        self.store = self._top / STORE
+        self.files = self.store / "files"
+        self._me = User.here(self._top)
+        self._contain()
+
+    def locked(self, work: Callable[[], T]) -> T:
+        """Do this while no other process changes the store, or raise `Locked`."""
+        if self._holder is not None and not self._holder.closed:
+            return work()
+        # The lock ends with the file, which C code closes: no KeyboardInterrupt can skip that.
+        with FileIO(self._lock, "a") as file:
+            if not lock_descriptor(file.fileno(), blocking=False):
+                raise Locked
+            self._holder = file
+            return work()
+
+    def _contain(self) -> None:
+        """Cut off the links that an archive or a copy has brought. The names in ``files`` are not
+        looked at, since no link is followed there."""
+        skipped = self.files, self._top / COPIES, self._top / OLD_DATA, self._top / DAMAGED
+        for path in ways_out(self._top, skipped):
+            if not is_hard_link(path):
+                cut_off(path)
+
+        def shared_files() -> list[Path]:
+            # A store that is in use has begun without hard links. So this is the origin of a copy,
+            # and its users would go on with the files that we replace.
+            found = list(ways_out(self.store, skipped))
+            return found if found and not self.count_users() else []
+
+        def unshare() -> None:
+            for path in shared_files():
+                cut_off(path)
+
+        if shared_files():
+            self.locked(unshare)  # the origin has the same lock, so it is not changed meanwhile
+
+    # --- users ----------------------------------------------------------------------------------
+
+    def enter(self) -> Marker:
+        """Become a user. Raise Unavailable if a process on another host may be one.
+
+        SQLite's log needs memory and locks that only the processes of one kernel share. Each host
+        adds its marker before it looks for others, so of two that come at once, at most one stays.
+        """
+        self._users.mkdir(exist_ok=True)
+        marker = Marker(self._users / ".".join(self._me))
+        try:
+            self.count_users()
+        except BaseException:
+            marker.remove()
+            raise
+        return marker
+
+    def count_users(self) -> int:
+        """Count the living users, and remove the markers of the others. Raises as `enter`."""
+        count = 0
+        for path in self._users.glob(".".join("*" * len(User._fields))):
+            other = User(*path.name.split(".", len(User._fields) - 1))
+            if other.view == self._me.view:
+                count += 1 if is_marked(path) else 0
+            elif self._me.has_outlived(other):
+                path.unlink(missing_ok=True)
+            else:
+                raise Unavailable(
+                    f"{self.directory.parent} is in use on the host {other.host}, and a local "
+                    "cache serves one machine: choose a directory on a local disk, or run a "
+                    f"cluster. If no program uses it any more, remove {self.directory.name}/users"
+                )
+        return count
+
+    # --- the store as a whole -------------------------------------------------------------------
+
+    def create_store(self, fill: Callable[[Path], None]) -> None:
+        """Create the store unless it exists, wholly or not at all. This needs the lock."""
+        if self.store.exists():
+            return
+        new = self.store.with_suffix(".new")
+        shutil.rmtree(new, ignore_errors=True)
+        (new / self.files.name).mkdir(parents=True)
+        for name, text in TAGS.items():
+            with suppress(FileExistsError), open(self._top / name, "x") as file:
+                file.write(text)
+        fill(new)
+        record_formats(new, ("embedded", "parts", "values"))
+        new.rename(self.store)
+        sync_directory(self._top)
+        self.keep_reserve()
+        if advice := _about_old_data(self.directory):
+            _log.warning("local() begins with an empty cache: %s", advice)
+
+    def set_aside(self, why: object) -> None:
+        """Make way for a new store. This needs the lock."""
+        aside = self._top / DAMAGED
+        shutil.rmtree(aside, ignore_errors=True)
+        self.store.rename(aside)
+        sync_directory(self._top)
+        _log.warning(
+            "the local cache is damaged (%s), so it begins anew; its database was moved to %s, "
+            "which you can remove",
+            why,
+            self.directory.name / DAMAGED,
+        )
+        shutil.rmtree(aside / self.files.name, ignore_errors=True)
+
+    def keep_reserve(self) -> None:
+        """Create the reserve if it is missing, and the disk can spare it."""
+        path = self.store / "reserve"
+        with suppress(OSError):
+            if not path.exists() and free_bytes(self.store) > 2 * RESERVE_BYTES:
+                with FileIO(path, "x") as file:
+                    if not allocate(file.fileno(), 0, RESERVE_BYTES):
+                        file.write(bytes(RESERVE_BYTES))
+
+    def use_reserve(self) -> None:
+        """Free the space that takes no transaction to free."""
+        shutil.rmtree(self._top / DAMAGED, ignore_errors=True)
+        (self.store / "reserve").unlink(missing_ok=True)
+
+
+def free_bytes(folder: Path) -> int:
+    """Return the space left on the folder's disk; plenty if its file system does not tell."""
+    usage = shutil.disk_usage(folder)
+    return usage.free if usage.total else 2**60
+
+
+def leftovers(directory: LocalDirectory) -> list[str]:
+    """Describe what takes space in the directory, but is no part of the cache."""
+    found = [_about_old_data(directory)]
+    if os.path.lexists(aside := directory.name / DAMAGED):
+        found.append(f"a damaged database was set aside; to free its space, remove {aside}")
+    return list(filter(None, found))
+
+
+def _about_old_data(directory: LocalDirectory) -> str:
+    if not os.path.lexists(old := directory.name / OLD_DATA):
+        return ""
+    return f"the cache of an older tiercluster is not used; to free its space, remove {old}"

@@ -1,0 +1,400 @@
+"""A process's use of one directory: its threads take turns, wait for others, and recover.
+
+A read takes no lock between processes. A change takes the directory's lock for its transaction, and
+waits for the disk after that. Every failure ends here, as one of:
+
+    BUSY      another process has a lock: try again, until the deadline
+    FULL      evict, and try again
+    DAMAGED   open it anew; if it is still damaged, set it aside and begin with an empty store
+    FAILED    open it anew; then raise Unavailable
+"""
+
+from __future__ import annotations
+
+import atexit
+import errno
+import os
+import sqlite3
+import struct
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from enum import Enum, auto
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar, assert_never
+from weakref import WeakSet, WeakValueDictionary
+
+from tiercluster.common.clock import awake_time
+from tiercluster.errors import TierclusterError, Unavailable
+from tiercluster.platforms.forks import around_forks
+from tiercluster.store.interface import Overloaded
+from tiercluster.store.local_directory import LocalDirectory
+
+from . import eviction, value_files
+from .database import Database, create_database
+from .directory import Folders, Locked, Marker
+from .entries import MAX_UNREPORTED, Transaction
+from .rows import Damaged
+
+T = TypeVar("T")
+
+MIN_POLL_S: Final = 0.0001  # between two tries for a lock
+MAX_POLL_S: Final = 0.002
+SAME_WAIT_SHARE: Final = 0.9  # of a wait that was in vain; one that is hardly longer is skipped
+MAX_TRIES: Final = 4  # of one piece of work, not counting waits
+
+# SQLite's messages may quote damaged text, and a forged checksum lets anything reach a decoder.
+_ERRORS = Locked, Damaged, OSError, sqlite3.Error, UnicodeDecodeError, struct.error
+
+
+class Blocked(Overloaded):
+    """Another process has held a lock for as long as the caller would wait."""
+
+
+class DiskFull(Overloaded):
+    """The disk has no room for a change. Reads go on."""
+
+
+class Failure(Enum):
+    BUSY = auto()
+    FULL = auto()
+    DAMAGED = auto()
+    FAILED = auto()
+
+
+_FAILURES = {
+    sqlite3.SQLITE_BUSY: Failure.BUSY,
+    sqlite3.SQLITE_PROTOCOL: Failure.BUSY,
+    sqlite3.SQLITE_FULL: Failure.FULL,
+    sqlite3.SQLITE_IOERR_SHMSIZE: Failure.FULL,
+    sqlite3.SQLITE_IOERR_WRITE: Failure.FULL,  # as which SQLite reports an exceeded quota
+    sqlite3.SQLITE_IOERR_SHORT_READ: Failure.DAMAGED,
+    sqlite3.SQLITE_IOERR: Failure.FAILED,
+    sqlite3.SQLITE_CANTOPEN: Failure.FAILED,
+    sqlite3.SQLITE_PERM: Failure.FAILED,
+    sqlite3.SQLITE_READONLY_DIRECTORY: Failure.FAILED,
+}
+
+
+def failure_of(error: BaseException) -> Failure:
+    if isinstance(error, Locked):
+        return Failure.BUSY
+    if isinstance(error, OSError):
+        return Failure.FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else Failure.FAILED
+    code = getattr(error, "sqlite_errorcode", 0)  # its lowest byte is the general kind
+    return _FAILURES.get(code) or _FAILURES.get(code & 0xFF, Failure.DAMAGED)
+
+
+class Engine:
+    """Shared by all clients and threads of a process that use the directory. It opens the store
+    when it is needed. ``wait_s`` is always how long to wait for another process.
+
+    Attributes:
+        connections: Those that are open. The last one closes the store.
+        store_id: That of the database that was opened last.
+    """
+
+    def __init__(self, parent: Path) -> None:
+        self.connections = WeakSet[object]()
+        self.store_id = b""
+        self._directory = LocalDirectory(parent)
+        self._mutex = threading.RLock()
+        self._is_working = False
+        self._pid = os.getpid()
+        self._folders: Folders | None = None
+        self._marker: Marker | None = None
+        self._database: Database | None = None
+        self._vain_wait = -1, 0.0  # the commit that the store has stayed at, and for how long
+        self._has_evicted_in_vain = False
+
+    def read(self, work: Callable[[Database], T], wait_s: float) -> T:
+        """Do some work on the open database. It may be repeated."""
+        wait: _Wait | None = None
+        failures: list[Failure] = []
+        while True:
+            with self._mutex:
+                if self._is_working:
+                    raise Overloaded("a signal handler or a finalizer has interrupted another call")
+                try:
+                    self._is_working = True
+                    return self._attempt(work, failures)
+                except TierclusterError:  # some are OSErrors
+                    raise
+                except _ERRORS as error:
+                    if (failure := failure_of(error)) is not Failure.BUSY:
+                        self._recover(failure, error, failures)
+                        continue
+                    wait = wait or _Wait(wait_s)
+                    self._check_patience(wait)
+                finally:
+                    self._is_working = False
+            wait.pause()
+
+    def locked(self, work: Callable[[Database], T], wait_s: float) -> T:
+        """`read`, while no other process changes the store."""
+        return self.read(lambda database: database.folders.locked(partial(work, database)), wait_s)
+
+    def write(self, change: Callable[[Transaction], T], wait_s: float, size_bytes: int = 0) -> T:
+        """Commit a change, so that it can be acknowledged. ``size_bytes``: about what it adds."""
+        commit = partial(self._commit, change, wait_s)
+        result, done = self.with_room(commit, size_bytes, wait_s)
+        try:
+            if done.needs_sync:
+                done.database.sync()
+                self.locked(lambda database: database.note_synced(done.state), wait_s)
+        except TierclusterError:
+            raise
+        except OSError as error:
+            raise self.public_error(error) from error
+        finally:
+            _remove_files(done)
+        if eviction.is_due(done.database):
+            with suppress(TierclusterError):  # the next change goes on with it
+                self.evict(self.read(eviction.capacity, wait_s), 0, wait_s)
+        return result
+
+    def write_unsynced(self, change: Callable[[Transaction], T], wait_s: float) -> T:
+        """Commit a change that a power cut may undo."""
+        result, done = self._commit(change, wait_s)
+        _remove_files(done)
+        return result
+
+    def _commit(self, change: Callable[[Transaction], T], wait_s: float) -> tuple[T, Transaction]:
+        def commit(database: Database) -> tuple[T, Transaction]:
+            transaction = Transaction(database)
+            return transaction.run(change), transaction
+
+        return self.locked(commit, wait_s)
+
+    def report_hits(self, *, at_once: bool = False) -> None:
+        """Count this process's hits in the ranks, if that is due and needs no waiting."""
+        database = self._database
+        if database and (database.hits if at_once else database.report_at <= database.now()):
+            try:
+                self.write_unsynced(lambda _: None, 0.0)
+            except TierclusterError:
+                database.report_at = float("inf")
+                if len(database.hits) >= MAX_UNREPORTED:
+                    database.hits = {}
+
+    # --- room -----------------------------------------------------------------------------------
+
+    def evict(self, room_bytes: int, coming_bytes: int, wait_s: float) -> None:
+        """Evict until the entries and a coming value fit into ``room_bytes``."""
+        step = partial(eviction.step, room_bytes, coming_bytes)
+        while self.in_turns(step, wait_s):
+            pass
+
+    def in_turns(self, step: Callable[[Transaction], T], wait_s: float) -> T:
+        """`write_unsynced` for one of many steps. Whoever waits gets the lock after a long one."""
+        began = awake_time()
+        result = self.write_unsynced(step, wait_s)
+        if awake_time() - began > 2 * MAX_POLL_S:
+            time.sleep(MAX_POLL_S)
+        return result
+
+    def with_room(self, work: Callable[[], T], size_bytes: int, wait_s: float) -> T:
+        """Do some work. If the disk is full, evict for so many bytes, and do it again.
+
+        If that does not help, something else takes the space that we free. Nothing more is evicted
+        for it then, until the disk has room again."""
+        try:
+            return work()
+        except DiskFull:
+            if self._has_evicted_in_vain and not self.read(eviction.has_spare_room, wait_s):
+                raise
+        self._has_evicted_in_vain = True
+        self.sweep(wait_s)
+        self.shrink(wait_s)
+        self.evict(self.read(partial(eviction.room_on_full_disk, size_bytes), wait_s), 0, wait_s)
+        self.shrink(wait_s)
+        result = work()
+        self._has_evicted_in_vain = False
+        return result
+
+    def shrink(self, wait_s: float) -> None:
+        with suppress(Overloaded):  # a later checkpoint does it
+            self.locked(Database.shrink, wait_s)
+
+    def sweep(self, wait_s: float) -> None:
+        self.read(eviction.sweep, wait_s)
+
+    # --- failures -------------------------------------------------------------------------------
+
+    def _attempt(self, work: Callable[[Database], T], failures: list[Failure]) -> T:
+        database = self._database
+        if database is None or self._pid != os.getpid() or not database.is_current():
+            database = None
+            self._close()
+        if Failure.DAMAGED not in failures:
+            return work(database or self._open())
+        # The second look is under the lock. The first may have met another process that was
+        # replacing the store, and only one must set it aside.
+        folders = self._enter()
+
+        def confirm() -> T:
+            try:
+                return work(self._database or self._open())
+            except _ERRORS as error:
+                if failure_of(error) is Failure.DAMAGED:
+                    self._close_database()
+                    folders.set_aside(error)
+                raise
+
+        return folders.locked(confirm)
+
+    def _recover(self, failure: Failure, error: Exception, failures: list[Failure]) -> None:
+        """Prepare for another try, or raise. ``failures``: those of the earlier tries."""
+        is_repeated = failure in failures
+        failures.append(failure)
+        match failure:
+            case Failure.FULL:
+                if self._folders is not None:
+                    with suppress(OSError):
+                        self._folders.use_reserve()
+                is_final = is_repeated or self._database is not None
+            case Failure.FAILED:
+                self._close()
+                is_final = is_repeated
+            case Failure.DAMAGED | Failure.BUSY:
+                self._close()
+                is_final = len(failures) >= MAX_TRIES
+            case _:
+                assert_never(failure)
+        if is_final:
+            raise self.public_error(error) from error
+
+    def public_error(self, error: Exception) -> Unavailable:
+        why = getattr(error, "strerror", None) or error
+        if failure_of(error) is Failure.FULL:
+            return DiskFull(f"cannot write to {self._directory.name}: {why}; free some disk space")
+        return Unavailable(f"cannot use the local cache in {self._directory.name}: {why}")
+
+    def _check_patience(self, wait: _Wait) -> None:
+        """Raise `Blocked` if the time is up, or an earlier call has waited as long in vain."""
+        commit = 0
+        if self._database is not None:
+            with suppress(*_ERRORS):
+                commit = self._database.read_state().commit
+        still_s = wait.note_commit(commit)
+        vain_commit, vain_s = self._vain_wait
+        if commit != vain_commit or vain_s < SAME_WAIT_SHARE * wait.seconds:
+            if still_s < wait.seconds:
+                return
+            self._vain_wait = commit, still_s
+        raise Blocked(
+            f"another process has locked {self._directory.name} and makes no progress; if it was "
+            "stopped with Ctrl-Z, resume or end it"
+        )
+
+    # --- opening and closing --------------------------------------------------------------------
+
+    def _enter(self) -> Folders:
+        if self._folders is None or self._marker is None:
+            self._folders = Folders(self._directory)
+            self._marker = self._folders.enter()
+        return self._folders
+
+    def _open(self) -> Database:
+        folders = self._enter()
+        if not folders.store.exists():
+            folders.locked(partial(folders.create_store, create_database))
+        self._database = Database(folders)
+        self.store_id = self._database.state.id
+        if self._vain_wait[0] != self._database.state.commit:
+            self._vain_wait = -1, 0.0
+        return self._database
+
+    def close(self) -> None:
+        """Close the store until the next use."""
+        with self._mutex:
+            if not self._is_working:
+                if self._database is not None and self._database.is_current():
+                    self.report_hits(at_once=True)
+                self._close()
+
+    def __del__(self) -> None:
+        self._close()
+
+    def _close_database(self) -> None:
+        database = self._database
+        self._database = None
+        if database is not None:
+            database.close()
+
+    def _close(self) -> None:
+        self._close_database()
+        if self._folders and self._marker and self._pid == os.getpid():
+            self._marker.remove()
+            with suppress(OSError):  # the markers of killed workers would keep other hosts out
+                self._folders.count_users()
+        self._marker = None
+        self._folders = None
+        self._pid = os.getpid()
+
+
+class _Wait:
+    """One call's wait for a lock. Only the time without any commit counts."""
+
+    def __init__(self, seconds: float) -> None:
+        self.seconds = seconds
+        self._commit = -1
+        self._since = 0.0
+        self._pause_s = MIN_POLL_S
+
+    def note_commit(self, commit: int) -> float:
+        """Return for how many seconds this has been the last one."""
+        if commit != self._commit:
+            self._commit = commit
+            self._since = awake_time()
+        return awake_time() - self._since
+
+    def pause(self) -> None:
+        time.sleep(self._pause_s)
+        self._pause_s = min(2 * self._pause_s, MAX_POLL_S)
+
+
+def _remove_files(done: Transaction) -> None:
+    for manifest in done.ended_files:
+        value_files.remove(done.database.folders, manifest)
+
+
+# --- the engines of this process ------------------------------------------------------------------
+
+_engines = WeakValueDictionary[Path, Engine]()
+_forking: list[Engine] = []
+_registry = threading.RLock()
+
+
+def engine_of(parent: Path) -> Engine:
+    with _registry:
+        return _engines.get(parent) or _engines.setdefault(parent, Engine(parent))
+
+
+@atexit.register
+def _close_all() -> None:
+    with _registry:
+        engines = list(_engines.values())
+    for engine in engines:
+        engine.close()
+
+
+def _before_fork() -> None:
+    """Close all stores: in a child, SQLite would believe that it has the parent's locks."""
+    _registry.acquire()
+    for engine in list(_engines.values()):
+        engine._mutex.acquire()
+        _forking.append(engine)
+        engine.close()
+
+
+def _after_fork() -> None:
+    """Release the locks. In the child, too, they belong to the thread that has forked."""
+    while _forking:
+        _forking.pop()._mutex.release()
+    _registry.release()
+
+
+around_forks(_before_fork, _after_fork)

@@ -1,0 +1,347 @@
+"""Reading the entries of a database, and changing them in a `Transaction`. Raises as `Database`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import starmap
+from math import inf
+from typing import Any, Final, TypeVar
+
+from xxhash import xxh3_64_intdigest
+
+from tiercluster.store.operations import Attachment
+from tiercluster.store.parts import Manifest, manifest_in
+from tiercluster.store.ranking import BASE_COST, MAX_HITS, TOKEN_PRIORITY, counted_bytes, gain_of
+from tiercluster.values.keys import LOCKS_MARK, TAGS_MARK
+from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VALUE_BYTES
+from tiercluster.values.serialization import (
+    COST,
+    COST_SHIFT,
+    COSTS_S,
+    ENCODING,
+    PERSISTENT,
+    RAW,
+    head_of,
+    is_claim,
+    unseal,
+)
+
+from . import value_files
+from .database import Database
+from .rows import Damaged, Head, read_head
+
+T = TypeVar("T")
+
+QUERY_KEYS: Final = 128  # in one statement
+ROW_BYTES: Final = 100  # that an entry takes besides its key and its body
+MIN_COMPRESSED_BYTES: Final = 512
+COMPRESSION_TRIES: Final = (
+    4  # after so many failures in a row, a transaction tries only some values
+)
+COMPRESSION_RETRY: Final = 32  # one in so many
+DRAWS: Final = 8  # see `gain_of`; with few values, a batch changes few pages of the index
+REPORT_S: Final = 2.0  # for which the hits of a process may stay uncounted
+MAX_UNREPORTED: Final = 10_000  # entries with such hits
+
+LIVE_IN_RANGE: Final = "FROM entries WHERE key >= ? AND key < ? AND ifnull(expires > ?, TRUE)"
+_AFTER_ALL: Final = b"\xff" * (MAX_NAMESPACE_BYTES + MAX_KEY_BYTES + 2)
+
+
+def end_of(prefix: bytes) -> bytes:
+    """Return a bound that is above all keys with this prefix, and below all later ones."""
+    return prefix + _AFTER_ALL
+
+
+def is_internal(key: bytes, mark: bytes = b"\0") -> bool:
+    """Return whether the key's namespace begins with this mark, as no user's does."""
+    return key.startswith(mark, 1) and key[0] >= len(mark)
+
+
+# --- reading --------------------------------------------------------------------------------------
+
+
+def _rows(database: Database, columns: str, keys: Sequence[bytes]) -> Iterator[Any]:
+    for start in range(0, len(keys), QUERY_KEYS):
+        some = tuple(keys[start : start + QUERY_KEYS])
+        marks = "?" + ",?" * (len(some) - 1)
+        yield from database.query(f"SELECT {columns} FROM entries WHERE key IN ({marks})", some)
+
+
+def heads(database: Database, keys: Sequence[bytes]) -> dict[bytes, Head]:
+    """Return the heads of these keys, including those that have expired."""
+    return {key: read_head(key, head) for key, head in _rows(database, "key, head", keys)}
+
+
+def heads_where(database: Database, condition: str, *parameters: object) -> list[Head]:
+    rows = database.query(f"SELECT key, head FROM entries WHERE {condition}", parameters)
+    return list(starmap(read_head, rows))
+
+
+def values(database: Database, keys: Sequence[bytes]) -> dict[bytes, tuple[Head, bytes]]:
+    """Return the live entries of these keys, and count a hit of each."""
+    found = {}
+    now = database.now()
+    hits = database.hits
+    report_at = now + REPORT_S
+    for key, packed, body in _rows(database, "key, head, body", keys):
+        head = read_head(key, packed)
+        if head.expires <= now:
+            if head.expires > database.state.time:
+                report_at = now  # a commit records the time, which no restart then turns back
+            continue
+        found[key] = head, _value(database, head, body)
+        hits[head.position] = hits.get(head.position, 0) + 1
+    database.report_at = min(database.report_at, report_at if len(hits) < MAX_UNREPORTED else now)
+    return found
+
+
+def _value(database: Database, head: Head, body: object) -> bytes:
+    if type(body) is not bytes or xxh3_64_intdigest(body) != head.body_checksum:
+        raise Damaged("a value does not match its checksum")
+    if len(body) == head.size_bytes:
+        return body
+    return value_files.expanded(database.decompressor, body, min(head.size_bytes, MAX_VALUE_BYTES))
+
+
+def verify(after: bytes, database: Database) -> bytes | None:
+    """Read some entries, to find any damage. Return the last one's key; None at the end."""
+    statement = "SELECT key, head, body FROM entries WHERE key > ? ORDER BY key LIMIT ?"
+    last = None
+    for last, packed, body in database.query(statement, (after, QUERY_KEYS)):
+        _value(database, read_head(last, packed), body)
+        if last <= after:
+            raise Damaged("its keys are out of order")
+    return last
+
+
+def keys_between(database: Database, first: bytes, before: bytes, most: int) -> list[bytes]:
+    """Return the first live keys in a range, from the index alone."""
+    rows = database.query(
+        f"SELECT CAST(key AS BLOB) {LIVE_IN_RANGE} ORDER BY key LIMIT ?",
+        (first, before, database.now(), most),
+    )
+    keys = [key or b"" for (key,) in rows]
+    if keys and (keys[0] < first or keys != sorted(keys)):
+        raise Damaged("its keys are out of order")
+    return keys
+
+
+def check_absence(database: Database, key: bytes) -> None:
+    """Raise `Damaged` unless a search that has ended at this key has missed nothing."""
+    # 1. A key in the index is damaged, and leads the search for another key astray.
+    # 2. A delete of that other key finds nothing, and is acknowledged.
+    # 3. The page gets more keys, searches take another way, and the deleted value is found.
+    # A search that was led astray ends beside the damaged key, so its two neighbours are verified.
+    heads_where(database, "key >= ? ORDER BY key LIMIT 1", key)
+    heads_where(database, "key < ? ORDER BY key DESC LIMIT 1", key)
+
+
+# --- changing -------------------------------------------------------------------------------------
+
+
+class Transaction:
+    """Changes that take effect together. It needs the directory's lock.
+
+    The changes are collected, and written at the end with one statement for each kind. So reads do
+    not see them, and a key must be changed only once.
+
+    Attributes:
+        now: The store's time.
+        needs_sync: The change must be on disk before it is acknowledged.
+        ended_files: The large values to remove after the commit.
+    """
+
+    def __init__(self, database: Database) -> None:
+        self.database = database
+        self.needs_sync = False
+        self.ended_files: list[Manifest] = []
+        self._removed: dict[int, Head] = {}
+        self._rows: list[tuple[object, ...]] = []
+        self._ranks: list[tuple[object, ...]] = []
+        self._uncompressed = 0  # values in a row
+
+    def run(self, change: Callable[[Transaction], T]) -> T:
+        database = self.database
+        with database.sql as sql:  # its exit is C code, which no KeyboardInterrupt can skip
+            sql.execute("BEGIN IMMEDIATE")
+            self.state = state = database.read_state()
+            self.now = state.time
+            state.commit += 1
+            # Versions thereby also exceed those of a lost database, on which callers have claims.
+            state.version = max(state.version, int(state.unix_time * 1e6))
+            self._count_hits()
+            result = change(self)
+            self._write()
+            sql.execute("UPDATE state SET packed = ?", (state.pack(),))
+        # An earlier removal counts, too:
+        # 1. Another process evicts a key's value, or deletes it and is killed before its sync.
+        # 2. We write or delete that key. It has no entry, so we seem to remove nothing.
+        # 3. A power cut undoes both commits, and the old value is back.
+        self.needs_sync |= state.last_removal > database.synced_commit()
+        return result
+
+    def live(self, keys: Sequence[bytes]) -> dict[bytes, Head]:
+        """Return the heads of the live entries, and remove those that have expired."""
+        found = heads(self.database, keys)
+        for head in [head for head in found.values() if head.expires <= self.now]:
+            self.remove(found.pop(head.key))
+        return found
+
+    def value_of(self, head: Head) -> bytes:
+        statement = "SELECT max(body) FROM entries WHERE position = ?"
+        [(body,)] = self.database.query(statement, (head.position,))
+        return _value(self.database, head, body)
+
+    def expiry(self, ttl_s: float | None) -> float:
+        return inf if ttl_s is None else self.now + ttl_s
+
+    def remove(self, head: Head, *, ends_claim: bool = False) -> None:
+        """Remove an entry. ``ends_claim``: the caller has named its version, so if it is a claim,
+        this is no invalidation."""
+        if head.position in self._removed:
+            return
+        self._removed[head.position] = head
+        if not (ends_claim and is_claim(head.front, head.flags)):
+            self._note_removal(head.key)
+        if head.file_bytes and (manifest := manifest_in(head.front, head.flags)):
+            self.state.file_bytes -= head.file_bytes
+            self.ended_files.append(manifest)
+
+    def _note_removal(self, key: bytes) -> None:
+        """Locks, rate limits and the catalog are no values, so a power cut may set them back."""
+        if not is_internal(key) or is_internal(key, TAGS_MARK):
+            self.state.last_removal = self.state.commit
+
+    def retime(self, head: Head, expires: float) -> None:
+        if expires < head.expires:
+            self._note_removal(head.key)
+        self.needs_sync |= bool(head.flags & PERSISTENT)
+        self.database.query(
+            "UPDATE entries SET expires = ?, head = ? WHERE position = ?",
+            (_or_null(expires), head._replace(expires=expires).pack(), head.position),
+        )
+
+    def pin(self, head: Head, until: float) -> None:
+        """Keep an entry from being evicted, because a caller has a claim on its version."""
+        statement = "UPDATE ranks SET pinned_until = ? WHERE position = ?"
+        self.database.query(statement, (until, head.position))
+
+    def add(
+        self,
+        key: bytes,
+        value: bytes,
+        flags: int,
+        expires: float,
+        attached: Attachment | None = None,
+    ) -> int:
+        """Store an entry and return its version. The caller has removed the earlier ones of its
+        key and of the attachment's."""
+        state = self.state
+        state.version += 1
+        if flags & PERSISTENT:
+            self.needs_sync = True
+        front = head_of(value, flags)
+        manifest = manifest_in(front, flags) if front else None
+        if expires <= self.now:
+            self.ended_files += filter(None, [manifest])
+            return state.version
+        file_bytes = value_files.size_of(self.database.folders, manifest) if manifest else 0
+        body = value if len(value) < MIN_COMPRESSED_BYTES else self._compressed(value)
+        size_bytes = ROW_BYTES + 2 * len(key) + len(body) + file_bytes
+        state.file_bytes += file_bytes
+        state.position += size_bytes
+        position = state.position - counted_bytes(size_bytes, state.limit_bytes) + 1
+        facts = position, state.version, expires, flags, len(value), xxh3_64_intdigest(body)
+        head = Head(*facts, file_bytes, attached is not None, front, key)
+        file_id = manifest and manifest.id
+        self._rows.append((position, key, _or_null(expires), file_id, head.pack(), body))
+        self._rank(head, size_bytes)
+        if attached is not None:
+            self._attach(head, attached)
+        return state.version
+
+    def _attach(self, owner: Head, attached: Attachment) -> None:
+        key, value, ttl_s = attached
+        position = owner.position + 1
+        expires = self.expiry(ttl_s)
+        flags = RAW | owner.flags & ~ENCODING
+        facts = position, owner.version, expires, flags, len(value), xxh3_64_intdigest(value)
+        head = Head(*facts, 0, False, b"", key)
+        self._rows.append((position, key, _or_null(expires), None, head.pack(), value))
+        self.state.position += ROW_BYTES + 2 * len(key) + len(value)
+
+    def _compressed(self, value: bytes) -> bytes:
+        """Return the body for a value. The values of a batch tend to be alike."""
+        self._uncompressed += 1
+        if self._uncompressed > COMPRESSION_TRIES and self._uncompressed % COMPRESSION_RETRY:
+            return value
+        body = value_files.compressed(self.database.compressor, value)
+        if body is None:
+            return value
+        self._uncompressed = 0
+        return body
+
+    # --- ranks: see `store/ranking.py` ----------------------------------------------------------
+
+    def _rank(self, head: Head, size_bytes: int) -> None:
+        state = self.state
+        if is_claim(head.front, head.flags):
+            return
+        if is_internal(head.key):
+            if is_internal(head.key, LOCKS_MARK):
+                return
+            if is_internal(head.key, TAGS_MARK):
+                state.tokens += 1
+                self._ranks.append((head.position, TOKEN_PRIORITY + state.tokens, 0, size_bytes, 0))
+                return
+        if head.file_bytes:
+            cost = unseal(head.front).metadata.cost_s / size_bytes
+        else:
+            cost = COSTS_S[(head.flags & COST) >> COST_SHIFT] / size_bytes
+        draw = xxh3_64_intdigest(head.key, head.version) % DRAWS / DRAWS
+        priority = state.clock + gain_of(cost, 0, draw)
+        if not is_internal(head.key):
+            state.newest = priority
+        self._ranks.append((head.position, priority, cost + BASE_COST, size_bytes, 1))
+
+    def _count_hits(self) -> None:
+        database = self.database
+        database.report_at = inf
+        if not database.hits:
+            return
+        counted = f"min(hits + ?2, {MAX_HITS})"
+        database.sql.executemany(
+            f"UPDATE ranks SET hits = {counted}, priority = CASE WHEN priority >= {TOKEN_PRIORITY}"
+            f" THEN {TOKEN_PRIORITY} + ?3 ELSE ?4 + (1 + {counted}) * cost END WHERE position = ?1",
+            [(*hit, self.state.tokens, self.state.clock) for hit in sorted(database.hits.items())],
+        )
+        database.hits.clear()
+
+    def _write(self) -> None:
+        sql = self.database.sql
+        if positions := [(position,) for position in self._removed]:
+            deleted = sql.executemany("DELETE FROM entries WHERE position = ?", positions)
+            if deleted.rowcount != len(positions):
+                raise Damaged("an entry is not in its place")
+            self._release_attachments()
+            sql.executemany("DELETE FROM ranks WHERE position = ?", positions)
+        if self._rows:
+            sql.executemany("INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)", self._rows)
+        if self._ranks:
+            sql.executemany("INSERT INTO ranks VALUES (?, ?, ?, ?, ?, 0, 0)", self._ranks)
+
+    def _release_attachments(self) -> None:
+        """Rank the attachments of the removed entries. A record outlasts its result for a while,
+        so that it can explain the miss."""
+        owners = [head for head in self._removed.values() if head.has_attachment]
+        if owners:
+            self.database.sql.executemany(
+                "INSERT INTO ranks SELECT ?1 + 1, max(priority, ?2) + cost / 2, cost,"
+                f" {ROW_BYTES} + length(body), 0, 0, 0 FROM ranks, entries"
+                " WHERE ranks.position = ?1 AND entries.position = ?1 + 1",
+                [(head.position, self.state.clock) for head in owners],
+            )
+
+
+def _or_null(expires: float) -> float | None:
+    return None if expires == inf else expires

@@ -1,0 +1,178 @@
+"""Keeps the store within its size and its disk, in short steps. The order is `store/ranking.py`'s.
+
+Sizes are those on disk: the pages of the database, its log, and the files of large values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Final
+
+from tiercluster.store.ranking import (
+    HUGE_SHARE,
+    NEWCOMERS_SHARE,
+    TOKEN_PRIORITY,
+    WORTH_FACTOR,
+    gain_of,
+    kept_tokens,
+)
+from tiercluster.values.keys import LOCKS_MARK
+
+from . import value_files
+from .database import Database
+from .directory import RESERVE_BYTES, free_bytes
+from .entries import ROW_BYTES, Transaction, heads_where
+from .rows import Head, read_head
+
+MIN_SIZE_BYTES: Final = 4 * 2**20  # of a cache
+STEP_ENTRIES: Final = 1000  # that one transaction removes
+STEP_BYTES: Final = 16 * 2**20  # of their values in the database
+MIN_EVICTED_BYTES: Final = 2**15  # rows share their pages, so a few would often free none
+STEP_SETTLED: Final = 10_000  # newcomers that one transaction ranks
+TIDY_S: Final = 60.0  # between two searches for expired entries, if little is written
+SPARE_LOGS: Final = 3  # the free space to leave on the disk, in sizes of the log
+CHECKS_A_LOG: Final = 4  # how often the size is checked while so much is written
+
+
+def is_due(database: Database) -> bool:
+    """Return whether enough was written, or enough time has passed, to check the size."""
+    state = database.state
+    has_grown = state.position - state.tidied > database.log_bytes // CHECKS_A_LOG
+    return has_grown or state.time > state.tidied_at + TIDY_S
+
+
+def capacity(database: Database, written_bytes: int = 0) -> int:
+    """Return the bytes that the entries may take now, with a value of which so much is written.
+
+    On a disk that is nearly full, the cache only ceases to grow. If it shrank until there is space,
+    another program that fills the disk, or a snapshot that keeps deleted files, would empty it."""
+    state = database.read_state()
+    used_bytes = database.used_bytes()
+    disk_bytes = used_bytes + written_bytes + free_bytes(database.folders.store)
+    database.fit_log(min(state.limit_bytes, disk_bytes))
+    earlier_bytes = used_bytes - (state.position - state.tidied)
+    spare_bytes = SPARE_LOGS * database.log_bytes
+    on_disk = max(disk_bytes - spare_bytes, earlier_bytes, MIN_SIZE_BYTES)
+    return min(on_disk, state.limit_bytes - database.log_bytes * 3 // 2 - RESERVE_BYTES)
+
+
+def has_spare_room(database: Database) -> bool:
+    return free_bytes(database.folders.store) > SPARE_LOGS * database.log_bytes + RESERVE_BYTES
+
+
+def room_on_full_disk(size_bytes: int, database: Database) -> int:
+    """Return the bytes that the entries may keep, after the disk has refused a write of this size.
+    All of them may stay if evicting them would not be enough."""
+    capacity(database)  # which shortens the log
+    used_bytes = database.used_bytes()
+    needed_bytes = size_bytes + database.log_bytes
+    if not has_spare_room(database):  # else a quota is exceeded, and the free space means nothing
+        needed_bytes -= free_bytes(database.folders.store)
+    return used_bytes - needed_bytes if needed_bytes < used_bytes else used_bytes
+
+
+def is_worth_it(database: Database, size_bytes: int, cost_s: float, room_bytes: int) -> bool:
+    """Return whether an optional value may evict what it would have to; see HUGE_SHARE."""
+    excess_bytes = database.used_bytes() + size_bytes - room_bytes
+    if excess_bytes <= 0 or HUGE_SHARE * size_bytes <= database.state.limit_bytes:
+        return True
+    highest = database.state.clock + WORTH_FACTOR * gain_of(cost_s / size_bytes, 0, 0.5)
+    [(dearer_bytes,)] = database.query(
+        "SELECT total(bytes) FROM ranks WHERE priority > ? AND position NOT IN"
+        " (SELECT position FROM entries WHERE expires <= ?)",
+        (highest, database.now()),
+    )
+    return bool(dearer_bytes + size_bytes <= room_bytes)
+
+
+def step(room_bytes: int, coming_bytes: int, change: Transaction) -> bool:
+    """Do some of the work by which the entries and a coming value fit into ``room_bytes``. Return
+    whether more is to be done."""
+    database = change.database
+    if not _settle(change, coming_bytes):
+        return True
+    excess_bytes = database.used_bytes() + coming_bytes - room_bytes
+    expired = heads_where(database, "expires <= ? LIMIT ?", change.now, STEP_ENTRIES)
+    remove_some(change, expired)
+    if excess_bytes > 0:
+        wanted_bytes = max(excess_bytes, MIN_EVICTED_BYTES)
+        if expired or remove_some(change, _victims(change, wanted_bytes)):
+            return True
+    change.state.tidied = change.state.position
+    change.state.tidied_at = change.now
+    database.folders.keep_reserve()
+    return False
+
+
+def remove_some(change: Transaction, heads: Iterable[Head]) -> list[Head]:
+    """Remove as many of these entries as one step may, and return them."""
+    removed = []
+    left_bytes = min(STEP_BYTES, change.database.log_bytes)
+    for head in heads:
+        change.remove(head)
+        removed.append(head)
+        left_bytes -= ROW_BYTES + head.size_bytes
+        if left_bytes <= 0:
+            break
+    return removed
+
+
+def _settle(change: Transaction, coming_bytes: int) -> bool:
+    """Rank the entries that have ceased to be newcomers. Return whether all were reached."""
+    state = change.state
+    disk_bytes = change.database.used_bytes() + free_bytes(change.database.folders.store)
+    share_bytes = min(state.limit_bytes, disk_bytes) // NEWCOMERS_SHARE
+    last = state.position - max(share_bytes - coming_bytes, 0)
+    if last <= state.settled:
+        return True
+    beyond = change.database.query(
+        "SELECT position FROM ranks WHERE position > ? AND position < ? LIMIT 1 OFFSET ?",
+        (state.settled, last, STEP_SETTLED),
+    )
+    reached = max(beyond[0][0], state.settled + STEP_SETTLED) if beyond else last
+    statement = "UPDATE ranks SET is_new = 0 WHERE position > ? AND position <= ?"
+    change.database.query(statement, (state.settled, reached))
+    state.settled = reached
+    return not beyond
+
+
+def _victims(change: Transaction, wanted_bytes: int) -> Iterator[Head]:
+    """Yield entries of the lowest class that has any, until they take so much."""
+    state = change.state
+    unused = TOKEN_PRIORITY + state.tokens - kept_tokens(state.limit_bytes)
+    ranked = "FROM ranks CROSS JOIN entries USING (position) WHERE pinned_until <= ?1 AND"
+    classes = (
+        (f"{ranked} NOT is_new AND priority BETWEEN {TOKEN_PRIORITY} AND ?2", unused),
+        (f"{ranked} NOT is_new AND priority < ?2 ORDER BY priority", TOKEN_PRIORITY),
+        (f"{ranked} is_new AND position > ?2 ORDER BY position", state.settled),
+        ("FROM entries LEFT JOIN ranks USING (position) WHERE instr(key, ?2) != 2", LOCKS_MARK),
+    )
+    columns = f"key, head, ifnull(priority + 0.0, 0), ifnull(bytes + 0, {ROW_BYTES})"
+    most = min(wanted_bytes // ROW_BYTES + 1, STEP_ENTRIES)
+    for source, bound in classes:
+        statement = f"SELECT {columns} {source} LIMIT ?3"
+        if rows := change.database.query(statement, (change.now, bound, most)):
+            break
+    for key, packed, priority, size_bytes in rows:
+        if priority < TOKEN_PRIORITY:
+            state.clock = max(state.clock, min(priority, state.newest))
+        yield read_head(key, packed)
+        wanted_bytes -= size_bytes
+        if wanted_bytes <= 0:
+            return
+
+
+def sweep(database: Database) -> None:
+    """Remove the files that have no entry, which a process has left when it was killed."""
+
+    def known() -> set[bytes]:
+        rows = database.query("SELECT file_id FROM entries WHERE file_id IS NOT NULL")
+        return {id for (id,) in rows}
+
+    database.folders.files.mkdir(exist_ok=True)
+    if suspects := value_files.unmarked(database.folders, known()):
+        stored = known()  # again: a writer stores its entry, and only then removes its marker
+        for path in [path for path, id in suspects.items() if id not in stored]:
+            with suppress(OSError):
+                path.unlink()

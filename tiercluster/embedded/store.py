@@ -1,0 +1,254 @@
+"""`EmbeddedStore`: the `Store` of a directory."""
+
+from __future__ import annotations
+
+import logging
+import os
+import platform
+from collections.abc import Callable, Hashable
+from copy import copy
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Self
+
+from tiercluster.common.units import exact_size, size_argument
+from tiercluster.store.interface import AsyncConnection, Commit, Namespaces
+from tiercluster.store.local_directory import SPARE_PARENT, LocalDirectory, default_parent
+from tiercluster.store.operations import Operation, Use
+from tiercluster.store.parts import Manifest
+from tiercluster.store.steps import Procedure
+from tiercluster.values.keys import Space
+from tiercluster.values.serialization import COSTLY_S, IN_SECTIONS, Large, Metadata
+
+from . import entries, eviction, value_files
+from .connection import EmbeddedConnection, Size
+from .database import Database
+from .directory import free_bytes, leftovers
+from .engine import Engine
+from .entries import Transaction, end_of
+from .transfers import FileDownload, FileUpload
+from .verbs import on_database, on_engine
+
+FILE_BYTES: Final = 128 * 2**10  # above this, a file is quicker than a row
+LARGE_COSTLY_S: Final = 1.0  # a large value that took less could take longer to sync than to make
+
+_log = logging.getLogger("tiercluster")
+
+
+class Usage(NamedTuple):
+    """``entries``: those of users; ``files``: of them, the large ones; ``processes``: those that
+    have the store open, with this one."""
+
+    entries: int
+    used_bytes: int
+    limit_bytes: int
+    free_disk_bytes: int
+    files: int
+    processes: int
+
+
+class EmbeddedStore:
+    """The cache in a directory. ``size_bytes``: its new limit; None keeps the one that it has."""
+
+    def __init__(self, parent: Path, size_bytes: int | None = None) -> None:
+        self.directory = LocalDirectory(parent)
+        self._settings = parent, size_bytes
+        self._size = Size(size_bytes) if size_bytes else None
+
+    @classmethod
+    def of(cls, directory: str | os.PathLike[str] | None, size: int | str | None = None) -> Self:
+        """Check the arguments of `tiercluster.local`; ValueError or TypeError if one is wrong."""
+        if not isinstance(directory, str | os.PathLike | None):
+            raise TypeError(f"the directory must be a path or None, not {directory!r}")
+        if directory is not None and not os.fspath(directory):
+            raise ValueError("the directory is an empty string: pass a path or None")
+        size_bytes = None if size is None else size_argument("size", size)
+        if size_bytes is not None and size_bytes < eviction.MIN_SIZE_BYTES:
+            least = exact_size(eviction.MIN_SIZE_BYTES)
+            raise ValueError(f"size must be at least {least}, not {size!r}")
+        parent = os.path.expanduser(directory or default_parent(_warn_of_fallback))
+        return cls(Path(os.path.realpath(parent)), size_bytes)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, EmbeddedStore) and self._settings == other._settings
+
+    def __hash__(self) -> int:
+        return hash(self._settings)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return EmbeddedStore, self._settings, [platform.node()]
+
+    def __setstate__(self, state: list[str]) -> None:
+        if (origin := state[0]) != platform.node():
+            _warn_of_other_machine(self.directory.parent, origin)
+
+    @property
+    def location(self) -> str:
+        return str(self.directory.parent)
+
+    def connect(self) -> EmbeddedConnection:
+        return EmbeddedConnection(self.directory.parent, self._size)
+
+    def connect_async(self) -> AsyncConnection:
+        from .event_loop import LoopConnection  # noqa: PLC0415 - asyncio imports sockets
+
+        return LoopConnection(self.connect())
+
+    def open(self) -> Procedure[None]:
+        """Open the store now, instead of at the first call."""
+        return on_database(lambda _: None)
+
+    def probe(self, space: Space) -> Procedure[Hashable]:
+        return on_engine(lambda engine, wait_s: engine.locked(lambda db: db.state.id, wait_s))
+
+    def persists(self, cost_s: float, *, is_large: bool) -> bool:
+        return cost_s >= (LARGE_COSTLY_S if is_large else COSTLY_S)
+
+    # --- many keys ------------------------------------------------------------------------------
+
+    def scan(self, prefix: bytes) -> _Cursor:
+        return _Cursor(prefix)
+
+    def delete_prefix(self, prefix: bytes, on_deleted: Callable[[int], object]) -> Procedure[None]:
+        first: bytes | None = prefix
+        while first is not None:
+            count, first = yield from on_engine(partial(_delete_some, first, end_of(prefix)))
+            on_deleted(count)
+
+    def namespaces(self) -> Procedure[Namespaces]:
+        return Namespaces({start[1:] for start in (yield from on_database(_starts))}, 0)
+
+    # --- large values ---------------------------------------------------------------------------
+
+    def file_threshold(self, *, is_result: bool) -> float:
+        return FILE_BYTES
+
+    def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
+        upload = FileUpload(key, value.metadata, is_mapped=value.flags in IN_SECTIONS)
+        yield from upload.send(value.buffers)
+        return (yield from upload.finish(value.flags, commit))
+
+    def upload(self, key: bytes, metadata: Metadata) -> FileUpload:
+        return FileUpload(key, metadata)
+
+    def download(self, read: Operation, key: bytes, manifest: Manifest) -> FileDownload:
+        return FileDownload(key, manifest)
+
+    def incomplete(
+        self, read: Operation, manifests: dict[bytes, Manifest], use: Use
+    ) -> Procedure[set[bytes]]:
+        def lacking(database: Database) -> set[bytes]:
+            paths_of = partial(value_files.paths_of, database.folders)
+            return {
+                key for key, its in manifests.items() if not all(map(Path.exists, paths_of(its)))
+            }
+
+        return on_database(lacking)
+
+    # --- for `status` and `doctor` --------------------------------------------------------------
+
+    def usage(self) -> Procedure[Usage]:
+        return on_database(_usage)
+
+    def verify(self) -> Procedure[None]:
+        """Read every entry in the database, which is set aside if one is damaged."""
+        last: bytes | None = b""
+        while last is not None:
+            last = yield from on_database(partial(entries.verify, last))
+
+    def leftovers(self) -> list[str]:
+        return leftovers(self.directory)
+
+
+class _Cursor:
+    """A `Cursor`, which goes through the keys in their order."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self.is_done = False
+        self._next = prefix
+        self._end = end_of(prefix)
+
+    def page(self, most: int, *, to_delete: bool = False) -> Procedure[list[bytes]]:
+        def read(database: Database) -> list[bytes]:
+            return entries.keys_between(database, self._next, self._end, most)
+
+        keys = yield from on_database(read)
+        self.is_done = len(keys) < most
+        if keys:
+            self._next = keys[-1] + b"\0"
+        return keys
+
+    def branch(self) -> _Cursor:
+        return copy(self)
+
+
+def _delete_some(
+    first: bytes, end: bytes, engine: Engine, wait_s: float
+) -> tuple[int, bytes | None]:
+    """Delete the first keys in a range. Return how many were live, and where to go on; None if all
+    are gone, that is on disk, and their space is free."""
+
+    def step(change: Transaction) -> tuple[int, bytes | None]:
+        condition = "key >= ? AND key < ? ORDER BY key LIMIT ?"
+        found = entries.heads_where(change.database, condition, first, end, eviction.STEP_ENTRIES)
+        entries.check_absence(change.database, first)
+        removed = eviction.remove_some(change, found)
+        live = [head for head in removed if head.expires > change.now]
+        return len(live), removed[-1].key + b"\0" if removed else None
+
+    count, following = engine.with_room(partial(engine.in_turns, step, wait_s), 0, wait_s)
+    if following is None:
+        engine.write(lambda _: None, wait_s)
+        engine.shrink(wait_s)
+    return count, following
+
+
+def _starts(database: Database) -> list[bytes]:
+    """Return what the keys of each user's namespace begin with."""
+    found = []
+    first = b"\0"
+    while keys := entries.keys_between(database, first, end_of(b""), 1):
+        start = keys[0][: 1 + keys[0][0]]
+        if not entries.is_internal(start):
+            found.append(start)
+        first = max(end_of(start), keys[0] + b"\0")
+    return found
+
+
+def _usage(database: Database) -> Usage:
+    state = database.read_state()
+    count = 0
+    for start in _starts(database):
+        statement = f"SELECT count(*) {entries.LIVE_IN_RANGE}"
+        count += database.query(statement, (start, end_of(start), state.time))[0][0]
+    [(files,)] = database.query("SELECT count(*) FROM entries WHERE file_id IS NOT NULL")
+    folders = database.folders
+    return Usage(
+        entries=count,
+        used_bytes=database.used_bytes(),
+        limit_bytes=state.limit_bytes,
+        free_disk_bytes=free_bytes(folders.store),
+        files=files,
+        processes=folders.count_users(),
+    )
+
+
+@lru_cache(maxsize=1)
+def _warn_of_fallback(why: str) -> None:
+    _log.warning(
+        "%s, so local() keeps its cache in %s; to choose the place, pass a directory or set "
+        "XDG_CACHE_HOME",
+        why,
+        SPARE_PARENT,
+    )
+
+
+@lru_cache(maxsize=16)  # workers unpickle a client with every task
+def _warn_of_other_machine(parent: Path, origin: str) -> None:
+    _log.warning(
+        "a local() client of %s has arrived on %s, where %s is a separate cache: neither results "
+        "nor invalidations are shared. To share them, run a cluster and use tiercluster.Client",
+        origin,
+        platform.node(),
+        parent,
+    )

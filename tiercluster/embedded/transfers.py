@@ -1,0 +1,221 @@
+"""Large values on their way to and from their files, which the caller's own thread writes and maps.
+
+    make room --> write the files --> store the manifest, as any entry
+
+A value that is written at once is one part, so that it can be mapped.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from tiercluster.common.clock import monotonic
+from tiercluster.common.units import short_size
+from tiercluster.errors import TierclusterError, ValueTooLarge
+from tiercluster.store.buffers import filled
+from tiercluster.store.interface import Commit, NotKept, PartGone
+from tiercluster.store.part_files import DamagedFile
+from tiercluster.store.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
+from tiercluster.store.steps import FileWork, Procedure
+from tiercluster.values.sections import Buffer
+from tiercluster.values.serialization import MANIFEST, Metadata, in_envelope
+
+from . import entries, eviction, value_files
+from .database import Database
+from .directory import Folders, Marker
+from .engine import DiskFull, Engine
+from .entries import Transaction
+from .value_files import PartReader
+from .verbs import on_database, on_engine
+
+MAX_SHARE: Final = 0.8  # of the cache, the most that one value may take
+MAX_OPEN_PARTS: Final = 16  # that a reader has open ahead of its position
+MIN_SWEEP_PAUSE_S: Final = 1.0
+SWEEP_PAUSE_FACTOR: Final = 200  # the pause after a sweep, in multiples of its duration
+
+NO_SPACE = "the disk has too little space for the value"
+NOT_WORTH = "the cache is full of values that would take much longer to compute again"
+GONE = "the value was overwritten, deleted or lost while it was being read"
+
+_log = logging.getLogger("tiercluster")
+
+
+class FileUpload:
+    """An `Upload`. ``is_mapped``: readers build arrays on the value, so it is not compressed."""
+
+    def __init__(self, key: bytes, metadata: Metadata, *, is_mapped: bool = False) -> None:
+        self._key = key
+        self._metadata = metadata
+        self._is_mapped = is_mapped
+        self._manifest = Manifest(0, 0, 0, os.urandom(ID_BYTES))
+        self._begun: tuple[Folders, Marker] | None = None
+
+    def expect(self, size_bytes: int) -> Procedure[None]:
+        yield from on_database(partial(self._admit, size_bytes))
+
+    def send(self, buffers: Sequence[Buffer]) -> Procedure[None]:
+        if not (size_bytes := sum(map(len, buffers))):
+            return
+        before = self._manifest
+        self._manifest = manifest = before._replace(
+            size_bytes=before.size_bytes + size_bytes,
+            part_bytes=before.part_bytes or bytes_of(len(pieces(0, size_bytes))),
+        )
+        part = manifest.part(self._key, manifest.numbers[-1])
+        try:
+            engine, wait_s, folders = yield from on_engine(self._make_room)
+            write = partial(self._write, engine, folders, part, buffers)
+            yield FileWork(partial(engine.with_room, write, size_bytes, wait_s))
+        except BaseException as error:
+            self._end(is_stored=False)
+            if isinstance(error, DiskFull):
+                raise NotKept(NO_SPACE) from error
+            raise
+
+    def finish(self, flags: int, commit: Commit) -> Procedure[int]:
+        manifest = self._manifest._replace(flags=flags)
+        version = None  # after an error it may be stored; if it is not, it is swept
+        try:
+            version = yield from commit(in_envelope(manifest.pack(), MANIFEST, self._metadata))
+        finally:
+            self._end(is_stored=version != 0)
+        return version
+
+    def abandon(self) -> Procedure[None]:
+        yield FileWork(partial(self._end, is_stored=False))
+
+    def _admit(self, size_bytes: int, database: Database) -> tuple[int, int]:
+        """Return the cache's room, and by how many bytes this value adds to it; or refuse it."""
+        room_bytes = eviction.capacity(database, self._written_bytes)
+        limit_bytes = database.state.limit_bytes
+        if size_bytes > MAX_SHARE * limit_bytes:
+            raise ValueTooLarge(
+                f"the value is {short_size(size_bytes)} or more, but this cache can store at most "
+                f"{short_size(MAX_SHARE * limit_bytes)} per value: pass local() a larger size"
+            )
+        if size_bytes > room_bytes:
+            raise NotKept(NO_SPACE)
+        old = entries.heads(database, (self._key,)).get(self._key)
+        added_bytes = max(size_bytes - (old.file_bytes if old else 0), 0)
+        is_worth_it = partial(eviction.is_worth_it, database, added_bytes, self._metadata.cost_s)
+        if self._metadata.is_optional and not is_worth_it(room_bytes):
+            raise NotKept(NOT_WORTH)
+        return room_bytes, added_bytes
+
+    @property
+    def _written_bytes(self) -> int:
+        """The size of the parts before the last one."""
+        return self._manifest.numbers[-1] * self._manifest.part_bytes if self._begun else 0
+
+    def _make_room(self, engine: Engine, wait_s: float) -> tuple[Engine, float, Folders]:
+        _sweep_if_due(engine, wait_s)
+
+        def plan(database: Database) -> tuple[int, int, int, Folders]:
+            admitted = self._admit(self._manifest.size_bytes, database)
+            return *admitted, database.used_bytes(), database.folders
+
+        room_bytes, added_bytes, used_bytes, folders = engine.read(plan, wait_s)
+        if used_bytes + added_bytes > room_bytes:
+            engine.evict(room_bytes, added_bytes, wait_s)
+        return engine, wait_s, folders
+
+    def _write(
+        self, engine: Engine, folders: Folders, part: Part, buffers: Sequence[Buffer]
+    ) -> None:
+        try:
+            if self._begun is None:
+                self._begun = folders, Marker(value_files.marker_path(folders, part.id))
+            value_files.write_part(folders, part, buffers, is_mapped=self._is_mapped)
+        except OSError as error:
+            with suppress(OSError):
+                (folders.files / part.name).unlink()
+            raise engine.public_error(error) from error
+
+    def _end(self, *, is_stored: bool) -> None:
+        if self._begun is not None:
+            folders, marker = self._begun
+            self._begun = None
+            if not is_stored:
+                value_files.remove(folders, self._manifest)
+            marker.remove()
+
+
+def _sweep_if_due(engine: Engine, wait_s: float) -> None:
+    if engine.read(lambda database: database.now() < database.state.sweep_at, wait_s):
+        return
+    began = monotonic()
+    engine.sweep(wait_s)
+    pause_s = max(SWEEP_PAUSE_FACTOR * (monotonic() - began), MIN_SWEEP_PAUSE_S)
+
+    def postpone(change: Transaction) -> None:
+        change.state.sweep_at = change.now + pause_s
+
+    with suppress(TierclusterError):
+        engine.write_unsynced(postpone, 0.0)
+
+
+class FileDownload:
+    """A `Download`. The parts that it has opened stay readable if the value is removed."""
+
+    def __init__(self, key: bytes, manifest: Manifest) -> None:
+        self.manifest = manifest
+        self._key = key
+        self._readers: dict[int, PartReader] = {}
+        self._number = 0  # of the part that was read last
+
+    def whole(self, is_writable: bool) -> Procedure[Buffer]:
+        """A file of one piece is copied. That is as quick, and a process has 65,530 mappings."""
+        size_bytes = self.manifest.size_bytes
+        reader = yield from self._reader(0)
+        is_one_large_part = bytes_of(1) < size_bytes <= self.manifest.part_bytes
+        if is_writable and is_one_large_part and not reader.is_compressed:
+            return (yield from self._verified(FileWork(partial(reader.plain.map, is_writable))))
+        return (yield from filled(size_bytes, partial(self.read, 0), is_writable=is_writable))
+
+    def keep(self) -> Procedure[None]:
+        with suppress(TierclusterError):  # the read will say so
+            for number in self.manifest.numbers[self._number :][:MAX_OPEN_PARTS]:
+                yield from self._reader(number)
+
+    def read(self, offset: int, into: memoryview) -> Procedure[None]:
+        for at in pieces(0, len(into)):
+            self._number, start = divmod(offset + at, self.manifest.part_bytes)
+            reader = yield from self._reader(self._number)
+            read = partial(_read_piece, reader, start, into, at)
+            yield from self._verified(FileWork(read))
+
+    def _reader(self, number: int) -> Procedure[PartReader]:
+        if number not in self._readers:
+            if len(self._readers) >= MAX_OPEN_PARTS:
+                del self._readers[next(iter(self._readers))]
+            self._readers[number] = yield from on_database(partial(self._open, number))
+        return self._readers[number]
+
+    def _open(self, number: int, database: Database) -> PartReader:
+        try:
+            return PartReader(database.folders, self.manifest.part(self._key, number))
+        except (FileNotFoundError, DamagedFile):
+            raise PartGone(GONE) from None
+
+    def _verified(self, work: FileWork) -> Procedure[Buffer]:
+        """Do some work on the files. If they are damaged they are removed, so that the key is
+        absent for all other calls, too."""
+        try:
+            content: Buffer = yield work
+        except DamagedFile as error:
+            _log.warning("a value in the local cache is damaged, and counts as a miss: %s", error)
+            yield from on_database(lambda db: value_files.remove(db.folders, self.manifest))
+            raise PartGone(GONE) from None
+        except OSError as error:
+            _log.warning("a value in the local cache cannot be read: %s", error)
+            raise PartGone(GONE) from None
+        return content
+
+
+def _read_piece(reader: PartReader, start: int, into: memoryview, at: int) -> None:
+    reader.read(start, into[at : at + bytes_of(1)])
