@@ -26,11 +26,12 @@ from typing import Any
 import numpy
 from large_results_report import table
 from servers import cluster_of, make_keys, server
+from tiercluster.cluster.large.thresholds import LOCAL_FILE_BYTES
 
 import tiercluster
 from tiercluster.client.setup import api_of
 from tiercluster.cluster.large import thresholds
-from tiercluster.cluster.large.thresholds import CLUSTER_FILE_BYTES, LOCAL_FILE_BYTES
+from tiercluster.cluster.store import CLUSTER_FILE_BYTES
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
 SIZES_KB = (1, 30, 60, 125, 250, 500, 1000, 2000, 4000, 8000, 16_000, 100_000)

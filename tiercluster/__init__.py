@@ -15,8 +15,7 @@ if TYPE_CHECKING:
     from tiercluster.client.client import Client, Lock, Pipeline
     from tiercluster.client.files import AsyncFile
     from tiercluster.client.functions import AsyncCachedFunction, CachedFunction
-    from tiercluster.client.local.async_client import async_local
-    from tiercluster.client.local.client import local
+    from tiercluster.client.local import async_local, local
     from tiercluster.memoize.reports import CachedResult, Explanation, FunctionStats
     from tiercluster.memoize.switches import cached_off, cached_refresh
     from tiercluster.tiermap import Event
@@ -85,12 +84,12 @@ _HOMES = {
     "Serializer": "values.serialization",
     "Stats": "calls.results",
     "TierStatus": "calls.results",
-    "async_local": "client.local.async_client",
+    "async_local": "client.local",
     "cached_off": "memoize.switches",
     "cached_refresh": "memoize.switches",
     "export_archive": "client.archives.exports",
     "import_archive": "client.archives.imports",
-    "local": "client.local.client",
+    "local": "client.local",
     "register_type": "values.shapes",
 }
 

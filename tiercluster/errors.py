@@ -12,6 +12,7 @@ __all__ = [
     "DiskCacheError",
     "InvalidKey",
     "LockLost",
+    "NeedsCluster",
     "NoQuorum",
     "NotRemembered",
     "ProtocolError",
@@ -56,6 +57,11 @@ class NoQuorum(Unavailable):
     """Too few voters can reach each other, so the cluster cannot serve the keys or change its map.
 
     Nodes that reach no majority refuse requests, because their values may be outdated."""
+
+
+class NeedsCluster(TierclusterError):
+    """A client of `local` was asked about nodes: by `Client.tiers`, `Client.explain` or
+    `Client.on_event`."""
 
 
 class Refused(TierclusterError):

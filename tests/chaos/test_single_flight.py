@@ -16,9 +16,9 @@ from tests.harness.crew import Crew
 from tests.harness.figures import report
 from tests.harness.traffic import owned_by
 from tiercluster import Client
-from tiercluster.calls.cluster import fetch_map
 from tiercluster.calls.locks import LockState
 from tiercluster.client.setup import api_of, runner_of
+from tiercluster.cluster.session.operations import fetch_map
 from tiercluster.errors import TierclusterError
 
 LEASE_S = 3.0  # of loaders and locks here

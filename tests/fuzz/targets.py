@@ -15,8 +15,8 @@ from typing import Any
 
 from xxhash import xxh3_64_digest
 
-from tiercluster.calls.cluster import report_of
 from tiercluster.cli.run.config import ConfigError, combine, from_env, from_toml
+from tiercluster.client.cluster import report_of
 from tiercluster.cluster.large.tickets import read_ticket
 from tiercluster.cluster.net.curve_keys import read_pair, read_public
 from tiercluster.cluster.protocol.codec import (

@@ -8,6 +8,7 @@ import itertools
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.cluster.protocol.messages import Delete, Peek, Peeked, Status
 from tiercluster.cluster.protocol.routing import Router
@@ -15,7 +16,6 @@ from tiercluster.cluster.session.operations import MapOp, build_request, read_re
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.node.peers.locks import is_lock
 from tiercluster.store.operations import Operation
-from tiercluster.store.options import make_options
 from tiercluster.store.steps import Compute, Pause, Procedure, Step
 from tiercluster.values.keys import Space
 
@@ -24,7 +24,7 @@ from .memory_cluster import MemoryCluster, joined
 
 def calls(on_error: str = "raise", timeout: float = 1.0) -> Api:
     """The calls of one more client."""
-    options = make_options("127.0.0.1:1", "", None, "cbor", timeout, on_error, 0)
+    options = cluster_options("", None, "cbor", timeout, on_error, 0)
     return Api(options, Space(b""), Swallowed())
 
 

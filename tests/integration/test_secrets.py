@@ -18,13 +18,14 @@ from tests.harness.forked import PROGRAM
 from tiercluster.cli.main import cli
 from tiercluster.client.admin import Admin
 from tiercluster.cluster.net.curve_keys import load_client_keys, read_pair
+from tiercluster.cluster.seeds import parse_nodes
 from tiercluster.errors import Unauthorized
 from tiercluster.node.access.security import load_node_keys
 from tiercluster.node.common.messages import UseKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.logs import log_to_stderr
 from tiercluster.node.workers.raft_groups import raft_keys_of
-from tiercluster.store.options import arguments_of_url, parse_nodes
+from tiercluster.store.options import arguments_of_url
 from tiercluster.tiermap import Drain, Tier
 
 SECRET = "JTKVSB%%)wK0E.X)V>+}o?pNmC{O&4W4b!Ni{Lh6"  # of the documentation of Z85's own library

@@ -10,12 +10,13 @@ import random
 from collections import deque
 from dataclasses import dataclass, field
 
-from tiercluster.cluster.near_cache.copies import ABSENT, FOREVER, Copies, Read
+from tiercluster.cluster.near_cache.copies import FOREVER, Copies, Read
 from tiercluster.cluster.near_cache.feed import OVERDUE_S
 from tiercluster.cluster.protocol.messages import Invalidated
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.effects import Watching
 from tiercluster.node.shard.near_cache import NEAR_LEASE_S, InvalidationTable
+from tiercluster.store.interface import ABSENT
 from tiercluster.values.serialization import RAW, ValueCodec
 
 KEYS = tuple(b"\0key%d" % i for i in range(4))

@@ -12,6 +12,7 @@ from random import Random
 
 import pytest
 
+from tests.harness.options import cluster_options
 from tests.simulation.node_model import SimNode
 from tests.simulation.plan import Plan, large_plan, plan_of
 from tests.simulation.scripts import CALL_S, Scripts, Traced
@@ -22,7 +23,6 @@ from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.node.monitoring.health.findings import awaited
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
-from tiercluster.store.options import make_options
 from tiercluster.store.steps import Procedure
 from tiercluster.tiermap import TIERS, AdminState, Member, NodeState, Tier, TierMap
 from tiercluster.values.keys import Space
@@ -63,7 +63,7 @@ class Cluster:
         self.n1, self.n2 = world.nodes[:2]
         self.operators = Operators(world.loop, world.plan, world.clients)
         self._scripts, self._random = Scripts(world.network), Random(0)
-        options = make_options("sim:1", "", None, "cbor", 4 * CALL_S, "raise", 0, persist=True)
+        options = cluster_options("", None, "cbor", 4 * CALL_S, "raise", 0, persist=True)
         self._api = Api(options, Space(b"kept"), Traced(world.loop))
         self.values: dict[str, bytes] = {}
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 from contextlib import suppress
 from random import Random
 
+from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.claims import Claim
 from tiercluster.store.operations import Attachment, DeleteOp
-from tiercluster.store.options import make_options
 from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import INT, PERSISTENT
@@ -38,7 +38,7 @@ class Claimers:
     def __init__(self, network: Network, plan: Plan, clients: list[SimClient]) -> None:
         self._random = Random(f"claimers {plan.seed}")
         self._flags = INT | PERSISTENT if plan.has_persistence else INT
-        options = make_options("sim:1", "", None, "cbor", CALL_S, "raise", 0)
+        options = cluster_options("", None, "cbor", CALL_S, "raise", 0)
         self._api = Api(options, Space(b"results"), Traced(network.loop))
         self._states = dict.fromkeys(KEYS, 0)
         self._invalidated = dict.fromkeys(KEYS, 0)  # the newest state whose delete is acknowledged

@@ -14,6 +14,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+from tests.harness.options import cluster_options
 from tests.harness.small_parts import small_parts
 from tiercluster.calls import api, files, scans
 from tiercluster.cluster.large import download, transfer, upload
@@ -21,7 +22,6 @@ from tiercluster.cluster.protocol.messages import MovePart
 from tiercluster.errors import TierclusterError
 from tiercluster.node.store.parts import collector, table
 from tiercluster.node.store.parts import files as part_files
-from tiercluster.store.options import make_options
 from tiercluster.store.parts import Part, read_part
 from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Space
@@ -111,8 +111,8 @@ class LargeUsers:
         self._loop, self._plan, self._nodes, self._excuses = network.loop, plan, nodes, excuses
         self._scripts = Scripts(network)
         self._client, self._random = clients[0], Random(f"large users {plan.seed}")
-        options = make_options(
-            "sim:1", "", None, "cbor", CALL_S, "raise", 0, persist=plan.has_persistence or None
+        options = cluster_options(
+            "", None, "cbor", CALL_S, "raise", 0, persist=plan.has_persistence or None
         )
         self._api = api.Api(options, Space(b"large"), Traced(self._loop))
         self._changes: list[Change] = []

@@ -16,6 +16,7 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
+from tests.harness.options import cluster_options
 from tiercluster.calls import api, holds, locks
 from tiercluster.calls.api import Swallowed
 from tiercluster.calls.locks import LockState
@@ -23,7 +24,6 @@ from tiercluster.cluster.protocol.messages import CLAIM, Mode
 from tiercluster.errors import TierclusterError
 from tiercluster.node.peers import locks as lock_table
 from tiercluster.store.operations import LockOp, Operation
-from tiercluster.store.options import make_options
 from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Space
 
@@ -94,7 +94,7 @@ class Lockers:
         self._tenures: dict[bytes, Tenure] = {}  # the last of each lock
         self._stays: dict[str, list[Stay]] = {name: [] for name in NAMES}
         self._is_on, self._working = True, 0
-        options = make_options("sim:1", "", None, "cbor", CALL_S, "raise", 0)
+        options = cluster_options("", None, "cbor", CALL_S, "raise", 0)
         self._apis = {c.name: api.Api(options, Space(b""), Swallowed()) for c in clients}
         for client in clients:
             self._go_on(client, self._keep(client))

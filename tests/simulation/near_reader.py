@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiercluster.cluster.near_cache.copies import ABSENT
 from tiercluster.cluster.near_cache.feed import NearFeed
 from tiercluster.cluster.near_cache.near_cache import NearState
 from tiercluster.cluster.session.members import Members
 from tiercluster.cluster.session.operations import WatchOp
 from tiercluster.node.shard.near_cache import NEAR_LEASE_S
+from tiercluster.store.interface import ABSENT
 
 from .checkers import MAX_DRIFT, Checkers
 from .client_model import MIN_SLEEP_S, SimClient

@@ -20,9 +20,9 @@ from itertools import count
 from math import inf
 from random import Random
 
+from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api
 from tiercluster.errors import TierclusterError
-from tiercluster.store.options import make_options
 from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Space
 
@@ -77,7 +77,7 @@ class PreciousUsers:
         self._cheap_cost_s = random.choice(CHEAP_COSTS_S)
         self._large_share = random.choice(LARGE_SHARES)
         self._volatile_share = random.choice(VOLATILE_SHARES)
-        options = make_options("sim:1", "", None, "cbor", CALL_S, "raise", 0)
+        options = cluster_options("", None, "cbor", CALL_S, "raise", 0)
         self._api = Api(options, Space(PRECIOUS), Traced(self._loop))
         self._ranks = Ranks(plan.cold_bytes)
         self._writes = defaultdict[str, list[_Write]](list)

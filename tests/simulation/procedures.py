@@ -6,11 +6,11 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.scans import KeyScan, delete_matching, delete_prefix
 from tiercluster.errors import TierclusterError
 from tiercluster.store.operations import Operation
-from tiercluster.store.options import make_options
 from tiercluster.store.steps import Procedure, Step
 from tiercluster.values.keys import Space
 
@@ -52,7 +52,7 @@ def scan(
 
 
 def _api(space: Space) -> Api:
-    return Api(make_options("sim:1", "", None, "cbor", STEP_S, "raise", 0), space, Swallowed())
+    return Api(cluster_options("", None, "cbor", STEP_S, "raise", 0), space, Swallowed())
 
 
 def _scanned(api: Api, prefix: str) -> Procedure[list[str]]:

@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
+from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.errors import TierclusterError
@@ -21,7 +22,6 @@ from tiercluster.node.peers.replication import backfill
 from tiercluster.node.store.ledger import table
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
-from tiercluster.store.options import make_options
 from tiercluster.store.steps import Procedure
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import Space
@@ -54,7 +54,7 @@ class Cluster(World):
         for module in table, ledger:
             stack.enter_context(patch.object(module, "CHECKED_BYTES", SMALL))
         self._join()
-        options = make_options("sim:1", "", None, "cbor", 1.0, "raise", 0)
+        options = cluster_options("", None, "cbor", 1.0, "raise", 0)
         self.api = Api(options, Space(b"mine"), Traced(self.loop))
         self.values: dict[str, bytes | None] = {}
         self._scripts, self._random = Scripts(self.network), Random(0)

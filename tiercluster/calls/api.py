@@ -13,14 +13,6 @@ from datetime import timedelta
 from math import inf
 from typing import Any, NamedTuple, TypeVar, cast
 
-from tiercluster.cluster.large import upload
-from tiercluster.cluster.large.download import Download, PartGone, out_of_memory
-from tiercluster.cluster.large.thresholds import as_file_if_quicker
-from tiercluster.cluster.large.transfer import Access, Transfer
-from tiercluster.cluster.large.upload import NotKept
-from tiercluster.cluster.near_cache.copies import ABSENT, FOREVER
-from tiercluster.cluster.near_cache.near_cache import NearCache
-from tiercluster.cluster.protocol.routing import Router, slot_of
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import (
@@ -31,6 +23,7 @@ from tiercluster.errors import (
     Unavailable,
     public_name,
 )
+from tiercluster.store.interface import ABSENT, NearCache, NotKept, PartGone
 from tiercluster.store.operations import (
     UNSTORED,
     Attachment,
@@ -48,9 +41,8 @@ from tiercluster.store.operations import (
     Use,
 )
 from tiercluster.store.options import Options
-from tiercluster.store.parts import bytes_of, read_manifest
+from tiercluster.store.parts import bytes_of, out_of_memory, read_manifest
 from tiercluster.store.steps import (
-    FileWork,
     Just,
     Procedure,
     with_deadline,
@@ -87,13 +79,13 @@ from tiercluster.values.serialization import (
 from .gate import FAILURES, Gate
 from .holds import Holds
 from .results import Item
+from .thresholds import as_file_if_quicker
 from .unconfirmed import Unconfirmed
 
 T = TypeVar("T")
 Fetch = Callable[[GetOp], Procedure[dict[int, Metadata]]]
 
 QUIET_S = 10.0  # a burst of errors ends after this long without one
-PERSIST_FROM_S = 1.0  # of computing; beside that, the fsync for a change of the value is cheap
 TAG_TRIES = 4  # to read or create an entry's tokens while others invalidate them
 ADD_TRIES = 3  # to add a key while others write and delete it
 READ_TRIES = 4  # to read a large value while others overwrite it
@@ -133,7 +125,6 @@ class Api:
         swallowed: Swallowed,
         near: NearCache | None = None,
         holds: Holds | None = None,
-        access: Access | None = None,
     ) -> None:
         self.options = options
         self.space = space
@@ -141,7 +132,8 @@ class Api:
         self.swallowed = swallowed
         self.near = near
         self.holds = Holds() if holds is None else holds
-        self.access = access or Access(options.timeout)
+        self.store = options.store
+        self._file_bytes = self.store.file_threshold(is_result=False)
         self.unconfirmed = swallowed.unconfirmed
         self.gate = swallowed.gate
         self.tags = Tags(space, self.unconfirmed)
@@ -177,7 +169,7 @@ class Api:
     def persists(self, persist: bool | None, cost_s: float = 0.0, is_large: bool = False) -> bool:
         """Whether a value is to survive a crash. ``persist``: that of the call or the function."""
         chosen = self.options.persist if persist is None else checked_persist(persist)
-        return (is_large or cost_s >= PERSIST_FROM_S) if chosen is None else chosen
+        return self.store.persists(cost_s, is_large=is_large) if chosen is None else chosen
 
     def mark(self, flags: int, metadata: Metadata, is_large: bool = False) -> int:
         """The flags of an entry, with its cost, and with PERSISTENT if it `persists`."""
@@ -196,16 +188,17 @@ class Api:
     ) -> tuple[bytes | Large, int]:
         """The bytes and flags of a value that is written by itself, not in bulk."""
         encoded = self.values.encode(value, encoded_key)
-        # The Redis port of a cluster could not read a file.
-        return self.quickest_form(*encoded, metadata) if self.access.local else encoded
+        if self._file_bytes == inf:
+            return encoded
+        return self.quickest_form(*encoded, metadata, is_result=False)
 
     def quickest_form(
-        self, data: bytes | Large, flags: int, metadata: Metadata
+        self, data: bytes | Large, flags: int, metadata: Metadata, *, is_result: bool = True
     ) -> tuple[bytes | Large, int]:
         """`as_file_if_quicker`, unless a near cache or ``persist=False`` asks for memory."""
-        if self.near is not None or not self.persists(metadata.persist, is_large=True):
+        if self.near is not None or not self.persists(metadata.persist, inf, is_large=True):
             return data, flags
-        return as_file_if_quicker(self.access, data, flags)
+        return as_file_if_quicker(self.store.file_threshold(is_result=is_result), data, flags)
 
     def entry(
         self, data: bytes | Large, flags: int, metadata: Metadata
@@ -300,29 +293,16 @@ class Api:
         except SerializationError:  # it is raised on decoding, and spoils no other value
             read.put(index, data, MANIFEST)
             return True
-        download = Download(self.access, read.router, read.keys[index], manifest)
+        download = self.store.download(read, read.keys[index], manifest)
         is_writable = manifest.flags in IN_SECTIONS or self.values.signs
         try:
-            if (copy := (yield from self.local_copy(download, is_writable))) is None:
-                whole = yield from download.whole(is_writable)
-            else:
-                whole = copy if is_writable else (yield FileWork(copy.tobytes))
+            whole = yield from download.whole(is_writable)
         except PartGone:
             return False
         except MemoryError:
             raise out_of_memory(manifest.size_bytes) from None
         read.put(index, whole, manifest.flags)
         return True
-
-    def local_copy(self, download: Download, is_writable: bool) -> Procedure[memoryview | None]:
-        """A large value by way of ``disk_cache``; None if there is none, or it fails."""
-        if (on_disk := self.options.disk_cache) is None:
-            return None
-        from tiercluster.cluster.large import disk_cache  # noqa: PLC0415 - most clients never need it
-
-        report = functools.partial(self.swallowed.note, consequence="read from the cluster")
-        timeout = self.options.timeout
-        return (yield from disk_cache.read(on_disk, download, is_writable, timeout, report))
 
     def _read_again(
         self, read: GetOp, index: int, sealed: bytes, tries: int
@@ -341,20 +321,16 @@ class Api:
         read.take_over(index, again)
         return {index: metadata[0]} if metadata else {}
 
-    def head(
-        self, read: GetOp, use: Use = Use.NONE, *, is_for_add: bool = False
-    ) -> Procedure[Envelope | None]:
+    def head(self, read: GetOp, use: Use = Use.NONE) -> Procedure[Envelope | None]:
         """Perform a read of one key with its ``meta``, and return the entry if it is valid: of a
-        large value only the manifest. ``is_for_add``: an invalid entry is about to be replaced, so
-        a local client waits for tokens and parts that are on a disk that is out."""
-        awaits_disk = is_for_add and self.access.local is not None
+        large value only the manifest."""
         for _ in range(READ_TRIES):
             yield read
             data, flags = read.datas[0], read.flags[0]
             if data is None or flags != ENVELOPE:
                 return None if data is None else Envelope(NO_METADATA, data, flags)
-            entry = (yield from self.tags.valid({0: data}, read.until, awaits_disk)).get(0)
-            if entry is None or (yield from self._has_parts(entry, read, use, awaits_disk)):
+            entry = (yield from self.tags.valid({0: data}, read.until)).get(0)
+            if entry is None or (yield from self._has_parts(entry, read, use)):
                 return entry
             peek = PeekOp(read.keys)  # as in `_read_again`
             yield peek
@@ -362,15 +338,13 @@ class Api:
                 return None
         raise Unavailable(OUTRUN)
 
-    def _has_parts(
-        self, entry: Envelope, read: GetOp | PeekOp, use: Use, awaits_disk: bool = False
-    ) -> Procedure[bool]:
+    def _has_parts(self, entry: Envelope, read: GetOp | PeekOp, use: Use) -> Procedure[bool]:
         """False if what was read of one key is a manifest, and a part of its value is missing."""
         if entry.flags != MANIFEST:
             return True
         try:
-            transfer = Transfer(self.access, read.router, awaits_disk)
-            return (yield from transfer.is_whole(read.keys[0], read_manifest(entry.data), use))
+            manifests = {read.keys[0]: read_manifest(entry.data)}
+            return not (yield from self.store.incomplete(read, manifests, use))
         except SerializationError:  # it is there, like any value that cannot be decoded
             return True
 
@@ -381,7 +355,10 @@ class Api:
         found = operation.found(0)
         if found is None:
             return None
-        return self._item(found, encoded_key, operation.router)
+        place = _place_of(found)
+        value = self.values.decode(found.data, found.flags, encoded_key)
+        is_degraded = self.store.is_degraded(operation)
+        return Item(value, found.version, found.ttl, place, found.node, is_degraded)
 
     def describe(self, key: Key) -> Procedure[Description | None]:
         """Neither decodes the value nor downloads a large one. None if it is absent."""
@@ -394,13 +371,6 @@ class Api:
             with suppress(SerializationError):  # then it is an entry that cannot be decoded
                 return described(read_manifest(entry.data).size_bytes, is_large=True)
         return described(len(entry.data), is_large=False)
-
-    def _item(self, found: Fetched, encoded_key: bytes, router: Router | None) -> Item[Any]:
-        place, degraded = _place_of(found), found.place == Place.REMOTE
-        if router is not None:
-            degraded = degraded or router.ring.preference(slot_of(encoded_key))[:1] != (found.node,)
-        value = self.values.decode(found.data, found.flags, encoded_key)
-        return Item(value, found.version, found.ttl, place, found.node, degraded)
 
     def get_many(self, keys: Iterable[Key], partial: dict[Any, Any]) -> Procedure[dict[Any, Any]]:
         """``partial`` receives the values that were found, even if the call fails."""
@@ -453,7 +423,7 @@ class Api:
             peek = yield from with_deadline(peek.until, self._validated(peek))
         if not peek.versions[0]:
             return None
-        return FOREVER if peek.ttls[0] is None else float(peek.ttls[0])
+        return inf if peek.ttls[0] is None else float(peek.ttls[0])
 
     def _validated(self, peek: PeekOp) -> Procedure[PeekOp]:
         """This peek of one key or a later one, as a miss if its entry would read as absent."""
@@ -575,7 +545,7 @@ class Api:
         commit = functools.partial(self.put_entry, encoded_key, ttl_s, flags)
         try:
             try:
-                return bool((yield from upload.store(self.access, encoded_key, value, commit)))
+                return bool((yield from self.store.store_large(encoded_key, value, commit)))
             except NotKept as error:  # delete the old value, as a node does when it cannot store
                 self.swallowed.note(error, "the value was not stored")
                 if not is_fill:  # whose miss may be of a sound value, on a disk that is out
@@ -748,7 +718,7 @@ class Api:
         if peek.flags[0] != ENVELOPE:
             return None if peek.versions[0] else 0
         read = GetOp((encoded_key,), meta=True)
-        if (yield from self.head(read, is_for_add=True)) is not None:
+        if (yield from self.head(read)) is not None:
             return None
         return found.version if (found := read.found(0)) else 0
 
@@ -769,7 +739,7 @@ class Api:
         if mode is not Mode.CAS or value.size_bytes > bytes_of(UNCHECKED_PIECES):
             read = GetOp((encoded_key,), meta=True)
             read.is_transfer = True
-            is_there = (yield from self.head(read, is_for_add=mode is Mode.ADD)) is not None
+            is_there = (yield from self.head(read)) is not None
             found = read.found(0)
             if found is not None and (
                 (mode is Mode.ADD and is_there) or (mode is Mode.CAS and found.version != expected)
@@ -788,7 +758,7 @@ class Api:
                 )
             )
 
-        return (yield from upload.store(self.access, encoded_key, value, commit))
+        return (yield from self.store.store_large(encoded_key, value, commit))
 
     def stored_once(
         self,
@@ -1036,18 +1006,12 @@ class Tags:
 
     # --- reads ----------------------------------------------------------------------------------
 
-    def valid(
-        self, sealed: Mapping[int, bytes], until: float, awaits_disk: bool = False
-    ) -> Procedure[dict[int, Envelope]]:
+    def valid(self, sealed: Mapping[int, bytes], until: float) -> Procedure[dict[int, Envelope]]:
         """Open the envelopes, and return those whose tags are valid. ``until``: a deadline in
-        monotonic seconds. ``awaits_disk``: a local node is made to confirm that a token is gone."""
+        monotonic seconds."""
         opened = {index: _opened(data) for index, data in sealed.items()}
         ids = {one for envelope in opened.values() for one, _ in envelope.metadata.tokens}
         known = yield from self._tokens(ids, until)
-        if awaits_disk and (missing := ids - known.keys()):
-            # A read misses while the disk is out, but a change waits. Tokens have no TTL to lose.
-            yield TouchOp(self.encode_keys(missing), None)
-            known |= yield from self._tokens(missing, until)
         return {
             index: envelope
             for index, envelope in opened.items()

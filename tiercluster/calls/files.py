@@ -9,10 +9,9 @@ from functools import partial
 from io import BytesIO
 from typing import Any
 
-from tiercluster.cluster.large.download import Download, PartGone
-from tiercluster.cluster.large.upload import Upload
 from tiercluster.common.threads import process
 from tiercluster.errors import SerializationError, Unavailable
+from tiercluster.store.interface import Download, PartGone, Upload
 from tiercluster.store.operations import GetOp, Use
 from tiercluster.store.parts import bytes_of, read_manifest
 from tiercluster.store.steps import Procedure
@@ -32,7 +31,6 @@ from tiercluster.values.serialization import (
 from .api import NO_ROOM, Api
 
 BUFFERED_PIECES = 16
-MAX_PAUSE_S = 3600.0  # between two writes to a file; a dead writer's parts stay this long
 SPOILED = "an earlier write to this file failed: open it again"
 INHERITED = "this file was opened before a fork: only the parent can write or store it"
 ADRIFT = "an earlier read of this file failed, and bytes may have been skipped: seek first"
@@ -64,7 +62,7 @@ def open_file(
     metadata = yield from api.metadata(tags or (), Metadata(persist=persist))
     if metadata is None:
         raise Unavailable(NO_ROOM)
-    upload = Upload(api.access, encoded_key, metadata, MAX_PAUSE_S)
+    upload = api.store.upload(encoded_key, metadata)
     if size > MAX_VALUE_BYTES:
         yield from upload.expect(size)
     return Writing(api, encoded_key, ttl_s, metadata, upload)
@@ -83,9 +81,9 @@ def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
         raise error
     if manifest is None:
         return Reading(entry.data)
-    download = Download(api.access, read.router, encoded_key, manifest, is_checked=True)
+    download = api.store.download(read, encoded_key, manifest)
     try:
-        return Reading((yield from api.or_miss(api.local_copy(download, False), None)) or download)
+        return Reading((yield from api.or_miss(download.open(), None)) or download)
     except PartGone:  # the file's reads will say so, as they do without a disk cache
         return Reading(download)
 
@@ -96,7 +94,7 @@ class Reading:
     def __init__(self, source: bytes | memoryview | Download) -> None:
         self.position = self._start = 0  # of the buffer, in the value
         self._is_adrift = False
-        if isinstance(source, Download):
+        if not isinstance(source, bytes | memoryview):
             self._download: Download | None = source
             self.size_bytes, self._buffer = source.manifest.size_bytes, memoryview(b"")
         else:
@@ -170,7 +168,7 @@ class Writing:
             yield from upload.send((self._unsent, rest[:room]))
             self._unsent, rest = bytearray(), rest[room:]
         self._unsent += rest
-        yield from upload.renew_if_due()
+        yield from upload.send(())
         self._upload, self.position = upload, self.position + len(flat)
         return len(flat)
 

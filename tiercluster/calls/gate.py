@@ -11,20 +11,13 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Hashable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
-from tiercluster.cluster.large.transfer import Stalled
-from tiercluster.cluster.protocol.routing import SLOTS, Router
-from tiercluster.cluster.session.attempt import Overloaded
-from tiercluster.cluster.session.operations import MapOp
-from tiercluster.cluster.session.session import ClientClosed
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
 from tiercluster.common.units import short_time
 from tiercluster.errors import (
-    AccessDenied,
     DeadlineExceeded,
     NoQuorum,
     ProtocolError,
@@ -33,9 +26,9 @@ from tiercluster.errors import (
     Unavailable,
     public_name,
 )
-from tiercluster.store.operations import Operation, Patience, PeekOp
+from tiercluster.store.interface import ClientClosed, Overloaded, Stalled
+from tiercluster.store.operations import Operation, Patience
 from tiercluster.store.steps import Procedure
-from tiercluster.values.keys import Space
 
 from .breaker import Breaker, State
 
@@ -45,7 +38,6 @@ MAX_KEPT: Final = 10_000  # results; as many as the largest batch has
 MAX_KEPT_BYTES: Final = 2**30
 STORE_TRIES: Final = 3  # for a kept result, so that one cannot hold the breaker open
 FAIR_SHARE: Final = 0.5  # of the timeout; a request that was given less may fail for that reason
-PROBE_KEYS: Final = SLOTS  # among which one of each owner is sought
 
 # The errors by which an outage shows. Others, such as a value that cannot be encoded, have causes
 # of their own.
@@ -173,14 +165,14 @@ class Gate:
 
     # --- in the background ------------------------------------------------------------------------
 
-    def recover(self, probe: Procedure[Router]) -> Procedure[None]:
+    def recover(self, probe: Procedure[Hashable]) -> Procedure[None]:
         """Probe the cluster once. If it serves, store the kept results and end the outage."""
         with fork_lock():
             self.breaker = self.breaker.probe_began()
         try:
-            router = yield from probe
+            store_id = yield from probe
             while self.kept:
-                yield from self._store_oldest(router)
+                yield from self._store_oldest(store_id)
         except TierclusterError as error:
             _log.info("the cache is not back yet. %s: %s", public_name(error), error)
             with fork_lock():
@@ -188,7 +180,7 @@ class Gate:
         else:
             self._end_outage()
 
-    def _store_oldest(self, router: Router) -> Procedure[None]:
+    def _store_oldest(self, store_id: Hashable) -> Procedure[None]:
         # A claim is a version, which means nothing in another cluster:
         # 1. We claim the key, and the cluster is replaced by an empty one.
         # 2. The key is invalidated. Another caller claims it, and gets the version that we have.
@@ -196,7 +188,7 @@ class Gate:
         result = self.kept[0]
         result.tries += 1
         try:
-            if result.store_id == router.tier_map.identity:
+            if result.store_id == store_id:
                 yield from result.store()
         except TierclusterError as error:
             if isinstance(error, FAILURES) and result.tries < STORE_TRIES:
@@ -213,16 +205,3 @@ class Gate:
         if after.state is not before.state:
             lasted = short_time(after.closed_at - after.opened_at)
             _log.warning("the cache is back after %s, and cached functions use it again", lasted)
-
-
-def ask_every_owner(space: Space) -> Procedure[Router]:
-    """The probe: a read from each member that owns keys. A map alone would prove too little, since
-    a member without a quorum has one, too. A dead member passes once others have its keys."""
-    yield (newest := MapOp())
-    assert newest.router is not None
-    keys = space.encode_keys([f"probe {number}" for number in range(PROBE_KEYS)])
-    by_owner = newest.router.by_owner(keys, range(len(keys)))
-    read = PeekOp([keys[indices[0]] for indices in by_owner.values()])
-    with suppress(AccessDenied):  # that is an answer, and each call will get it
-        yield read
-    return read.router or newest.router

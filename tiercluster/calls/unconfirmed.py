@@ -17,9 +17,6 @@ from itertools import compress
 from math import inf
 from typing import Any, NamedTuple, TypeVar
 
-from tiercluster.cluster.near_cache.near_cache import NearCache
-from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Hello, Kind
-from tiercluster.cluster.session.operations import MapOp, NodeOp
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import (
@@ -29,6 +26,7 @@ from tiercluster.errors import (
     NotRemembered,
     TierclusterError,
 )
+from tiercluster.store.interface import NearCache, Store
 from tiercluster.store.operations import DeleteOp, GetOp, Operation, PeekOp, StoreOp, TouchOp
 from tiercluster.store.steps import Pause, Procedure, with_deadline
 from tiercluster.values.keys import namespace_of
@@ -37,6 +35,7 @@ N = TypeVar("N", bound=Hashable)
 
 MAX_KEYS = 100_000  # with tags, whose tokens are keys
 MAX_SWEEPS = 100  # every key that is read or written is compared with each
+RETRIED_KEYS = 1000  # in one request
 PAUSE_S = 0.002  # between checks whether another caller's delete has ended
 
 
@@ -212,25 +211,22 @@ class Unconfirmed:
 
     # --- retries --------------------------------------------------------------------------------
 
-    def retry_all(self, timeout: float) -> Procedure[None]:
+    def retry_all(self, store: Store, timeout: float) -> Procedure[None]:
         """Try all deletes once, with ``timeout`` seconds for each message or sweep. An owner that
         fails does not keep the others from theirs."""
-        newest = MapOp()
-        yield newest
-        assert newest.router is not None
+
+        def delete_keys(keys: list[bytes]) -> Procedure[None]:
+            for at in range(0, len(keys), RETRIED_KEYS):
+                yield from self._delete(keys[at : at + RETRIED_KEYS], monotonic() + timeout)
+
+        def delete_groups(prefixes: list[bytes]) -> Procedure[None]:
+            for prefix in prefixes:
+                yield from self._sweep(_group_of(prefix), monotonic() + timeout)
+
         keys = [name for name in list(self.pending) if isinstance(name, bytes)]
-        for owner, indices in newest.router.by_owner(keys, range(len(keys))).items():
-            with suppress(TierclusterError):
-                # Claim nothing while we only wait for a connection: a write would wait with us.
-                yield NodeOp(Kind.HELLO, owner or newest.answered_by, Hello())
-                for at in range(0, len(indices), MAX_REQUEST_KEYS):
-                    some = [keys[index] for index in indices[at : at + MAX_REQUEST_KEYS]]
-                    yield from self._delete(some, monotonic() + timeout)
-        prefixes = [prefix for (prefix,) in list(self._groups)]
-        for indices in newest.router.by_owner(prefixes, range(len(prefixes))).values():
-            with suppress(TierclusterError):
-                for index in indices:
-                    yield from self._sweep(_group_of(prefixes[index]), monotonic() + timeout)
+        yield from store.in_groups(keys, delete_keys)
+        if prefixes := [prefix for (prefix,) in list(self._groups)]:
+            yield from store.in_groups(prefixes, delete_groups)
         for name in list(self._sweeps):
             with suppress(TierclusterError):
                 yield from self._sweep(name, monotonic() + timeout)

@@ -11,13 +11,12 @@ from pathlib import Path
 
 from tiercluster import Client
 from tiercluster.client.admin import Admin
-from tiercluster.client.local.client import local
-from tiercluster.client.local.node import LocalNode, sleep
+from tiercluster.client.local import local
 from tiercluster.cluster.protocol.node_status import NodeStatus
+from tiercluster.embedded.store import EmbeddedStore
 from tiercluster.errors import TierclusterError
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.workers.resources import raise_limit
-from tiercluster.store.steps import run
 from tiercluster.tiermap import Member, NodeState, TierMap
 
 from .exit_codes import Code, Stop
@@ -75,21 +74,14 @@ def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterato
 
 @contextmanager
 def join_local(directory: Path | None, creates: bool) -> Iterator[tuple[Path, str, Path]]:
-    """The directory, the address and the keys of a local node, which is started if need be."""
-    node = LocalNode.of(directory)
-    parent = node.directory.parent
-    if creates:
-        node.prepare()
-    if not os.path.lexists(node.directory.path):
+    """The directory of a local cache, which has neither an address nor keys."""
+    found = EmbeddedStore.of(directory).directory
+    parent = found.parent
+    if not creates and not os.path.lexists(found.path):
         advice = "pass the directory that was given to tiercluster.local(), as in --local DIR"
-        why = node.directory.foreign_cache() or advice
+        why = found.foreign_cache() or advice
         raise Stop(Code.NOT_FOUND, f"no local cache found in {parent}: {why}")
-    run(node.join(), sleep)
-    try:
-        with node.directory.opened() as opened:
-            yield parent, ",".join(node), opened.keys
-    finally:
-        node.leave()
+    yield parent, "", parent
 
 
 def fetch_view(invocation: Invocation) -> View:

@@ -7,7 +7,6 @@ import os
 from collections.abc import Iterable
 from typing import Any
 
-from tiercluster.calls.cluster import fetch_events, report_of
 from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
 from tiercluster.cluster.protocol.last_copies import refuse_loss
 from tiercluster.cluster.protocol.messages import (
@@ -24,12 +23,13 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
+from tiercluster.cluster.seeds import seeds_of
 from tiercluster.cluster.session.operations import MapOp, NodeOp
 from tiercluster.cluster.session.session import Pool
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, NoQuorum, Refused, Unavailable, UnknownRef
 from tiercluster.store.operations import Operation
-from tiercluster.store.options import check_timeout, seeds_of
+from tiercluster.store.options import check_timeout
 from tiercluster.store.steps import Step, run
 from tiercluster.tiermap import (
     Command,
@@ -40,6 +40,8 @@ from tiercluster.tiermap import (
     TierMap,
     encode_command,
 )
+
+from .cluster import fetch_events, report_of
 
 STATUS_TIMEOUT_S = 1.0
 MAP_KEPT_S = 1.0  # for `status_of`: each of a thousand members must not cost another map

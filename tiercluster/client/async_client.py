@@ -20,18 +20,15 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import nullcontext
 from contextvars import copy_context
 from datetime import timedelta
-from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
-from tiercluster.calls import cluster, scans
+from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.calls.files import open_file
 from tiercluster.calls.locks import LockState, wait_s
 from tiercluster.calls.pipelines import PipelineCalls
 from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
-from tiercluster.cluster.near_cache.copies import ABSENT
-from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.session.event_loop import Loops
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import catalog
 from tiercluster.memoize.batches import batch_caching
@@ -41,8 +38,8 @@ from tiercluster.memoize.function_keys import KeyMaker, Version
 from tiercluster.memoize.outside import Dependency
 from tiercluster.memoize.reports import FunctionStats
 from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.store.interface import ABSENT, AsyncConnection
 from tiercluster.store.operations import Mode, Operation
-from tiercluster.store.options import Options
 from tiercluster.store.steps import (
     ChannelWork,
     Compute,
@@ -52,7 +49,6 @@ from tiercluster.store.steps import (
     Step,
     run_async,
 )
-from tiercluster.tiermap import Event
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, TTL, Default, Serializer
 
@@ -61,6 +57,12 @@ from .files import AsyncFile
 from .functions import AsyncCachedFunction
 from .setup import Handle, connection_of, disconnect_near_cache
 
+if TYPE_CHECKING:
+    from tiercluster.cluster.session.event_loop import Loops
+    from tiercluster.tiermap import Event
+
+    from .cluster import ClusterBackend
+
 T = TypeVar("T")
 P = ParamSpec("P")
 
@@ -68,7 +70,7 @@ P = ParamSpec("P")
 _log = logging.getLogger("tiercluster")
 
 
-class AsyncClient(Handle[Loops]):
+class AsyncClient(Handle[AsyncConnection]):
     """An asyncio client for a cluster, safe to share between tasks.
 
     It takes the same arguments as `Client` and has the same methods, except for `Client.mapping`.
@@ -77,8 +79,8 @@ class AsyncClient(Handle[Loops]):
 
     _event_tasks: tuple[asyncio.Task[None], ...] = ()
 
-    def _connect(self, options: Options, curve: CurveKeys | None) -> Loops:
-        return Loops(options.seeds, curve)
+    def _connect(self) -> AsyncConnection:
+        return self._backend.store.connect_async()
 
     async def aclose(self) -> None:
         """Close all connections. Calls that are still waiting raise `Unavailable`.
@@ -293,7 +295,7 @@ class AsyncClient(Handle[Loops]):
 
     async def clear(self) -> int:
         """Delete all keys of this client's namespace. See `Client.clear`."""
-        return await self._run_or_miss(catalog.clear_namespace(self._api), 0)
+        return await self._run_or_miss(catalog.delete_namespace(self._api), 0)
 
     # --- locks and cached functions -------------------------------------------------------------
 
@@ -419,18 +421,18 @@ class AsyncClient(Handle[Loops]):
     # --- the cluster ----------------------------------------------------------------------------
 
     async def ping(self) -> float:
-        """Return the round-trip time to a node, in seconds."""
+        """Return the round-trip time to a node, or to a local cache, in seconds."""
         start = time.perf_counter()
-        await self._run(cluster.fetch_map())
+        await self._run(self._api.store.ping(self._api.space))
         return time.perf_counter() - start
 
     async def explain(self, key: Key) -> Placement:
         """Return which nodes and tiers are responsible for a key, and why. See `Client.explain`."""
-        return await self._run(cluster.explain(self._api, key))
+        return await self._run(self._backend.as_cluster("explain()").explain(self._api, key))
 
     async def tiers(self) -> list[TierStatus]:
         """Return the status of every tier of every node."""
-        return await self._run(cluster.tiers(self._api))
+        return await self._run(self._backend.as_cluster("tiers()").tiers(self._api))
 
     async def stats(self) -> Stats:
         """Return the counters of this client, including those of its `namespaced` clients."""
@@ -441,17 +443,20 @@ class AsyncClient(Handle[Loops]):
 
         ``callback`` may be a function or a coroutine function. It runs in a task of the event loop.
         See `Client.on_event`."""
-        since = (await self._run(cluster.fetch_map())).version
-        task = asyncio.create_task(self._follow(callback, since))
+        cluster = self._backend.as_cluster("on_event()")
+        since = await self._run(cluster.map_version())
+        task = asyncio.create_task(self._follow(cluster, callback, since))
         self._event_tasks = (*self._event_tasks, task)
 
-    async def _follow(self, callback: Callable[[Event], object], since: int) -> None:
+    async def _follow(
+        self, cluster: ClusterBackend, callback: Callable[[Event], object], since: int
+    ) -> None:
         seen = -1
         while True:
             try:
-                known = self._connection.own().known_version()
+                known = cast("Loops", self._connection).own().known_version()
                 if known != seen:
-                    events = await run_async(cluster.fetch_events(since), self._send)
+                    events = await run_async(cluster.events(since), self._send)
                     since = max([since, *(event.version for event in events)])
                     # Ask again until nothing new comes: the member asked may be behind.
                     seen = known if not events else -1
@@ -475,7 +480,7 @@ class AsyncClient(Handle[Loops]):
             case Operation():
                 if not step.patience:
                     step.patience = self._patience
-                connection, timeout = self._connection.current(), self._options.timeout
+                connection, timeout = self._connection, self._options.timeout
                 if self._near is None and not self._pending_invalidations:
                     return await connection.call(step, timeout)
                 with nullcontext() if self._near is None else self._near.around(step):
@@ -495,7 +500,7 @@ class AsyncClient(Handle[Loops]):
 
     async def _send(self, step: Step) -> Any:
         if isinstance(step, Operation):
-            return await self._connection.current().call(step, self._options.timeout)
+            return await self._connection.call(step, self._options.timeout)
         return await self._carry_out(step)
 
 

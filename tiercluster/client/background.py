@@ -1,4 +1,4 @@
-"""A client's background threads: for locks, unconfirmed invalidations, outages, hits and events."""
+"""A client's background threads: for locks, unconfirmed invalidations, outages and hits."""
 
 from __future__ import annotations
 
@@ -9,32 +9,26 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Hashable
+from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Protocol
-
-import zmq
 
 from tiercluster.calls.api import Swallowed
-from tiercluster.calls.cluster import fetch_events
-from tiercluster.calls.gate import Gate, ask_every_owner
+from tiercluster.calls.gate import Gate
 from tiercluster.calls.holds import MAX_SLACK_S, QUICK_RELEASE_S, RENEW_S, ROUND_S, Holds
 from tiercluster.calls.unconfirmed import Unconfirmed
-from tiercluster.cluster.near_cache.near_cache import NearCache
-from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.session import ClientClosed, Counts, Pool, Session
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand
 from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.memoize.hits import Hits
+from tiercluster.store.interface import ClientClosed, Connection, NearCache
 from tiercluster.store.operations import Operation
 from tiercluster.store.options import Options
 from tiercluster.store.steps import Compute, Pause, Procedure, Step, run, with_deadline
-from tiercluster.tiermap import Event
 from tiercluster.values.keys import Space
+
+from .backend import Backend
 
 AGAIN_S = 0.2  # between two rounds of invalidations
 MIN_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
@@ -54,72 +48,14 @@ _with_outage: weakref.WeakSet[Prober] = weakref.WeakSet()
 _with_hits: weakref.WeakSet[HitReporter] = weakref.WeakSet()
 
 
-class Connection(Protocol):
-    """What a client calls the cluster with."""
-
-    keys: CurveKeys | None
-
-    @property
-    def router(self) -> Router | None: ...
-    @property
-    def retired(self) -> Counts: ...
-    def sessions(self) -> list[Session]: ...
-    def close(self) -> None: ...
-
-
-class Background:
-    """Opens connections for the threads.
-
-    A thread is most needed when a node has failed, and that may have been the only seed. So its
-    connections begin with the newest map. The client's own are referred to only weakly."""
-
-    def __init__(self, seeds: Iterable[str], connection: Connection) -> None:
-        self._seeds, self._keys = seeds, connection.keys
-        self._router = connection.router
-        self._followed = [weakref.ref(connection)]
-
-    def follow(self, connection: Connection) -> None:
-        """Learn the members from this connection, too."""
-        self._followed = [*(one for one in self._followed if one()), weakref.ref(connection)]
-
-    def learn(self) -> None:
-        """Remember the newest map: the client may be gone before the thread begins."""
-        connections = filter(None, [followed() for followed in self._followed])
-        routers = [*filter(None, [connection.router for connection in connections])]
-        clusters, known = {router.tier_map.identity for router in routers}, self._router
-        if clusters and known is not None and known.tier_map.identity not in clusters:
-            self._router = None  # the cluster was recreated, so its versions have begun anew
-        self._keep(*routers)
-
-    def forget_outages(self) -> None:
-        """The members are known to be back, so the client's plain calls wait for them again."""
-        for connection in filter(None, [followed() for followed in self._followed]):
-            for session in connection.sessions():
-                session.forget_outages()
-
-    def _keep(self, *routers: Router | None) -> None:
-        known = filter(None, (*routers, self._router))
-        self._router = max(known, key=lambda router: router.version, default=None)
-
-    @contextmanager
-    def pool(self) -> Iterator[Pool]:
-        self.learn()
-        pool = Pool(self._seeds, self._keys, self._router)
-        try:
-            yield pool
-        finally:
-            self._keep(pool.router)
-            pool.close()
-
-
 class LockKeeper:
     """The thread that renews a client's locks, and releases those that a failed call left behind.
 
     It runs only while ``holds`` has any, on connections of its own, so that it needs neither the
     caller's event loop nor its turn among the calls."""
 
-    def __init__(self, background: Background, swallowed: Swallowed) -> None:
-        self._background = background
+    def __init__(self, backend: Backend, swallowed: Swallowed) -> None:
+        self._backend = backend
         self._gate = swallowed.gate
         self.holds = Holds(self._wake, swallowed.note)
         self._thread = OnDemand("tiercluster-locks")
@@ -138,7 +74,7 @@ class LockKeeper:
 
     def _wake(self, is_urgent: bool) -> None:
         if not self._thread.is_running:  # else its own connections follow the map
-            self._background.learn()
+            self._backend.learn()
         if is_urgent and self._alarms.empty():
             self._alarms.put(None)
         try:
@@ -150,8 +86,8 @@ class LockKeeper:
         return bool(self.holds) and not self._has_ended
 
     def _run(self) -> None:
-        with self._background.pool() as pool:
-            carry_out = partial(_carry_out, pool)
+        with self._backend.connection() as connection:
+            carry_out = partial(_carry_out, connection)
             while self.holds and not self._is_closed:
                 stall_s = self._rest()
                 if not self._is_closed:
@@ -170,19 +106,15 @@ class LockKeeper:
         return monotonic() - began
 
 
-def _carry_out(pool: Pool, step: Step, timeout_s: float = ROUND_S + MAX_SLACK_S) -> None:
+def _carry_out(
+    connection: Connection, step: Step, timeout_s: float = ROUND_S + MAX_SLACK_S
+) -> None:
     """The default timeout is for steps that have deadlines of their own."""
     if isinstance(step, Pause):
         time.sleep(step.seconds)
         return
     assert isinstance(step, Operation)
-    try:
-        pool.call(step, timeout_s)
-    except TierclusterError:  # some are OSErrors
-        raise
-    except (OSError, zmq.ZMQError) as error:  # also: out of file descriptors
-        _log.info("a request in the background: %s", error)
-        raise Unavailable(str(error)) from error
+    connection.call(step, timeout_s)
 
 
 class DeleteRetrier(Unconfirmed):
@@ -191,9 +123,9 @@ class DeleteRetrier(Unconfirmed):
     It has connections of its own, and both exist only while an invalidation is pending. So it
     works for a client that makes no more calls, and for one whose event loop stands still."""
 
-    def __init__(self, options: Options, background: Background, near: NearCache | None) -> None:
+    def __init__(self, options: Options, backend: Backend, near: NearCache | None) -> None:
         super().__init__(near, remembers=options.swallows)
-        self._background = background
+        self._backend = backend
         self._timeout = max(options.timeout, MIN_TIMEOUT_S)
         self._thread = OnDemand("tiercluster-deletes")
         self._ends_at = math.inf
@@ -201,7 +133,7 @@ class DeleteRetrier(Unconfirmed):
 
     def retry_soon(self) -> None:
         _with_pending.add(self)
-        self._background.learn()
+        self._backend.learn()
         with suppress(RuntimeError):  # no thread can be started; the next call tries again
             self._thread.start(self._is_due, self._retry)
 
@@ -211,9 +143,10 @@ class DeleteRetrier(Unconfirmed):
     def _retry(self) -> None:
         while self._is_due():
             # When no member answers we begin anew, so that no state of a connection can last.
-            with self._background.pool() as pool, suppress(TierclusterError):
+            with self._backend.connection() as connection, suppress(TierclusterError):
                 while self._is_due():
-                    run(self.retry_all(self._timeout), partial(self._carry_out, pool))
+                    retries = self.retry_all(self._backend.store, self._timeout)
+                    run(retries, partial(self._carry_out, connection))
                     self._rest()
             self._rest()
         self._warn_if_lost()
@@ -222,11 +155,11 @@ class DeleteRetrier(Unconfirmed):
         if self._is_due():
             time.sleep(AGAIN_S)
 
-    def _carry_out(self, pool: Pool, step: Step) -> None:
+    def _carry_out(self, connection: Connection, step: Step) -> None:
         assert isinstance(step, Operation)
         if not self._is_due():
             raise Unavailable("no retries are left")
-        pool.call(step, min(self._timeout, self._ends_at - monotonic()))
+        connection.call(step, min(self._timeout, self._ends_at - monotonic()))
 
     def stop_soon(self) -> None:
         """Remember nothing more, and give up after LAST_S."""
@@ -267,18 +200,11 @@ def _close_all() -> None:
 
 class Prober(Gate):
     """The thread that ends an outage. It and its connections exist only during one, so it also
-    works for a client whose event loop stands still. ``revive``: starts a local node, if need be,
-    within so many seconds."""
+    works for a client whose event loop stands still."""
 
-    def __init__(
-        self,
-        options: Options,
-        background: Background,
-        revive: Callable[[float], Procedure[None]] | None,
-    ) -> None:
+    def __init__(self, options: Options, backend: Backend) -> None:
         super().__init__(options.timeout if options.computes else None)
-        self._background = background
-        self._revive = revive
+        self._backend = backend
         self._space = Space(options.namespace)
         self._timeout = max(options.timeout, MIN_TIMEOUT_S)
         self._thread = OnDemand("tiercluster-probe")
@@ -317,23 +243,21 @@ class Prober(Gate):
         if self._is_closed:
             return
         # Each probe begins anew, so that no state of a connection can outlast the outage.
-        with self._background.pool() as pool:
-            run(self.recover(self._probe()), partial(self._carry_out, pool))
+        with self._backend.connection() as connection:
+            run(self.recover(self._probe()), partial(self._carry_out, connection))
 
-    def _probe(self) -> Procedure[Router]:
-        if self._revive is not None:
-            yield from self._revive(self._timeout)
+    def _probe(self) -> Procedure[Hashable]:
         until = monotonic() + self._timeout
-        router = yield from with_deadline(until, ask_every_owner(self._space))
-        self._background.forget_outages()
-        return router
+        store_id = yield from with_deadline(until, self._backend.store.probe(self._space))
+        self._backend.forget_outages()
+        return store_id
 
-    def _carry_out(self, pool: Pool, step: Step) -> object:
+    def _carry_out(self, connection: Connection, step: Step) -> object:
         if self._is_closed:
             raise ClientClosed("the client is closed")
         if isinstance(step, Compute):  # the transfer of a large result
             return step.function()
-        _carry_out(pool, step, self._timeout)
+        _carry_out(connection, step, self._timeout)
         return None
 
 
@@ -342,18 +266,18 @@ class HitReporter(Hits):
     its connections exist only while cached functions are being hit. In an outage, nobody waits
     for it."""
 
-    def __init__(self, background: Background, gate: Gate, timeout_s: float) -> None:
+    def __init__(self, backend: Backend, gate: Gate, timeout_s: float) -> None:
         super().__init__()
         self.last_report_s = min(timeout_s, LAST_REPORT_S)
         self._gate = gate
-        self._background = background
+        self._backend = backend
         self._thread = OnDemand("tiercluster-hits")
         self._alarms = SimpleQueue[None]()
         self._is_closed = self._is_reporting = False
 
     def report_soon(self) -> None:
         _with_hits.add(self)
-        self._background.learn()
+        self._backend.learn()
         with suppress(RuntimeError):  # no thread can be started; they are reported at the end
             self._thread.start(lambda: bool(self.pending), self._run)
 
@@ -378,8 +302,8 @@ class HitReporter(Hits):
 
     def report_at_exit(self) -> None:
         if self.pending or self._is_reporting:
-            with self._background.pool() as pool:
-                run(self.report_all(self.last_report_s), partial(_carry_out, pool))
+            with self._backend.connection() as connection:
+                run(self.report_all(self.last_report_s), partial(_carry_out, connection))
 
     def forget(self) -> None:
         """In the child of a fork: the parent reports these hits."""
@@ -389,10 +313,10 @@ class HitReporter(Hits):
     def _run(self) -> None:
         if not self._rest():
             return
-        with self._background.pool() as pool:
+        with self._backend.connection() as connection:
             while self.pending:
                 self._is_reporting = True
-                run(self.report(ROUND_S), partial(_carry_out, pool))
+                run(self.report(ROUND_S), partial(_carry_out, connection))
                 self._is_reporting = False
                 self._rest()
 
@@ -418,73 +342,7 @@ def _before_exit() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
-# Unlike `atexit`, this runs before a local node is left, and in the workers of `multiprocessing`.
+# Unlike `atexit`, this runs before a store is closed, and in the workers of `multiprocessing`.
 with suppress(RuntimeError):  # the program is ending already
     _at_exit = getattr(threading, "_register_atexit", atexit.register)
     _at_exit(_before_exit)
-
-
-class EventWatcher:
-    """The thread that passes the events after version ``since`` to callbacks: each once, in order.
-    It owns one session of the pool. A callback that raises is logged and stays registered."""
-
-    def __init__(self, pool: Pool, since: int, timeout: float) -> None:
-        self._pool = pool
-        self._since = since
-        self._timeout = timeout
-        self._callbacks: tuple[Callable[[Event], object], ...] = ()
-        self._is_stopped = False
-        self._thread = threading.Thread(target=self._run, name="tiercluster-events", daemon=True)
-
-    def add(self, callback: Callable[[Event], object]) -> None:
-        self._callbacks = (*self._callbacks, callback)
-        if not self._thread.ident:
-            self._thread.start()
-
-    def stop(self) -> None:
-        """Stop the thread and join it, unless called from it."""
-        self._is_stopped = True
-        if self._thread.ident and threading.current_thread() is not self._thread:
-            self._thread.join()
-
-    def _run(self) -> None:
-        try:
-            session = self._pool.open()
-        except TierclusterError:
-            return  # the pool was closed meanwhile
-        try:
-            self._follow(session)
-        finally:
-            self._pool.release(session)
-
-    def _follow(self, session: Session) -> None:
-        seen, again = -1, True
-        while not self._is_stopped:
-            try:
-                is_newer = session.wait_for_map(seen, monotonic() + EVENTS_POLL_S)
-                # Fetch once more after the last change: the member asked may have been behind.
-                if is_newer or again:
-                    self._deliver(run(fetch_events(self._since), partial(self._call, session)))
-                    seen, again = session.feed.version, is_newer
-            except TierclusterError as error:
-                _log.info("following events: %s: %s", type(error).__name__, error)
-                self._rest()
-
-    def _rest(self) -> None:
-        until = monotonic() + EVENTS_AGAIN_S
-        while not self._is_stopped and monotonic() < until:
-            time.sleep(EVENTS_POLL_S)
-
-    def _call(self, session: Session, step: Step) -> None:
-        assert isinstance(step, Operation)
-        if (error := session.run(step, self._timeout)) is not None:
-            raise error
-
-    def _deliver(self, events: list[Event]) -> None:
-        for event in events:
-            for callback in self._callbacks:
-                try:
-                    callback(event)
-                except Exception:  # noqa: BLE001 - the user's code; logged
-                    _log.exception("an on_event callback failed")
-        self._since = max([self._since, *(event.version for event in events)])

@@ -1,4 +1,4 @@
-"""The blocking client: runs the procedures of `calls` on the sessions of a pool."""
+"""The blocking client: runs the procedures of `calls` on a connection to its store."""
 
 from __future__ import annotations
 
@@ -8,18 +8,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from contextlib import nullcontext
 from datetime import timedelta
 from types import TracebackType
-from typing import Any, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, overload
 
-from tiercluster.calls import cluster, scans
+from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.calls.files import open_file
 from tiercluster.calls.locks import LockState, wait_s
 from tiercluster.calls.pipelines import PipelineCalls
 from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
-from tiercluster.cluster.near_cache.copies import ABSENT
-from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import catalog
 from tiercluster.memoize.batches import batch_caching
@@ -29,23 +26,26 @@ from tiercluster.memoize.function_keys import KeyMaker, Version
 from tiercluster.memoize.outside import Dependency
 from tiercluster.memoize.reports import FunctionStats
 from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.store.interface import ABSENT, Connection
 from tiercluster.store.operations import GetOp, Mode, Operation
-from tiercluster.store.options import Options
 from tiercluster.store.steps import Pause, Procedure, Step, run
-from tiercluster.tiermap import Event
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, ENVELOPE, TTL, Default, Serializer
 
-from .background import EventWatcher
 from .files import as_file
 from .functions import CachedFunction
 from .setup import Handle
+
+if TYPE_CHECKING:
+    from tiercluster.tiermap import Event
+
+    from .cluster import EventWatcher
 
 T = TypeVar("T")
 P = ParamSpec("P")
 
 
-class Client(Handle[Pool]):
+class Client(Handle[Connection]):
     """A blocking client for a cluster, safe to share between threads and across forks.
 
     The client connects on its first call. It routes each request to the node that owns the key, and
@@ -97,8 +97,8 @@ class Client(Handle[Pool]):
 
     _watcher: EventWatcher | None = None
 
-    def _connect(self, options: Options, curve: CurveKeys | None) -> Pool:
-        return Pool(options.seeds, curve)
+    def _connect(self) -> Connection:
+        return self._backend.store.connect()
 
     def close(self) -> None:
         """Close all connections. Later calls raise `Unavailable`.
@@ -562,7 +562,7 @@ class Client(Handle[Pool]):
         Returns:
             The number of keys deleted, as for `delete_prefix`.
         """
-        return self._run_or_miss(catalog.clear_namespace(self._api), 0)
+        return self._run_or_miss(catalog.delete_namespace(self._api), 0)
 
     # --- locks and cached functions -------------------------------------------------------------
 
@@ -785,9 +785,9 @@ class Client(Handle[Pool]):
     # --- the cluster ----------------------------------------------------------------------------
 
     def ping(self) -> float:
-        """Return the round-trip time to a node, in seconds."""
+        """Return the round-trip time to a node, or to a local cache, in seconds."""
         start = time.perf_counter()
-        self._run(cluster.fetch_map())
+        self._run(self._api.store.ping(self._api.space))
         return time.perf_counter() - start
 
     def explain(self, key: Key) -> Placement:
@@ -795,22 +795,32 @@ class Client(Handle[Pool]):
 
         Args:
             key: The cache key. It does not have to exist.
+
+        Raises:
+            NeedsCluster: This is a client of `local`.
         """
-        return self._run(cluster.explain(self._api, key))
+        return self._run(self._backend.as_cluster("explain()").explain(self._api, key))
 
     def tiers(self) -> list[TierStatus]:
-        """Return the status of every tier of every node."""
-        return self._run(cluster.tiers(self._api))
+        """Return the status of every tier of every node.
+
+        Raises:
+            NeedsCluster: This is a client of `local`.
+        """
+        return self._run(self._backend.as_cluster("tiers()").tiers(self._api))
 
     def on_event(self, callback: Callable[[Event], object]) -> None:
         """Subscribe to changes of the tier map, such as failovers, until the client is closed.
 
         Args:
             callback: Called with each new `Event`, in commit order, from a background thread.
+
+        Raises:
+            NeedsCluster: This is a client of `local`.
         """
         if self._watcher is None:
-            since = self._run(cluster.fetch_map()).version
-            self._watcher = EventWatcher(self._connection, since, self._options.timeout)
+            cluster = self._backend.as_cluster("on_event()")
+            self._watcher = self._run(cluster.watcher(self._connection, self._options.timeout))
         self._watcher.add(callback)
 
     def stats(self) -> Stats:

@@ -8,8 +8,8 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from types import ModuleType
 from typing import Any, Generic, Self, TypeVar
@@ -17,14 +17,11 @@ from typing import Any, Generic, Self, TypeVar
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.public_names import shown_as
 from tiercluster.calls.results import Stats
-from tiercluster.cluster.large.transfer import Access
-from tiercluster.cluster.near_cache.near_cache import NearCache, NearFigures
-from tiercluster.cluster.net.curve_keys import CurveKeys, line_of, load_client_keys
-from tiercluster.cluster.session.members import proxy_of
-from tiercluster.common.credentials import credentials_in, hmac_key_in, is_line
+from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.memoize import catalog
 from tiercluster.memoize.fingerprints import StandsFor
 from tiercluster.memoize.reports import FUNCTION_HEADINGS, FunctionStats, Table, summary_html
+from tiercluster.store.interface import AsyncConnection, Connection, NearCache, NearFigures
 from tiercluster.store.operations import Patience
 from tiercluster.store.options import (
     DEFAULT_DISK_CACHE_SIZE,
@@ -41,17 +38,11 @@ from tiercluster.values.keys import Space, encode_namespace
 from tiercluster.values.serialization import TTL, Serializer, ValueCodec
 from tiercluster.values.signed import HmacKey, secret_of
 
-from .background import (
-    Background,
-    Connection,
-    DeleteRetrier,
-    HitReporter,
-    LockKeeper,
-    Prober,
-)
+from .backend import Backend
+from .background import DeleteRetrier, HitReporter, LockKeeper, Prober
 from .sharing import Share, is_in_streamlit, serializer_identity
 
-C = TypeVar("C", bound=Connection)
+C = TypeVar("C", bound=Connection | AsyncConnection)
 H = TypeVar("H", bound="Handle[Any]")
 
 # Of plain calls. An error may end a job, so it comes only after the time that the user has allowed.
@@ -87,8 +78,16 @@ class Handle(StandsFor, Generic[C]):
         proxy: str | None = None,
     ) -> None:
         on_disk = disk_cache_options(disk_cache, disk_cache_size)
+        given = "" if credentials is None else os.fsdecode(credentials)
+        backend: Backend
+        if isinstance(nodes, Backend):
+            backend = nodes
+        else:
+            from .cluster import ClusterBackend  # noqa: PLC0415 - `local` needs no sockets
+
+            backend = ClusterBackend(nodes, proxy, given, timeout, on_disk)
         options = make_options(
-            nodes,
+            backend.store,
             namespace,
             default_ttl,
             serializer,
@@ -97,24 +96,18 @@ class Handle(StandsFor, Generic[C]):
             near_cache,
             on_disk,
             persist,
-            proxy,
         )
-        given = "" if credentials is None else os.fsdecode(credentials)
         secret = secret_of(hmac_key, os.environ, hmac_key_in(given))
-        options = self._adapted(replace(options, secret=secret))
-        curve = self._load_keys(given, options) if given.strip() else None
-        near = (
-            NearCache(options.near_cache, options.seeds, curve, options.values)
-            if near_cache
-            else None
-        )
-        self._connection = self._connect(options, curve)
-        self._background = Background(options.seeds, self._connection)
-        self._retrier = DeleteRetrier(options, self._background, near)
-        self._prober = Prober(options, self._background, self._reviver(options))
+        options = backend.adapted(replace(options, secret=secret))
+        near = backend.as_cluster("near_cache").near_cache(options) if near_cache else None
+        self._backend: Backend = backend
+        self._connection = self._connect()
+        self._backend.follow(self._connection)
+        self._retrier = DeleteRetrier(options, self._backend, near)
+        self._prober = Prober(options, self._backend)
         swallowed = Swallowed(self._retrier, self._prober)
-        self._keeper = LockKeeper(self._background, swallowed)
-        self._hits = HitReporter(self._background, self._prober, options.timeout)
+        self._keeper = LockKeeper(self._backend, swallowed)
+        self._hits = HitReporter(self._backend, self._prober, options.timeout)
         for thread in (
             self._keeper,
             self._retrier,
@@ -122,7 +115,9 @@ class Handle(StandsFor, Generic[C]):
             self._hits,
         ):  # if it is never closed
             weakref.finalize(self._connection, thread.stop_soon).atexit = False
-        self._access = self._access_to_parts(options)
+        if on_disk is not None:
+            report = partial(swallowed.note, consequence="read from the cluster")
+            backend.as_cluster("disk_cache").store.on_disk_error = report
         self._setup(options, swallowed, options.namespace, near)
         self._owns_connection = True
         if is_in_streamlit():
@@ -135,29 +130,14 @@ class Handle(StandsFor, Generic[C]):
             return
         options = self._options
         near = options.near_cache and (options.near_cache, serializer_identity(options.serializer))
-        route = type(self), self._destination(), self._connection.keys
+        route = type(self), self._backend.destination
         settings = route, near, options.timeout, options.on_error, options.disk_cache
         share = Share(settings, self.namespaced(""))
-        options = replace(options, seeds=share.lender._options.seeds)
+        options = replace(options, store=share.lender._options.store)
         self._borrow(share.lender, options, options.namespace)
         self._share, self._owns_connection = share, True
 
-    def _destination(self) -> object:
-        return self._options.seeds
-
-    def _adapted(self, options: Options) -> Options:
-        return options
-
-    def _access_to_parts(self, options: Options) -> Access:
-        return Access(options.timeout, is_proxied=bool(proxy_of(options.seeds)))
-
-    def _reviver(self, options: Options) -> Callable[[float], Procedure[None]] | None:
-        return None
-
-    def _load_keys(self, directory: str, options: Options) -> CurveKeys:
-        return load_client_keys(directory)
-
-    def _connect(self, options: Options, curve: CurveKeys | None) -> C:
+    def _connect(self) -> C:
         raise NotImplementedError
 
     def _setup(
@@ -170,16 +150,16 @@ class Handle(StandsFor, Generic[C]):
             swallowed.unconfirmed.pending
         )  # every call looks whether it is empty
         self._near = near
-        self._api = Api(options, Space(name), swallowed, near, self._keeper.holds, self._access)
+        self._api = Api(options, Space(name), swallowed, near, self._keeper.holds)
         self._owns_connection = False
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A client is pickled as its settings, never with the secret for pickles. The copies in one
         process share their connections."""
-        options, keys = self._options, self._connection.keys
+        options = self._options
         serializer = options.serializer
         arguments = {
-            "nodes": options.seeds,
+            **self._backend.arguments(),
             "namespace": self.namespace,
             "default_ttl": options.default_ttl,
             "serializer": _Module(serializer) if isinstance(serializer, ModuleType) else serializer,
@@ -187,10 +167,7 @@ class Handle(StandsFor, Generic[C]):
             "on_error": options.on_error.value,
             "near_cache": options.near_cache,
             "persist": options.persist,
-            "credentials": keys and _credentials_for_copy(keys),
         }
-        if proxy := proxy_of(options.seeds):
-            arguments |= {"nodes": tuple(options.seeds), "proxy": f"socks5://{proxy}"}
         if on_disk := options.disk_cache:
             arguments |= {"disk_cache": on_disk.given, "disk_cache_size": on_disk.size_bytes}
         return _unpickled, (type(self), arguments)
@@ -230,7 +207,7 @@ class Handle(StandsFor, Generic[C]):
         return f"{type(self).__name__}({self._location()!r}, namespace={self.namespace!r})"
 
     def _location(self) -> str:
-        return ",".join(self._options.seeds)
+        return self._backend.store.location
 
     def _repr_html_(self) -> str:
         """For notebooks. It asks no node, so it can neither wait nor fail."""
@@ -250,7 +227,7 @@ class Handle(StandsFor, Generic[C]):
     def _stands_for(self) -> object:
         """What represents this client in the key of a cached function that takes it as an argument,
         or closes over it."""
-        return set(self._options.seeds), self.namespace
+        return self._backend.stands_for(), self.namespace
 
     @property
     def namespace(self) -> str:
@@ -271,8 +248,9 @@ class Handle(StandsFor, Generic[C]):
         return other
 
     def _borrow(self, lender: Self, options: Options, namespace: bytes) -> None:
-        self._background, self._keeper = lender._background, lender._keeper
-        self._access, self._hits, self._share = lender._access, lender._hits, lender._share
+        self._backend, self._keeper = lender._backend, lender._keeper
+        self._hits = lender._hits
+        self._share = lender._share
         self._setup(options, lender._swallowed, namespace, lender._near)
         self._connection, self._retrier = lender._connection, lender._retrier
         self._prober = lender._prober
@@ -295,7 +273,7 @@ class Handle(StandsFor, Generic[C]):
             yield from self._hits.report_all(self._hits.last_report_s)
         finally:
             if self._connection is shared:  # a twin has its own
-                self._connection = self._connect(self._options, shared.keys)
+                self._connection = self._connect()
             self._connection.close()
             self._near = None
         yield from self._retrier.settle()
@@ -319,8 +297,7 @@ class Handle(StandsFor, Generic[C]):
         return Table(FUNCTION_HEADINGS, (one.stats for one in found))
 
     def _stats(self) -> Stats:
-        sessions = self._connection.sessions()
-        counts = sum((s.counts for s in sessions), self._connection.retired)
+        counts = self._connection.counts()
         near_cache = self._near.figures() if self._near is not None else NearFigures()
         errors = self._swallowed.counts()
         return Stats(
@@ -335,8 +312,8 @@ class Handle(StandsFor, Generic[C]):
             stale_maps=counts.stale_maps,
             late_answers=counts.late_answers,
             bad_answers=counts.bad_answers,
-            connections=sum(len(s.members.links) for s in sessions),
-            map_version=max((s.feed.version for s in sessions), default=0),
+            connections=counts.connections,
+            map_version=counts.map_version,
             near_hits=near_cache.hits,
             near_misses=near_cache.misses,
             near_entries=near_cache.entries,
@@ -376,8 +353,8 @@ def twin_of(client: Handle[Any], kind: type[H]) -> H:
     twin = object.__new__(kind)
     # What they share ends with the first one's connections, so the twin keeps those alive.
     vars(twin).update(vars(client), _twin=client)
-    twin._connection = twin._connect(client._options, client._connection.keys)
-    twin._background.follow(twin._connection)
+    twin._connection = twin._connect()
+    twin._backend.follow(twin._connection)
     return twin
 
 
@@ -410,18 +387,6 @@ class _Module:
 
 class _FromEnvironment:
     """Stands in a pickle for the line in ``TIERCLUSTER_CREDENTIALS``."""
-
-
-def _credentials_for_copy(keys: CurveKeys) -> str | _FromEnvironment:
-    """Where a copy finds its credentials. A pickle may be stored, so it holds the keys themselves
-    only if there is no such place."""
-    if keys.directory:
-        return keys.directory
-    inherited = credentials_in(os.environ) or ""
-    with suppress(ValueError):  # a damaged line, which is not this client's
-        if is_line(inherited) and load_client_keys(inherited) == keys:
-            return _FromEnvironment()
-    return line_of(keys)
 
 
 def _unpickled(kind: type[Handle[C]], arguments: dict[str, Any]) -> Handle[C]:

@@ -14,7 +14,6 @@ from limits.storage import base
 
 from tiercluster import AsyncClient, Client
 from tiercluster.calls.api import Api
-from tiercluster.calls.cluster import fetch_map
 from tiercluster.calls.rate_limits import count_call, windows
 from tiercluster.errors import TierclusterError
 from tiercluster.store.steps import Procedure
@@ -175,7 +174,7 @@ def _get_expiry(api: Api, key: str) -> Procedure[float]:
 
 def _check(api: Api) -> Procedure[bool]:
     try:
-        yield from fetch_map()
+        yield from api.store.ping(api.space)
     except TierclusterError:
         return False
     return True

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
 from tiercluster.common.units import exact_size, size_argument
-from tiercluster.store.interface import AsyncConnection, Commit, Namespaces
+from tiercluster.store.interface import AsyncConnection, Commit, Namespaces, Store
 from tiercluster.store.local_directory import SPARE_PARENT, LocalDirectory, default_parent
 from tiercluster.store.operations import Operation, Use
 from tiercluster.store.parts import Manifest
@@ -47,8 +47,10 @@ class Usage(NamedTuple):
     processes: int
 
 
-class EmbeddedStore:
+class EmbeddedStore(Store):
     """The cache in a directory. ``size_bytes``: its new limit; None keeps the one that it has."""
+
+    directory: LocalDirectory
 
     def __init__(self, parent: Path, size_bytes: int | None = None) -> None:
         self.directory = LocalDirectory(parent)
@@ -109,11 +111,14 @@ class EmbeddedStore:
     def scan(self, prefix: bytes) -> _Cursor:
         return _Cursor(prefix)
 
-    def delete_prefix(self, prefix: bytes, on_deleted: Callable[[int], object]) -> Procedure[None]:
+    def delete_prefix(
+        self, prefix: bytes, on_deleted: Callable[[int], object] | None
+    ) -> Procedure[None]:
         first: bytes | None = prefix
         while first is not None:
             count, first = yield from on_engine(partial(_delete_some, first, end_of(prefix)))
-            on_deleted(count)
+            if on_deleted is not None:
+                on_deleted(count)
 
     def namespaces(self) -> Procedure[Namespaces]:
         return Namespaces({start[1:] for start in (yield from on_database(_starts))}, 0)

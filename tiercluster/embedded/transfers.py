@@ -18,7 +18,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.units import short_size
 from tiercluster.errors import TierclusterError, ValueTooLarge
 from tiercluster.store.buffers import filled
-from tiercluster.store.interface import Commit, NotKept, PartGone
+from tiercluster.store.interface import Commit, Download, NotKept, PartGone
 from tiercluster.store.part_files import DamagedFile
 from tiercluster.store.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
 from tiercluster.store.steps import FileWork, Procedure
@@ -159,7 +159,7 @@ def _sweep_if_due(engine: Engine, wait_s: float) -> None:
         engine.write_unsynced(postpone, 0.0)
 
 
-class FileDownload:
+class FileDownload(Download):
     """A `Download`. The parts that it has opened stay readable if the value is removed."""
 
     def __init__(self, key: bytes, manifest: Manifest) -> None:

@@ -17,11 +17,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
-from tiercluster.cluster.near_cache.copies import FOREVER
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError, TierclusterError
@@ -346,7 +346,7 @@ class CachedCalls:
         if found is None:
             return None
         value = self._api.values.decode(found.data, found.flags, encoded_key)
-        left_s = FOREVER if found.ttl is None else found.ttl
+        left_s = inf if found.ttl is None else found.ttl
         return AgedResult(value, left_s, metadata.get(0, NO_METADATA).cost_s)
 
     def _renew(self, aged: AgedResult, loader: CallLoader) -> Procedure[Outcome]:
@@ -454,7 +454,6 @@ class CachedCalls:
 
     def prune(self) -> Procedure[int]:
         count = yield from self._catalog.prune([self._version()])
-        yield from scans.free_local_space(self._api)
         return count
 
     def _version(self) -> str:
@@ -463,7 +462,6 @@ class CachedCalls:
     def clear(self) -> Procedure[None]:
         yield from self._clear_results()
         yield from self._catalog.clear()
-        yield from scans.free_local_space(self._api)
 
     def _clear_results(self) -> Procedure[int]:
         """Invalidate the results and claims for all arguments, and no other keys. They are found by

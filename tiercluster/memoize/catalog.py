@@ -30,13 +30,11 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Swallowed
-from tiercluster.cluster.large.transfer import Transfer
-from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS
-from tiercluster.cluster.protocol.routing import slot_of, tag_in_slot
 from tiercluster.common import codec
 from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import Size
 from tiercluster.errors import DeadlineExceeded, TierclusterError
+from tiercluster.store.key_slots import slot_of, tag_in_slot
 from tiercluster.store.operations import (
     Attachment,
     DeleteOp,
@@ -49,7 +47,7 @@ from tiercluster.store.operations import (
     StoreOp,
     Use,
 )
-from tiercluster.store.parts import Part, manifest_in
+from tiercluster.store.parts import manifest_in
 from tiercluster.store.steps import Procedure, with_deadline
 from tiercluster.values.keys import (
     CATALOG,
@@ -95,7 +93,6 @@ MAX_MARKED: Final = 10_000  # results that `Catalog.clear` marks as invalidated
 MAX_CHECKED: Final = 50  # functions in a limited listing; each takes a few round trips
 MAX_WRITE_S: Final = 2.0  # that a caller waits for a write here, however long its timeout is
 REWRITE_S: Final = 60.0  # between two tries to add the same version
-CHECKED_PARTS: Final = 4  # of a large result, for a listing
 BATCH: Final = 1000  # keys that are asked for at once
 
 NOTE_NAME: Final = re.compile(r"[0-9a-f]{16}:[iv][0-9a-f]{0,64}")  # see `note_names`
@@ -365,19 +362,13 @@ def namespaces(api: Api) -> Procedure[set[bytes]]:
     return {name for key in keys if (name := scope_of(key)) is not None}
 
 
-def clear_namespace(api: Api) -> Procedure[int]:
-    count = yield from delete_namespace(api)
-    yield from scans.free_local_space(api)
-    return count
-
-
 def delete_namespace(api: Api) -> Procedure[int]:
     """Delete all keys of a namespace, then its entries here in the time that is left."""
     until = api.end_of_call()
     count = yield from scans.delete_prefix(api, "")
     with suppress(TierclusterError):
         start = _SPACE.starting_with(scope_prefix(api.space.name))
-        yield from with_deadline(until, scans.clear_at_owners(start))
+        yield from api.store.in_time(until, api.store.delete_prefix(start, None))
     return count
 
 
@@ -427,7 +418,7 @@ def write_of_records(mode: Mode, records: Sequence[tuple[Record, int, float | No
 
 def api_for(api: Api, namespace: bytes) -> Api:
     """With no pending invalidations: those of the catalog must not take the room of real ones."""
-    return Api(api.options, Space(namespace), Swallowed(), None, api.holds, api.access)
+    return Api(api.options, Space(namespace), Swallowed(), None, api.holds)
 
 
 def _hashed(name: str | bytes) -> str:
@@ -545,23 +536,14 @@ def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[Pee
     """For each key: it has an entry, which is neither a claim nor a manifest without its parts."""
     yield (peek := PeekOp(encoded_keys, with_heads=True))
     entries = [*zip(peek.keys, peek.versions, peek.heads, peek.flags, strict=True)]
-    parts = [part for key, _, head, flags in entries for part in _first_parts(key, head, flags)]
-    transfer, broken = Transfer(api.access, peek.router), set[bytes]()
-    for start in range(0, len(parts), MAX_FOUND_PARTS):
-        transfer.note_progress()
-        missing = yield from transfer.missing(parts[start : start + MAX_FOUND_PARTS], Use.NONE)
-        broken.update(part.key for part in missing)
+    manifests = {
+        key: found for key, _, head, flags in entries if (found := manifest_in(head, flags))
+    }
+    broken = (yield from api.store.incomplete(peek, manifests, Use.NONE)) if manifests else ()
     return peek, [
         version > 0 and key not in broken and not is_claim(head, flags)
         for key, version, head, flags in entries
     ]
-
-
-def _first_parts(encoded_key: bytes, head: bytes, flags: int) -> list[Part]:
-    """A few are enough: a value is evicted whole, and one that has lost a part soon loses all."""
-    if manifest := manifest_in(head, flags):
-        return [manifest.part(encoded_key, n) for n in manifest.numbers[:CHECKED_PARTS]]
-    return []
 
 
 def _tokens_of(api: Api, record: Record) -> dict[bytes, bytes]:

@@ -175,14 +175,12 @@ class Claim:
 
         That entry could expire during a long computation and make our compare-and-set fail, so our
         placeholder replaces it. A recent placeholder is shared instead: its caller may have lost
-        only the lock and still be computing, and would then finish before us. A lasting entry of a
-        local cache stays, too: it may be a sound result that missed because the disk was out."""
+        only the lock and still be computing, and would then finish before us."""
         read = GetOp((self.encoded_key,), meta=True)
         yield read
         if (found := read.found(0)) is None:
             return 0
-        may_be_sound = found.is_persistent and self._api.access.local is not None
-        if _is_lasting(found.ttl) and (may_be_sound or is_claim(found.data, found.flags)):
+        if _is_lasting(found.ttl) and is_claim(found.data, found.flags):
             return found.version
         return (yield from self._put(Mode.CAS, found.version))
 

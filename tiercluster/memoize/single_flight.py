@@ -32,7 +32,6 @@ from xxhash import xxh3_128_digest
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.holds import Hold, RollingHold
-from tiercluster.cluster.near_cache.copies import FOREVER
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import (
     AccessDenied,
@@ -237,7 +236,7 @@ def first_read_deadline(api: Api) -> float:
     With ``on_error="miss"``, a read that takes the whole timeout means that the cluster is not
     answering. `load_missing` then computes at once, instead of losing more time on the lock.
     Otherwise there is no such limit: callers wait for each holder of a fixed lock in turn."""
-    return api.end_of_call() if api.options.swallows else FOREVER
+    return api.end_of_call() if api.options.swallows else inf
 
 
 class ValueLoader:

@@ -110,7 +110,7 @@ class Trust:
             secret = self._api.options.secret or LocalSecret(
                 local_directory.LocalDirectory(local_directory.default_parent())
             )
-            return (*secret.keys(), *existing_keys(self._api.access.local))
+            return (*secret.keys(), *existing_keys(self._api.store.directory))
         return (_OF_PROCESS,)
 
 

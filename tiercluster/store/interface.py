@@ -9,20 +9,27 @@ All keys and prefixes here are encoded, and all errors are `TierclusterError`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
-from concurrent.futures import Executor
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, fields
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 
-from tiercluster.errors import Unavailable
-from tiercluster.values.keys import Space
+from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
+from tiercluster.values.keys import Key, Space
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import Large, Metadata
 
-from .operations import Operation, Use
+from .operations import GetOp, Operation, Use
 from .parts import Manifest
 from .steps import Procedure
 
+if TYPE_CHECKING:
+    from concurrent.futures import Executor
+
+    from tiercluster.store.local_directory import LocalDirectory
+
+T = TypeVar("T")
+ABSENT: Final = object()  # in place of the value of a key of which a near cache has no copy
 Commit = Callable[[bytes], Procedure[int]]  # stores an envelope; returns its version, or 0
 
 
@@ -32,6 +39,10 @@ class ClientClosed(Unavailable):
 
 class Overloaded(Unavailable):
     """The store cannot take this call now, but serves others. It begins no outage."""
+
+
+class Stalled(DeadlineExceeded):
+    """A transfer has waited a whole timeout without progress."""
 
 
 class NotKept(Unavailable):
@@ -55,6 +66,8 @@ class Counts:
     stale_maps: int = 0
     late_answers: int = 0
     bad_answers: int = 0
+    connections: int = 0
+    map_version: int = 0
 
     def __add__(self, other: Counts) -> Counts:
         return Counts(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(self)))
@@ -82,7 +95,7 @@ class Connection(Protocol):
 class AsyncConnection(Protocol):
     """A `Connection` for event loops."""
 
-    async def call(self, operation: Operation, timeout: float) -> None: ...
+    def call(self, operation: Operation, timeout: float) -> Awaitable[None]: ...
 
     def file_threads(self) -> Executor:
         """Return the threads in which to do `FileWork`."""
@@ -134,6 +147,12 @@ class Download(Protocol):
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
         """Return the value in one buffer: as bytes, or one on which arrays can be built."""
 
+    def open(self) -> Procedure[memoryview | None]:
+        """Prepare for `read`, just after `Store.incomplete` has found all parts. If the reader
+        keeps copies on its own disk, return the copy, which is then read instead."""
+        yield from ()
+        return None
+
     def keep(self) -> Procedure[None]:
         """Say that the reader is still there, so that an overwritten value stays readable."""
 
@@ -142,7 +161,10 @@ class Download(Protocol):
 
 
 class Store(Protocol):
-    """Where a client's entries are. Creating one does no I/O."""
+    """Where a client's entries are. Creating one does no I/O. The methods that have a body suit a
+    store that is all in one place."""
+
+    directory: LocalDirectory | None  # if it is on this machine; no secret may be kept there
 
     @property
     def location(self) -> str:
@@ -155,6 +177,19 @@ class Store(Protocol):
     def probe(self, space: Space) -> Procedure[Hashable]:
         """Raise unless all keys can be served. Return the `Operation.store_id` of the answers."""
 
+    def ping(self, space: Space) -> Procedure[object]:
+        """Raise unless some part of the store answers."""
+        return self.probe(space)
+
+    def failed_parts(self) -> Procedure[list[str]]:
+        """Return the names of the parts that are down, and whose entries may be missing."""
+        yield from ()
+        return []
+
+    def is_degraded(self, read: GetOp) -> bool:
+        """Return whether a substitute has answered this read of one key, with its ``meta``."""
+        return False
+
     def persists(self, cost_s: float, *, is_large: bool) -> bool:
         """Return whether such a value is persistent if neither its call nor its client says."""
 
@@ -162,9 +197,23 @@ class Store(Protocol):
 
     def scan(self, prefix: bytes) -> Cursor: ...
 
-    def delete_prefix(self, prefix: bytes, on_deleted: Callable[[int], object]) -> Procedure[None]:
+    def delete_prefix(
+        self, prefix: bytes, on_deleted: Callable[[int], object] | None
+    ) -> Procedure[None]:
         """Delete all keys with this prefix, or raise. It goes on for as long as it makes progress,
         and passes the number of keys to ``on_deleted`` in portions."""
+
+    def in_time(self, until: float, delete: Procedure[T]) -> Procedure[T]:
+        """Run a user's delete of many keys, whose timeout ends at ``until``. A store that does the
+        work in the caller's process lets it take longer."""
+        return delete
+
+    def in_groups(
+        self, keys: list[bytes], work: Callable[[list[bytes]], Procedure[None]]
+    ) -> Procedure[None]:
+        """Do the work for each group of keys that can fail by itself, and ignore its errors."""
+        with suppress(TierclusterError):
+            yield from work(keys)
 
     def namespaces(self) -> Procedure[Namespaces]: ...
 
@@ -185,4 +234,37 @@ class Store(Protocol):
     def incomplete(
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use
     ) -> Procedure[set[bytes]]:
-        """Return those of the keys whose values lack a part. No value is read."""
+        """Return those of the keys whose values lack a part. No value is read. Of several values,
+        only the first parts may be looked for."""
+
+
+class NearFigures(NamedTuple):
+    """See `Stats`."""
+
+    hits: int = 0
+    misses: int = 0
+    entries: int = 0
+    invalidations: int = 0
+    resets: int = 0
+    audited: int = 0
+    stale: int = 0
+
+
+class NearCache(Protocol):
+    """Copies of values in the client's process, which their store keeps current."""
+
+    def find(self, prefix: bytes, key: Key) -> Any: ...
+
+    def find_encoded(self, encoded_key: bytes) -> Any: ...
+
+    def new_read(self, keys: Sequence[bytes]) -> GetOp: ...
+
+    def around(self, operation: Operation) -> AbstractContextManager[None]: ...
+
+    def forget(self, keys: Sequence[bytes] | None) -> None: ...
+
+    def figures(self) -> NearFigures: ...
+
+    def disconnect(self) -> None: ...
+
+    def close(self) -> None: ...

@@ -83,7 +83,7 @@ class Operation:
         store_id: The identity of the store that has answered. Versions mean nothing in another.
     """
 
-    name: ClassVar[str] = ""
+    name = ""
     is_write: ClassVar[bool] = False
     is_repeatable: ClassVar[bool] = True
     is_set: ClassVar[bool] = False

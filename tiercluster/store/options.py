@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, unquote
 
-from tiercluster.cluster.near_cache.copies import MAX_ENTRIES
-from tiercluster.cluster.session.members import ChangingSeeds, ProxiedSeeds
-from tiercluster.common.addresses import join, split
 from tiercluster.common.credentials import credentials_in
 from tiercluster.common.units import size_argument
 from tiercluster.values.keys import encode_namespace
@@ -20,14 +17,14 @@ from tiercluster.values.numbers import integer
 from tiercluster.values.serialization import TTL, Serializer, ValueCodec, checked_persist, seconds
 from tiercluster.values.signed import Secret
 
+from .interface import Store
+
 DEFAULT_NODES = "127.0.0.1:7701"
 DEFAULT_PORT = 7701
 DEFAULT_DISK_CACHE_SIZE = "16GiB"
-MAX_SEEDS = 64
+MAX_NEAR_ENTRIES = 10_000_000
 MAX_TIMEOUT_S = 3600.0
 SCHEME = "tier"
-PROXY_SCHEMES = "socks5", "socks5h"  # the same here: names are always resolved by the proxy
-DEFAULT_PROXY_PORT = 1080
 _ENVIRONMENT = {
     "TIERCLUSTER_CLUSTER": "nodes",
     "TIERCLUSTER_PROXY": "proxy",
@@ -64,7 +61,7 @@ class DiskCacheOptions:
 class Options:
     """Checked arguments of a client; times in seconds."""
 
-    seeds: Iterable[str]
+    store: Store
     namespace: bytes
     default_ttl: float | None
     values: ValueCodec
@@ -88,7 +85,7 @@ class Options:
 
 
 def make_options(
-    nodes: str | Iterable[str],
+    store: Store,
     namespace: str,
     default_ttl: TTL,
     serializer: str | Serializer,
@@ -97,19 +94,18 @@ def make_options(
     near_cache: int,
     disk_cache: DiskCacheOptions | None = None,
     persist: bool | None = None,
-    proxy: str | None = None,
 ) -> Options:
     """Check the arguments; ValueError or TypeError says which one is wrong, and why."""
     if on_error not in list(OnError):
         raise ValueError(f"on_error must be 'compute', 'raise' or 'miss', not {on_error!r}")
     return Options(
-        seeds=nodes if isinstance(nodes, ChangingSeeds) else seeds_of(nodes, proxy),
+        store=store,
         namespace=encode_namespace(namespace),
         default_ttl=seconds(default_ttl),
         values=serializer if isinstance(serializer, ValueCodec) else ValueCodec(serializer),
         timeout=check_timeout(timeout),
         on_error=OnError(on_error),
-        near_cache=integer("near_cache", near_cache, 0, MAX_ENTRIES),
+        near_cache=integer("near_cache", near_cache, 0, MAX_NEAR_ENTRIES),
         serializer=serializer,
         disk_cache=disk_cache,
         persist=checked_persist(persist),
@@ -138,41 +134,6 @@ def check_timeout(timeout: float) -> float:
             f"timeout must be above 0 and at most {MAX_TIMEOUT_S:g} s, not {timeout!r}"
         )
     return float(timeout)
-
-
-def seeds_of(nodes: str | Iterable[str], proxy: str | None) -> Iterable[str]:
-    """Check the arguments ``nodes`` and ``proxy``; ValueError says which one is wrong."""
-    addresses = parse_nodes(nodes)
-    return addresses if proxy in (None, "") else ProxiedSeeds(addresses, parse_proxy(proxy))
-
-
-def parse_proxy(url: object) -> str:
-    """The address in ``socks5://HOST:PORT``. The error does not quote a URL, which may contain a
-    password."""
-    scheme, _, address = url.partition("://") if isinstance(url, str) else ("", "", "")
-    if scheme not in PROXY_SCHEMES:
-        raise ValueError(
-            "proxy must be a SOCKS5 proxy such as `ssh -D`: expected socks5://HOST:PORT"
-        )
-    try:
-        return join(*split(address.removesuffix("/"), DEFAULT_PROXY_PORT))
-    except ValueError as error:
-        raise ValueError(f"proxy: {error}") from None
-
-
-def parse_nodes(nodes: str | Iterable[str]) -> tuple[str, ...]:
-    """Parse ``h:p,h:p`` or an iterable of ``h:p`` into addresses; the port is optional."""
-    texts = nodes.split(",") if isinstance(nodes, str) else list(nodes)
-    found = tuple(dict.fromkeys(_address(text) for text in texts))
-    if not 0 < len(found) <= MAX_SEEDS:
-        raise ValueError(f"specify 1 to {MAX_SEEDS} nodes, as HOST:PORT[,HOST:PORT...]")
-    return found
-
-
-def _address(text: str) -> str:
-    if not isinstance(text, str):
-        raise ValueError(f"{text!r} is not an address: expected HOST:PORT")
-    return join(*split(text.strip(), DEFAULT_PORT))
 
 
 _PERSIST = {"true": True, "1": True, "false": False, "0": False, "none": None, "": None}

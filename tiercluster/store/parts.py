@@ -136,3 +136,9 @@ def pieces(start: int, end: int) -> range:
 
 def bytes_of(piece_count: int) -> int:
     return piece_count * PIECE_BYTES
+
+
+def out_of_memory(size_bytes: int) -> SerializationError:
+    return SerializationError(
+        f"this process does not have enough memory for a value of {size_bytes} bytes"
+    )

@@ -7,6 +7,7 @@ from itertools import product
 import pytest
 
 from tests.harness.memory_node import Going, Memory
+from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.unconfirmed import Unconfirmed
@@ -14,7 +15,6 @@ from tiercluster.errors import Unavailable
 from tiercluster.memoize.single_flight import get_or_set
 from tiercluster.node.store.entries.retention import pinned_for
 from tiercluster.store.operations import GetOp, OnceStoreOp
-from tiercluster.store.options import make_options
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, PERSISTENT, tag_ids
 
@@ -22,7 +22,7 @@ KEY = b"\0k"
 
 
 def client(persist: bool | None) -> Api:
-    options = make_options("h:1", "", None, "cbor", 1.0, "raise", 0, persist=persist)
+    options = cluster_options("", None, "cbor", 1.0, "raise", 0, persist=persist)
     return Api(options, Space(b""), Swallowed(Unconfirmed(remembers=True)))
 
 

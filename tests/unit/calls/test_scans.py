@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.calls.unconfirmed import Unconfirmed
@@ -14,7 +15,6 @@ from tiercluster.cluster.protocol.routing import POSITION_BITS, Router, slot_of
 from tiercluster.cluster.session.operations import DeletePrefixOp, MapOp, ScanOp
 from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
 from tiercluster.store.operations import DeleteOp
-from tiercluster.store.options import make_options
 from tiercluster.store.steps import Procedure, run
 from tiercluster.tiermap import Member, TierMap
 from tiercluster.values.keys import Space
@@ -26,7 +26,7 @@ def map_of(*nodes: str) -> TierMap:
 
 
 def api() -> Api:
-    options = make_options("h:1", "", None, "cbor", 1.0, "raise", 0)
+    options = cluster_options("", None, "cbor", 1.0, "raise", 0)
     return Api(options, Space(b""), Swallowed())
 
 
@@ -201,7 +201,7 @@ def test_of_two_failed_deletes_of_a_pattern_the_one_that_began_later_is_continue
     go_on(later, owners, 1)
     fail(later)
     fail(earlier)
-    run(with_pending.unconfirmed.retry_all(60.0), owners.carry_out)
+    run(with_pending.unconfirmed.retry_all(with_pending.store, 60.0), owners.carry_out)
     assert not owners.keys
 
 
@@ -210,9 +210,9 @@ def test_a_retry_of_a_pattern_may_stand_still_while_another_takes_over() -> None
     failed = delete_pattern(with_pending, "*[0-9]")
     go_on(failed, owners, 1)
     fail(failed)
-    late = with_pending.unconfirmed.retry_all(0.0)
+    late = with_pending.unconfirmed.retry_all(with_pending.store, 0.0)
     go_on(late, owners, 3)
-    run(with_pending.unconfirmed.retry_all(60.0), owners.carry_out)
+    run(with_pending.unconfirmed.retry_all(with_pending.store, 60.0), owners.carry_out)
     run(late, owners.carry_out)
     assert not owners.keys
 

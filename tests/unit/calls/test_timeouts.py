@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from tests.harness.memory_node import Memory
+from tests.harness.options import cluster_options
 from tiercluster.calls import pipelines
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.contrib import procedures
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.single_flight import get_or_set
 from tiercluster.store.operations import Operation
-from tiercluster.store.options import make_options
 from tiercluster.store.steps import Procedure, Step, run
 from tiercluster.values.keys import Space
 
@@ -77,7 +77,7 @@ def run_in_time(memory: Memory, procedure: Procedure[Any]) -> Any:
 @pytest.mark.parametrize("name", CALLS)
 def test_the_code_of_the_application_does_not_use_up_the_timeout(memory: Memory, name: str) -> None:
     slow = Slow(memory)
-    options = make_options("127.0.0.1:1", "", None, slow, TIMEOUT_S, "raise", 0)
+    options = cluster_options("", None, slow, TIMEOUT_S, "raise", 0)
     api = Api(options, Space(b""), Swallowed())
     memory.run(api.set("old", "old", None, ["t"]))
     memory.run(api.set("dead", "old", None, ["gone"]))

@@ -612,7 +612,7 @@ def test_uploads_beyond_the_limit_wait_in_order_while_others_make_progress(three
     assert [isinstance(next(one), Pause) for one in sets] == [False] * MAX_UPLOADS + [True] * 2
     began = three.now
     assert three.set("k", value(2))  # those ahead of it are stuck
-    assert three.now - began == pytest.approx(three.api.access.timeout + SLICE_S, abs=0.2)
+    assert three.now - began == pytest.approx(three.api.store.access.timeout + SLICE_S, abs=0.2)
     sets[0].close()
     assert isinstance(next(sets[-1]), Pause)
     assert isinstance(next(sets[-2]), Operation)

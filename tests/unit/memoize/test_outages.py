@@ -12,7 +12,7 @@ from tests.harness.memory_cluster import MemoryCluster, joined
 from tests.harness.memory_node import Going, Memory, Takes, calls
 from tiercluster.calls import gate
 from tiercluster.calls.api import Api, Swallowed
-from tiercluster.calls.gate import STORE_TRIES, Gate, ask_every_owner
+from tiercluster.calls.gate import STORE_TRIES, Gate
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
@@ -69,7 +69,7 @@ class Job:
         return [going.result for going in goings]
 
     def probe(self) -> None:
-        self.memory.run(self.api.gate.recover(ask_every_owner(self.api.space)))
+        self.memory.run(self.api.gate.recover(self.api.store.probe(self.api.space)))
 
     def stored(self, n: int = 0) -> Any:
         return self.memory.run(self.memory.api.get(f"r:{n}", None))

@@ -12,8 +12,8 @@ from tests.harness import memory_node
 from tests.harness.memory_cluster import MemoryCluster, failed, joined
 from tests.harness.memory_node import Going, Memory
 from tests.harness.memory_parts import keep_disks_busy
+from tiercluster.calls.thresholds import as_file_if_quicker
 from tiercluster.cluster.large import transfer, upload
-from tiercluster.cluster.large.thresholds import CLUSTER_FILE_BYTES, as_file_if_quicker
 from tiercluster.cluster.protocol.messages import (
     MISS,
     Get,
@@ -22,12 +22,14 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Store,
 )
-from tiercluster.cluster.protocol.routing import SLOTS, slot_of, tag_in_slot
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.cluster.session.event_loop import MergedRead
 from tiercluster.cluster.session.operations import kind_of
+from tiercluster.cluster.store import CLUSTER_FILE_BYTES
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize import claims
 from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
+from tiercluster.store.key_slots import tag_in_slot
 from tiercluster.store.lockstep import MAX_ATTACHED_BYTES, Lockstep
 from tiercluster.store.operations import Attachment, GetOp, Operation, Path
 from tiercluster.values.serialization import RAW, RAW_FLAGS
@@ -111,7 +113,7 @@ def test_an_interrupted_read_hardly_waits_to_remove_its_claim(
 
 def test_text_that_compresses_well_stays_an_entry(memory: Memory) -> None:
     encoded = memory.api.values.encode("word " * (CLUSTER_FILE_BYTES // 4))
-    assert as_file_if_quicker(memory.api.access, *encoded) == encoded
+    assert as_file_if_quicker(CLUSTER_FILE_BYTES, *encoded) == encoded
 
 
 def test_a_read_that_claims_waits_for_no_replica() -> None:

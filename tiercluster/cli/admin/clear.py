@@ -8,13 +8,13 @@ import click
 from click.core import ParameterSource
 
 from tiercluster import Client
-from tiercluster.calls import scans
 from tiercluster.cli.connections import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.setup import api_of, runner_of
+from tiercluster.cluster.scans import free_space
 from tiercluster.common.clock import monotonic
 from tiercluster.memoize import catalog
 from tiercluster.memoize.reports import visible
@@ -124,7 +124,7 @@ def _clear_all(client: Client, timeout_s: float) -> int:
     run, api = runner_of(client), api_of(client)
     cleared, count = set[bytes](), 0
     while True:
-        names, unnamed_entries = run(scans.namespaces())
+        names, unnamed_entries = run(api_of(client).store.namespaces())
         if not cleared:  # a namespace may have records of functions, but no results any more
             names |= {one for one in run(catalog.namespaces(api)) if not one.startswith(b"\0")}
         if not (names := names - cleared):
@@ -136,7 +136,9 @@ def _clear_all(client: Client, timeout_s: float) -> int:
 
 
 def _free_space(client: Client, timeout_s: float) -> None:
-    if busy := runner_of(client)(scans.free_space(monotonic() + timeout_s)):
+    if api_of(client).store.directory is not None:  # it has freed the space already
+        return
+    if busy := runner_of(client)(free_space(monotonic() + timeout_s)):
         raise Stop(
             Code.TIMED_OUT,
             f"the entries are deleted, but {', '.join(busy)} has not freed their space yet; it "

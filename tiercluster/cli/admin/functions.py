@@ -7,7 +7,6 @@ from dataclasses import asdict
 import click
 
 from tiercluster import Client
-from tiercluster.calls import scans
 from tiercluster.cli.connections import not_found, open_client
 from tiercluster.cli.exit_codes import print_note
 from tiercluster.cli.invocation import invocation_of
@@ -66,7 +65,6 @@ def functions(
                 for one in found
                 if one.stored or not one.stats.uncached
             )
-            run(scans.free_local_space(api_of(client)))
             if as_json:
                 print_json({"deleted": count})
             print_note(f"results of earlier code deleted: {count}")

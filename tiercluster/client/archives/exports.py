@@ -16,19 +16,18 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import NamedTuple
 
-from tiercluster.calls import cluster, scans
+from tiercluster.calls import scans
 from tiercluster.calls.api import READ_TRIES, Api
 from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.cluster.large.download import Download, PartGone
-from tiercluster.cluster.protocol.usage import MAX_NAMESPACES
 from tiercluster.errors import SerializationError, UnknownRef
 from tiercluster.memoize import catalog
 from tiercluster.memoize.records import MAX_ENTRY_BYTES, Record
 from tiercluster.memoize.traces import MAX_TRACE_BYTES
-from tiercluster.store.parts import PART_PIECES, bytes_of, read_manifest
+from tiercluster.store.interface import Download, PartGone
+from tiercluster.store.operations import Use
+from tiercluster.store.parts import PART_PIECES, Manifest, bytes_of, read_manifest
 from tiercluster.store.steps import Procedure
-from tiercluster.tiermap import NodeState, TierMap, TierState
 from tiercluster.values.keys import Key, decode_text, encode_key, encode_namespace
 from tiercluster.values.limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
 from tiercluster.values.serialization import (
@@ -146,13 +145,6 @@ def _contents(api: Api, choice: _Choice) -> Procedure[_Contents]:
     return _Contents(api, names, found, notes)
 
 
-def _failures(tier_map: TierMap) -> Iterator[str]:
-    for member in tier_map.members:
-        down = [f"{member.id}/{one.tier}" for one in member.tiers if one.state is TierState.DOWN]
-        for name in {NodeState.UP: down, NodeState.DOWN: [member.id]}.get(member.state, []):
-            yield f"{name} is down: the archive lacks the values that have no other copy"
-
-
 # --- reading it -----------------------------------------------------------------------------------
 
 
@@ -189,7 +181,10 @@ class _Export:
 
     def all(self, namespaces: Collection[bytes], choice: _Choice) -> Exported:
         self._progress("listing", 0.0)
-        self._gaps += _failures(self._run(cluster.fetch_map()).tier_map)
+        self._gaps += [
+            f"{name} is down: the archive lacks the values that have no other copy"
+            for name in self._run(self._api.store.failed_parts())
+        ]
         apis = [catalog.api_for(self._api, one) for one in sorted({*namespaces} or self._names())]
         contents = [self._run(_contents(api, choice)) for api in apis]
         _require_functions(choice.functions, [name for one in contents for name in one.functions])
@@ -205,11 +200,11 @@ class _Export:
         return Exported(self._values, self._size_bytes, self._signed_pickles, tuple(self._gaps))
 
     def _names(self) -> set[bytes]:
-        found: scans.Namespaces = self._run(scans.namespaces())
+        found = self._run(self._api.store.namespaces())
         if unnamed := found.unnamed_entries:
             self._gaps.append(
                 f"about {unnamed:,} values may be missing, because a node lists only its "
-                f"{MAX_NAMESPACES} largest namespaces: name the others"
+                "largest namespaces: name the others"
             )
         return found.names
 
@@ -256,9 +251,7 @@ class _Export:
         if encoding == MANIFEST:
             with suppress(SerializationError):
                 manifest = read_manifest(data)
-                value = self._download(
-                    Download(self._api.access, read.router, encoded_key, manifest)
-                )
+                value = self._download(read, encoded_key, manifest)
                 encoding, size_bytes = manifest.flags, manifest.size_bytes
         if encoding not in container.VALUE_ENCODINGS or len(metadata.trace) > MAX_TRACE_BYTES:
             return
@@ -274,11 +267,15 @@ class _Export:
         if encoding == SIGNED:
             self._signed_pickles += 1
 
-    def _download(self, download: Download) -> bytes | int:
+    def _download(self, read: _Read, encoded_key: bytes, manifest: Manifest) -> bytes | int:
         """As the ``value`` of an `Entry`. A local cache has files for small values, too."""
-        if download.manifest.size_bytes <= MAX_VALUE_BYTES:
+        store = self._api.store
+        download = store.download(read, encoded_key, manifest)
+        if manifest.size_bytes <= MAX_VALUE_BYTES:
             return bytes(self._run(download.whole(is_writable=False)))
-        self._run(download.check())
+        if self._run(store.incomplete(read, {encoded_key: manifest}, Use.KEEP)):
+            raise PartGone
+        self._run(download.keep())
         return self._writer.add_large(self._pieces(download))
 
     def _pieces(self, download: Download) -> Iterator[memoryview]:

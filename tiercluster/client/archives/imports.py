@@ -23,11 +23,11 @@ from typing import Any, Final, NamedTuple
 from tiercluster.calls.api import NO_ROOM, Api
 from tiercluster.calls.local_secret import existing_keys
 from tiercluster.client.client import Client
-from tiercluster.cluster.large.upload import NotKept
 from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import AccessDenied, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.memoize import catalog
 from tiercluster.memoize.records import Record, unpacked
+from tiercluster.store.interface import NotKept
 from tiercluster.store.operations import UNSTORED, Mode, OnceStoreOp
 from tiercluster.store.parts import PIECE_BYTES
 from tiercluster.store.steps import Procedure
@@ -244,7 +244,7 @@ class Import:
     @cached_property
     def _users_keys(self) -> tuple[bytes, ...]:
         """That of the user's local caches. Those also take the results of the user's server."""
-        local, of_line = self._api.access.local, b""
+        local, of_line = self._api.store.directory, b""
         with suppress(ValueError):  # a damaged line has no secret
             of_line = hmac_key_in(credentials_in(os.environ)) if local else b""
         return (*existing_keys(local), *filter(None, [of_line]))
@@ -381,7 +381,7 @@ def _find_present(api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
         return
     peek, are_there = yield from catalog.peek_results(api, [one.encoded_key for one in arrivals])
     heads = {at: head for at, head in enumerate(peek.heads) if head and are_there[at]}
-    valid = yield from api.tags.valid(heads, inf, awaits_disk=api.access.local is not None)
+    valid = yield from api.tags.valid(heads, inf)
     for at, one in enumerate(arrivals):
         if are_there[at] and (at in valid or at not in heads):
             one.fate = Fate.PRESENT

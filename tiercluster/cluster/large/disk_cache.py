@@ -42,6 +42,7 @@ from tiercluster.store.options import DiskCacheOptions
 from tiercluster.store.part_files import WRITTEN_PIECES, DamagedFile, PartFile, file_bytes
 from tiercluster.store.parts import PART_PIECES, Part, bytes_of
 from tiercluster.store.steps import FileWork, Pause, Procedure
+from tiercluster.values.sections import Buffer
 
 from .download import Download
 
@@ -55,6 +56,32 @@ QUICK_SHARE = 4  # a step should take less than this part of the timeout
 SPARE_SHARE, MAX_SPARE_BYTES = 20, 2**30  # of the file system is left to other programs
 
 _NAME = re.compile(r"[0-9a-f]{32}-[0-9a-f]{32}-([0-9]+)(\.part)?")
+
+
+class CopiedDownload:
+    """A `Download` by way of the copies. Without a usable directory, it reads from the cluster."""
+
+    def __init__(
+        self,
+        options: DiskCacheOptions,
+        download: Download,
+        timeout: float,
+        report: Callable[[TierclusterError], None],
+    ) -> None:
+        self.manifest = download.manifest
+        self.keep = download.keep
+        self.read = download.read
+        self._download = download
+        self._copy = partial(read, options, download, timeout=timeout, report=report)
+
+    def open(self) -> Procedure[memoryview | None]:
+        yield from self._download.open()
+        return (yield from self._copy(is_writable=False))
+
+    def whole(self, is_writable: bool) -> Procedure[Buffer]:
+        if (copy := (yield from self._copy(is_writable))) is None:
+            return (yield from self._download.whole(is_writable))
+        return copy if is_writable else (yield FileWork(copy.tobytes))
 
 
 def read(

@@ -2,43 +2,36 @@
 
     the manifest --> are all parts there? --> each part, from the first member that has it
 
-If a member fails, the next one continues at the piece where it ended. A local client maps the file.
+If a member fails, the next one continues at the piece where it ended.
 """
 
 from __future__ import annotations
 
 import ctypes
 import mmap
-import os
 import weakref
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property, partial
 from io import BytesIO
 
 from tiercluster.cluster.protocol.messages import MovePart, PartState, Use, Via
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import check
 from tiercluster.common.clock import monotonic
-from tiercluster.errors import SerializationError, TierclusterError, Unavailable
+from tiercluster.errors import TierclusterError
 from tiercluster.platforms.memory import prefer_huge_pages
-from tiercluster.store.part_files import PartFile
-from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
-from tiercluster.store.steps import FileWork, Procedure
-from tiercluster.tiermap import Tier
+from tiercluster.store.interface import PartGone
+from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of, out_of_memory
+from tiercluster.store.steps import Procedure
 from tiercluster.values.sections import Buffer
 
 from .channels import Channel
-from .transfer import MAX_CHANNELS, Access, Job, Transfer, try_file
+from .transfer import MAX_CHANNELS, Access, Job, Transfer
 
 KEEP_S = 1.0  # between two reminders to keep the parts of a value that is being read
 
 GONE = "the value was overwritten, deleted or lost while it was being read"
 _TRIED = PartState.READY, PartState.FAILED  # after any other answer the next member is asked
-
-
-class PartGone(Unavailable):
-    """A part is missing: its value was overwritten, deleted, evicted or lost."""
 
 
 @dataclass(slots=True)
@@ -66,35 +59,25 @@ class _Range:
             channel.receive(self.piece)
             self.advance(len(self.piece))
 
-    def read(self, file: PartFile) -> None:
-        while self.into:
-            file.read(self.start, self.piece)
-            self.advance(len(self.piece))
-
 
 class Download:
     """Reads the value that has this manifest under ``encoded_key``. ``router``: that of the
-    manifest's read. ``is_checked``: the caller has just done what `check` does.
+    manifest's read.
 
     All methods raise `PartGone` if a part is missing."""
 
     def __init__(
-        self,
-        access: Access,
-        router: Router | None,
-        encoded_key: bytes,
-        manifest: Manifest,
-        *,
-        is_checked: bool = False,
+        self, access: Access, router: Router | None, encoded_key: bytes, manifest: Manifest
     ) -> None:
         self.encoded_key, self.manifest = encoded_key, manifest
-        self._access, self._router = access, router
-        self._kept_at = monotonic() if is_checked else None
+        self._transfer = Transfer(access, router)
+        self._kept_at: float | None = None
 
-    @cached_property
-    def _transfer(self) -> Transfer:
-        """The read of a local file needs none."""
-        return Transfer(self._access, self._router)
+    def open(self) -> Procedure[memoryview | None]:
+        """Note that the caller has just done what `check` does."""
+        self._kept_at = monotonic()
+        yield from ()
+        return None
 
     def check(self) -> Procedure[None]:
         """Make sure that all parts are there, and have their nodes keep them for a moment even if
@@ -115,8 +98,6 @@ class Download:
 
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
         """The value, in one buffer: as bytes, or one on which arrays can be built."""
-        if content := (yield from self._from_file(is_writable)):
-            return content
         yield from self.check()
         buffer = _buffer(self.manifest.size_bytes, is_writable)
         if isinstance(buffer, BytesIO):
@@ -124,21 +105,6 @@ class Download:
             return buffer.getvalue()
         yield from self.read(0, memoryview(buffer))
         return memoryview(buffer)
-
-    def _from_file(self, is_writable: bool) -> Procedure[Buffer | None]:
-        """Use a local node's file without asking the node, which has counted the hit with the read
-        of the manifest. A file with the right checksums is the value, even if it was evicted just
-        now. None if it cannot be read, or the map says that its disk is not to be relied on."""
-        if (local := self._access.local) is None or len(self.manifest.numbers) > 1:
-            return None
-        assert self._router is not None
-        disks = [member.tier(Tier.COLD) for member in self._router.members]
-        if any(disk.suspect or not disk.is_usable for disk in disks):
-            return None
-        part = self.manifest.part(self.encoded_key, 0)
-        read = partial(_content, part, is_writable)
-        found = yield FileWork(partial(try_file, local, part, os.O_RDONLY, read))
-        return found.value if found else None
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
         """Fill the buffer with whole pieces of the value, from this position on."""
@@ -168,13 +134,11 @@ class Download:
         for wanted in ranges:
             members = transfer.placement.members(wanted.part)
             nodes = transfer.best_first(node for node in members if node not in wanted.lacking)
-            if transfer.local is not None:
-                yield from transfer.use_file(wanted.part, os.O_RDONLY, wanted.read)
-            elif not nodes:
+            if not nodes:
                 if not (yield from transfer.find([wanted.part], Use.KEEP)):
                     raise PartGone(GONE)
                 wanted.lacking.clear()
-            for node in nodes if wanted.into else ():
+            for node in nodes:
                 if (yield from self._ask(node, wanted, jobs)) in _TRIED:
                     break
         yield from transfer.run(jobs, keep_if_moving)
@@ -203,18 +167,6 @@ class Download:
         return answer.state
 
 
-def _content(part: Part, is_writable: bool, file: PartFile) -> Buffer:
-    """A file of one piece is copied. That is as quick, and a process has only 65,530 mappings."""
-    if is_writable and part.size_bytes > bytes_of(1):
-        return file.map(True)
-    if is_writable:
-        file.read(0, piece := memoryview(bytearray(part.size_bytes)))
-        return piece
-    buffer = BytesIO(bytes(part.size_bytes))
-    _Range(part, 0, _view_of(buffer)).read(file)
-    return buffer.getvalue()
-
-
 def _view_of(buffer: BytesIO) -> memoryview:
     """`BytesIO.getbuffer`, for a view whose slices may be left in the traceback of an error."""
     # An error is often part of a reference cycle. If the garbage collector finds a BytesIO there
@@ -224,12 +176,6 @@ def _view_of(buffer: BytesIO) -> memoryview:
     array = (ctypes.c_char * len(whole)).from_buffer(whole)
     weakref.finalize(array, whole.release)
     return memoryview(array).cast("B")
-
-
-def out_of_memory(size_bytes: int) -> SerializationError:
-    return SerializationError(
-        f"this process does not have enough memory for a value of {size_bytes} bytes"
-    )
 
 
 def _buffer(size_bytes: int, is_writable: bool) -> BytesIO | mmap.mmap:

@@ -2,7 +2,6 @@
 
 The bytes of a part take the first of these ways that works (`Via`):
 
-    FILE      the client of a local node writes, reads or maps the node's file itself
     CHANNEL   a connection to the member's disk process (`channels.py`), in a thread
     RELAY     a few pieces in each request or reply, through the member's shard
 
@@ -12,13 +11,11 @@ the client's timeout.
 
 from __future__ import annotations
 
-import os
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
 
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
@@ -38,18 +35,15 @@ from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, ch
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
+from tiercluster.store.interface import Stalled
 from tiercluster.store.operations import NEAR, Operation, Path
-from tiercluster.store.part_files import PartFile
 from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
-from tiercluster.store.steps import ChannelWork, FileWork, Just, Pause, Procedure
+from tiercluster.store.steps import ChannelWork, Pause, Procedure
 from tiercluster.tiermap import TierMap
 
 from .channels import Channel, NotOpened, Timeouts, connect
 from .placement import Placement
 from .tickets import ChannelTicket, Detours, read_ticket
-
-if TYPE_CHECKING:
-    from tiercluster.store.local_directory import LocalDirectory
 
 MAX_CHANNELS = 4  # of one call, at a time
 MAX_UPLOADS = 4  # of one client, at a time
@@ -64,10 +58,6 @@ DETOUR_SLACKS = 10  # a detour around a far member's direct port lasts longer: e
 SLICE_S = 1.0  # the longest that a call waits for its channels without doing anything else
 
 _NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
-
-
-class Stalled(DeadlineExceeded):
-    """A transfer has waited a whole timeout for silent members."""
 
 
 def _as_stalled(error: TierclusterError) -> TierclusterError:
@@ -125,12 +115,12 @@ class UploadQueue:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """How a client reaches parts. ``local``: the directory of its node, if that is a local one.
+    """How a client reaches parts.
+
     ``is_proxied``: it opens no channels, because they would only share the proxy's connection.
     ``queues``: it waits longer than ``timeout`` for a member that is busy."""
 
     timeout: float
-    local: LocalDirectory | None = None
     is_proxied: bool = False
     queues: bool = True
     detours: Detours = field(default_factory=Detours)
@@ -184,14 +174,12 @@ class Job:
 
 
 class Transfer:
-    """One call's dealings with the members. ``router``: that of its last operation.
-    ``awaits_disk``: a search waits for a part on a disk that is out, instead of missing it."""
+    """One call's dealings with the members. ``router``: that of its last operation."""
 
-    def __init__(self, access: Access, router: Router | None, awaits_disk: bool = False) -> None:
+    def __init__(self, access: Access, router: Router | None) -> None:
         assert router is not None
-        self._access, self._awaits_disk = access, awaits_disk
+        self._access = access
         self.placement = Placement(router.tier_map)
-        self.local = access.local  # None once the use of a file has failed
         self._failures = Counter[str]()
         self._paths: dict[str, Path] = {}
         self._relayed_pieces = 1
@@ -298,8 +286,6 @@ class Transfer:
             self._error = Unavailable(self.placement.map.why_stopped)
 
     def via(self, node: str) -> Via:
-        if self.local is not None:
-            return Via.FILE
         is_relayed = self._access.is_proxied or self._access.detours.is_needed(node, monotonic())
         return Via.RELAY if is_relayed else Via.CHANNEL
 
@@ -334,7 +320,7 @@ class Transfer:
             self.note_failure(node, Unavailable(f"the disk of {node} is failing or overloaded"))
         return answer, ask.body
 
-    # --- channels and files -----------------------------------------------------------------------
+    # --- channels ---------------------------------------------------------------------------------
 
     def job(self, node: str, ticket: bytes, work: Callable[[Channel], None]) -> Job | None:
         """None if the member offers no channel; the next round then takes the detour."""
@@ -364,15 +350,6 @@ class Transfer:
             elif job.error is not None:
                 kind = DeadlineExceeded if isinstance(job.error, TimeoutError) else Unavailable
                 self.note_failure(job.node, kind(f"a transfer with {job.node} failed: {job.error}"))
-
-    def use_file(self, part: Part, flags: int, work: Callable[[PartFile], None]) -> Procedure[bool]:
-        """Work on a file of the local node. If that fails, return False and leave all files to the
-        node: it then meets the failure itself, and holds it against its disk."""
-        assert self.local is not None
-        if not (yield FileWork(partial(try_file, self.local, part, flags, work))):
-            self.local = None
-            self.note_progress()
-        return self.local is not None
 
     # --- searching --------------------------------------------------------------------------------
 
@@ -424,9 +401,6 @@ class Transfer:
                         del orders[part]
                     elif state in _NOT_YET_KNOWN:
                         unsure.add(part)
-                    elif state == PartState.OUT and self._awaits_disk:
-                        unsure.add(part)
-                        self._error = Unavailable(f"the disk of {node} is out of service")
         return list(orders), unsure
 
     def _search_order(self, part: Part) -> list[str]:
@@ -441,20 +415,6 @@ class Transfer:
         assert isinstance(ask.result, PartStates)
         check(len(ask.result.states) == len(parts), "states of parts")
         return ask.result.states
-
-
-def try_file(
-    local: LocalDirectory, part: Part, flags: int, work: Callable[[PartFile], object]
-) -> Just | None:
-    """The result of some work on a file of the local node; None if it has failed. It blocks."""
-    try:
-        descriptor = local.open_part(part.name, flags)
-        try:
-            return Just(work(PartFile(part, descriptor)))
-        finally:
-            os.close(descriptor)
-    except (OSError, Unavailable):
-        return None
 
 
 def _run_together(jobs: Sequence[Job]) -> list[threading.Thread]:

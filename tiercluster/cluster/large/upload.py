@@ -15,10 +15,9 @@ from __future__ import annotations
 import os
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from itertools import accumulate, chain, islice
 from math import inf
 
@@ -37,8 +36,8 @@ from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.cluster.session.operations import NodeOp, check
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable, ValueTooLarge
+from tiercluster.store.interface import Commit, NotKept
 from tiercluster.store.operations import DeleteOp, Operation, StoreOp, TouchOp
-from tiercluster.store.part_files import PartFile
 from tiercluster.store.parts import (
     ID_BYTES,
     PART_PIECES,
@@ -66,7 +65,7 @@ from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, Transfer
 
 LEASE_S = 30.0  # after which the parts of a writer that has crashed are removed
 RENEW_S = 10.0
-LOCAL_WAIT_S, CLUSTER_WAIT_S = 0.25, 1.0  # for a disk, if the value may also be an entry
+DISK_WAIT_S = 1.0  # for a disk, if the value may also be an entry
 MAX_UNCOPIED_S = 2.0  # that a far writer waits while the holders copy none of its parts
 COPIED_POLL_S = 0.1
 DISK_SHARE = 0.8  # of the disks, the most that one value may take
@@ -79,23 +78,16 @@ LOST = "a part of the value was lost or evicted before the rest was stored"
 NOT_WORTH = "the disk is full of values that would take much longer to compute again"
 GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or a node was lost"
 
-Commit = Callable[[bytes], Procedure[int]]  # stores an envelope; returns its version, or 0
-
-
-class NotKept(Unavailable):
-    """The cluster answers, but has not kept all of a value."""
-
 
 def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
     """Send the value, and return what ``commit`` does. Raises as the methods of `Upload`."""
     storing = _store(access, encoded_key, value, commit)
-    return storing if access.local else access.uploads.in_turn(storing, access.timeout)
+    return access.uploads.in_turn(storing, access.timeout)
 
 
 def _store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
     if value.may_be_entry:
-        wait_s = LOCAL_WAIT_S if access.local else CLUSTER_WAIT_S
-        access = replace(access, timeout=min(access.timeout, wait_s), queues=False)
+        access = replace(access, timeout=min(access.timeout, DISK_WAIT_S), queues=False)
     upload = Upload(access, encoded_key, value.metadata)
     try:
         if value.may_be_entry:
@@ -169,9 +161,6 @@ class _Outgoing:
             channel.send(view)
         channel.await_stored()
 
-    def write(self, start: int, end: int, file: PartFile) -> None:
-        file.write(start, self.views(start, end))
-
 
 class Upload:
     """A value on its way to the cluster. ``pause_s``: how long the caller may take between two
@@ -193,7 +182,6 @@ class Upload:
         self._disks: _Disks | None = None  # from the first message on
         self.size_bytes = self._part_bytes = 0
         self._is_far = False
-        self._is_just_stored = False  # the last answer has said that all of the value is there
 
     def expect(self, size_bytes: int) -> Procedure[None]:
         """Take the lease, and check that the cluster's disks could hold this many bytes."""
@@ -202,9 +190,11 @@ class Upload:
     def send(self, buffers: Sequence[Buffer], *, is_all: bool = False) -> Procedure[None]:
         """Append to the value, without copying the bytes. All calls but the last must bring the
         same number of pieces, a power of two. ``is_all``: this is the only call."""
+        if not any(map(len, buffers)):
+            return self._renew_if_due()
         return self._or_abandon(self._send(_Content(buffers, self.size_bytes), is_all))
 
-    def renew_if_due(self) -> Procedure[None]:
+    def _renew_if_due(self) -> Procedure[None]:
         if self._disks is not None and monotonic() >= self._renewed_at + RENEW_S:
             yield from self._renew(self._lease_s + self._pause_s)
 
@@ -249,8 +239,7 @@ class Upload:
         yield from self._disks.require(size_bytes)
 
     def _confirm(self, manifest: Manifest) -> Procedure[None]:
-        is_known = self._is_just_stored
-        if not (is_known or (yield from self._transfer.is_whole(self._key, manifest, Use.NONE))):
+        if not (yield from self._transfer.is_whole(self._key, manifest, Use.NONE)):
             raise NotKept(LOST)
         # The lease must have lasted until now, and must outlast the call that stores the manifest:
         # 1. This process is paused, and its lease expires. A node finds no manifest either.
@@ -278,7 +267,6 @@ class Upload:
             yield from self._spread(parts, 1)
             yield from self._await_copies(parts, monotonic() - began)
         yield from self._spread(parts, MAX_CHANNELS)
-        self._is_just_stored = is_all and self._access.local is not None
 
     def _spread(self, parts: list[_Outgoing], max_copies: int) -> Procedure[None]:
         """Send each part to the members that lack it, or with ``max_copies`` 1 to one of them."""
@@ -292,7 +280,7 @@ class Upload:
         while going := list(islice(chain(filter(is_due, going), waiting), MAX_CHANNELS)):
             yield from self._transfer.next_round()
             yield from self._transfer.update_map()
-            yield from self.renew_if_due()
+            yield from self._renew_if_due()
             yield from self._round(going, max_copies)
 
     def _await_copies(self, parts: list[_Outgoing], sent_s: float) -> Procedure[None]:
@@ -314,15 +302,15 @@ class Upload:
                         outgoing.written[node] = outgoing.part.size_bytes
             if monotonic() >= min(began + sent_s, copied_at + MAX_UNCOPIED_S):
                 return
-            yield from self.renew_if_due()
+            yield from self._renew_if_due()
 
     def _choose_part_bytes(self, size_bytes: int, is_all: bool) -> int:
-        """A local value is one part, so that it can be mapped. Others have parts of equal size."""
+        """Return a size for which the parts of the value are about equal."""
         assert self._disks is not None
         count, most = len(pieces(0, size_bytes)), self._disks.part_pieces
         if not is_all:
             return bytes_of(min(count, most))
-        part_count = 1 if self._access.local else -(-count // most)
+        part_count = -(-count // most)
         return bytes_of(-(-count // part_count))
 
     def _lacking(self, outgoing: _Outgoing) -> list[str]:
@@ -357,7 +345,7 @@ class Upload:
 
     def _while_sending(self) -> Procedure[None]:
         self._access.uploads.note_progress()  # an idle channel times out
-        return self.renew_if_due()
+        return self._renew_if_due()
 
     def _step(self, node: str, outgoing: _Outgoing) -> Procedure[Job | None]:
         """Get the job that sends the part to this member, or else move its next bytes. The first
@@ -366,23 +354,15 @@ class Upload:
         start = end = outgoing.written.get(node, 0)
         if via is Via.CHANNEL:
             start, end = 0, part.size_bytes
-        elif node in outgoing.written and via is Via.RELAY:
+        elif node in outgoing.written:
             end = min(start + self._transfer.relayed_bytes, part.size_bytes)
             body = b"".join(outgoing.views(start, end))
-        elif node in outgoing.written:
-            end = min(start + bytes_of(PART_PIECES), part.size_bytes)
-            write = partial(outgoing.write, start, end)
-            if not (yield from self._transfer.use_file(part, os.O_WRONLY, write)):
-                return None
         evicts = Evicts.IF_WORTH_IT if self._metadata.is_optional else Evicts.ALWAYS
         cost = self._metadata.cost_s / self.size_bytes
         fields = MovePart(part.pack(), start, end, via, True, evicts, cost, self.size_bytes)
         answer, _ = yield from self._transfer.move(node, fields, body)
         if answer.state == PartState.READY and via is Via.CHANNEL:
             return self._transfer.job(node, answer.ticket, outgoing.send)
-        if answer.state == PartState.STORED and via is Via.FILE:
-            # Not earlier: the node could not repeat the write, and would call its disk read-only.
-            yield from self._transfer.use_file(part, os.O_RDONLY, PartFile.seal)
         self._note_answer(node, outgoing, answer.state, answer.written)
         return None
 
@@ -395,9 +375,6 @@ class Upload:
             outgoing.written[node] = written
         elif state == PartState.ABSENT:  # its reservation has ended
             outgoing.written.pop(node, None)
-            # The node cannot see our writes to its file, so if they are that slow it would end
-            # each new reservation, too. It does see the bytes on a channel.
-            self._transfer.local = None
         elif state in (PartState.NO_DISK, PartState.NO_ROOM, PartState.OVER_QUOTA):
             if state == PartState.OVER_QUOTA:
                 outgoing.why_refused = OVER_QUOTA

@@ -16,13 +16,12 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from enum import Enum
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from tiercluster.errors import SerializationError
+from tiercluster.store.interface import ABSENT
 from tiercluster.values.serialization import ENVELOPE, INT, RAW, Encoding
 
-MAX_ENTRIES = 10_000_000
 MAX_COPY_BYTES = 256 * 1024  # a larger value is not kept
 MAX_DECODED_BYTES = 4096  # a larger one is decoded each time
 MAX_SPARED = 8  # recently used copies skipped per eviction
@@ -31,15 +30,6 @@ FOREVER = float("inf")
 # A copy is made within the timeout of a read, so pickle and custom serializers must not run then.
 _DECODED_EARLY = frozenset((INT, RAW, int(Encoding.CBOR), int(Encoding.JSON)))
 _IMMUTABLE = frozenset((bytes, str, int, float, bool, type(None)))
-
-
-class Absent(Enum):
-    """Stands for "no copy", because None is a value."""
-
-    ABSENT = "ABSENT"
-
-
-ABSENT: Final = Absent.ABSENT
 
 
 class Decoder(Protocol):

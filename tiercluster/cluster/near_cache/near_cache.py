@@ -12,30 +12,19 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from types import TracebackType
-from typing import Any, NamedTuple
+from typing import Any
 
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.session.operations import DeletePrefixOp, ScanOp, WatchOp
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
+from tiercluster.store.interface import ABSENT, NearFigures
 from tiercluster.store.operations import GetOp, Operation
 from tiercluster.values.keys import Key
 
-from .copies import ABSENT, FOREVER, Copies, Decoder, Read
+from .copies import FOREVER, Copies, Decoder, Read
 from .feed import NearFeed
-
-
-class NearFigures(NamedTuple):
-    """See `Stats`."""
-
-    hits: int = 0
-    misses: int = 0
-    entries: int = 0
-    invalidations: int = 0
-    resets: int = 0
-    audited: int = 0
-    stale: int = 0
 
 
 class NearState:

@@ -16,17 +16,19 @@ they keep their work: the node stays the owner until they are drained.
 from __future__ import annotations
 
 from array import array
-from binascii import crc_hqx
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache, lru_cache
-from itertools import chain, islice, product, repeat
+from functools import lru_cache
+from itertools import chain, islice
 from math import ceil, log
 from types import MappingProxyType
 
 from xxhash import xxh3_64_intdigest
 
+from tiercluster.store.key_slots import SLOTS as SLOTS
+from tiercluster.store.key_slots import slot_of as slot_of
+from tiercluster.store.key_slots import slots_of as slots_of
 from tiercluster.tiermap import (
     MAX_MEMBERS,
     TIERS,
@@ -38,80 +40,19 @@ from tiercluster.tiermap import (
     TierRecord,
     TierRef,
 )
-from tiercluster.values.keys import DATABASE_MARK, DATABASES
 
 from .domains import EXTRA_HOLDERS, SPREAD, Domains
 
-SLOTS = 1024
 POSITION_BITS = 24  # a scan's cursor is a slot, then a position in it, the same on every node
-SLOT_MASK = SLOTS - 1
-NEIGHBOURS = 4  # bits: 16 neighbours of Redis Cluster's 16,384 hash slots form one slot here
 LEVELLED = 3  # choices per slot with bounded loads: the maximum number of copies of a key
 CATCHING_UP = 8  # the first choices of a slot that may take copies at once after a partition
 SPARE = 1.05  # maximum load of a node, as a multiple of its fair share
 CACHED = 64  # tables: if members keep leaving and returning, the same few are needed again
 CACHED_RINGS = 4  # each with the order of all slots; 8 MiB with 1,000 nodes
-_BRACE = ord("{")  # searching bytes for an int is five times as fast as for a bytes object
-_ENDING_CHARS = 3  # the fewest with which `_endings` reaches all slots
 _FIRST_KEYS = 4  # usually enough to detect that a batch has several owners
 
 Choices = tuple[tuple[str, ...], ...]  # for every slot some nodes, best first
 OutOfSync = tuple[tuple[str, tuple[str, ...]], ...]  # replicas, and the owners they lag behind
-
-
-# --- From a key to its slot -----------------------------------------------------------------------
-
-
-def slot_of(key: bytes) -> int:
-    """The slot of an encoded key, 0 to SLOTS - 1, the same in every process.
-
-    It is the CRC16 of the key, or of the text in its first braces, as in Redis Cluster: keys with
-    the same ``{tag}`` share a slot. The zero byte before a key without a namespace does not change
-    the CRC, and the namespace of a Redis database is left out: cluster clients hash only the key.
-    """
-    if key.startswith(DATABASE_MARK, 1) and key.startswith(DATABASES):
-        key = b"\0" + key[1 + key[0] :]
-    return crc_hqx(_tag_of(key) if _BRACE in key else key, 0) >> NEIGHBOURS & SLOT_MASK
-
-
-def slots_of(keys: Sequence[bytes]) -> list[int]:
-    """`slot_of` for each key."""
-    if len(keys) == 1:
-        return [slot_of(keys[0])]
-    joined = b"".join(keys)
-    if _BRACE in joined or DATABASE_MARK in joined:
-        return list(map(slot_of, keys))
-    return [crc >> NEIGHBOURS & SLOT_MASK for crc in map(crc_hqx, keys, repeat(0))]
-
-
-def slots_with(prefix: bytes) -> range:
-    """The slots in which keys with this encoded prefix can be: one, if it includes a ``{tag}``."""
-    if _BRACE not in prefix or _tag_of(prefix) == prefix:
-        return range(SLOTS)
-    return range(slot := slot_of(prefix), slot + 1)
-
-
-def tag_in_slot(start: str, slot: int) -> str:
-    """A text for a key's ``{tag}`` that begins with ``start``, and puts the key in this slot.
-
-    A CRC is linear, so an ending changes the slot of every text by the same bits."""
-    with_zeros = crc_hqx(start.encode() + bytes(_ENDING_CHARS), 0) >> NEIGHBOURS & SLOT_MASK
-    return start + _endings()[with_zeros ^ slot]
-
-
-@cache
-def _endings() -> dict[int, str]:
-    """For each slot a tag of _ENDING_CHARS characters."""
-    endings = map("".join, product("0123456789abcdef", repeat=_ENDING_CHARS))
-    return {crc_hqx(one.encode(), 0) >> NEIGHBOURS & SLOT_MASK: one for one in endings}
-
-
-def _tag_of(key: bytes) -> bytes:
-    """The part of a key that is hashed: the text in its first pair of braces, if any, else all of
-    it. Braces in the namespace do not count, or all of its keys would share a slot."""
-    start = key.find(b"{", 1 + key[0])
-    end = key.find(b"}", start + 1)
-    return key[start + 1 : end] if 0 <= start < end - 1 else key
 
 
 # --- From a slot to its preference list -----------------------------------------------------------

@@ -45,6 +45,7 @@ from tiercluster.errors import (
     Unavailable,
     UnknownRef,
 )
+from tiercluster.store.interface import Overloaded
 from tiercluster.store.operations import Operation
 from tiercluster.tiermap import Member, NodeState, Tier, TierMap
 
@@ -71,10 +72,6 @@ _NUMBERS = count(1)  # unlike an `id`, a number does not pass to a later call
 _NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.FENCED, Status.SHED})
 
 Reach = Callable[[str], int | None]  # epoch of the connection to a node, None: not usable now
-
-
-class Overloaded(Unavailable):
-    """A node answers, and the call gives up before its deadline so as not to add to the load."""
 
 
 class Attempt:

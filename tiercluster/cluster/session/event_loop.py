@@ -13,7 +13,7 @@ import contextlib
 import math
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from typing import Protocol, TypeVar, cast
@@ -26,11 +26,12 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock, process
 from tiercluster.errors import DeadlineExceeded, TierclusterError
+from tiercluster.store.interface import ClientClosed, Counts
 from tiercluster.store.operations import GetOp, Operation
 
 from .attempt import Attempt
 from .operations import ClusterOp, KeyIndices, check, cut
-from .session import MAX_SESSIONS, ClientClosed, Counts, Pool, Session, SharedCall, SharedSession
+from .session import MAX_SESSIONS, Pool, Session, SharedCall, SharedSession, counts_of
 
 MIN_S = 0.002  # with less time left, a merged read is not retried alone
 MAX_MERGED = 100  # reads in one request
@@ -285,14 +286,14 @@ class Loops:
         self._inherited: list[LoopSession] = []
         self._file_threads: dict[tuple[int, int], ThreadPoolExecutor] = {}  # by process
 
-    def current(self) -> LoopSession | SharedLoopSession:
-        """What makes the calls of the running loop. Unavailable once closed."""
+    def call(self, operation: Operation, timeout: float) -> Awaitable[None]:
+        """Carry out the operation in the running loop. Unavailable once closed."""
         if self.is_closed:
             raise ClientClosed("the client is closed")
         current, loop = self._current, asyncio.get_running_loop()
         if current is None or current.loop is not loop or current.pid != os.getpid():
             current = self._current = self._session_of(loop, MAX_SESSIONS)
-        return current or SharedLoopSession(self._overflow.shared())
+        return (current or SharedLoopSession(self._overflow.shared())).call(operation, timeout)
 
     @property
     def router(self) -> Router | None:
@@ -342,6 +343,9 @@ class Loops:
     def sessions(self) -> list[Session]:
         own = [one.session for one in list(self._sessions.values())]
         return [*own, *self._overflow.sessions()]
+
+    def counts(self) -> Counts:
+        return counts_of(self.sessions(), self.retired)
 
     @property
     def retired(self) -> Counts:

@@ -36,6 +36,7 @@ from tiercluster.cluster.protocol.messages import (
     Welcome,
 )
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.seeds import proxy_of
 from tiercluster.common.addresses import is_loopback
 from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
 from tiercluster.tiermap import (
@@ -75,26 +76,6 @@ REMEDIES = (
 )
 
 _decoded = lru_cache(1)(decode_map)  # every member's welcome brings the same map
-
-
-class ChangingSeeds(Iterable[str]):
-    """Addresses that are asked for again whenever no member answers."""
-
-
-@dataclass(frozen=True, slots=True)
-class ProxiedSeeds(Iterable[str]):
-    """Addresses that are reached through the SOCKS5 proxy at ``proxy``, like all other members."""
-
-    addresses: tuple[str, ...]
-    proxy: str
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self.addresses)
-
-
-def proxy_of(seeds: Iterable[str]) -> str:
-    """The address of their proxy; empty for none."""
-    return seeds.proxy if isinstance(seeds, ProxiedSeeds) else ""
 
 
 class DifferentClusters(Unavailable):
@@ -592,7 +573,7 @@ class Members:
         """What to do about addresses from the map that have never been reached from here."""
         seeds = list(self._seeds)
         unreached = [k.address for k in links if k and not k.epoch and k.address not in seeds]
-        if not unreached or isinstance(self._seeds, ChangingSeeds):
+        if not unreached:
             return ""
         where = ", ".join(unreached)
         if proxy := proxy_of(self._seeds):
@@ -636,8 +617,8 @@ class Members:
     @property
     def may_return(self) -> bool:
         """Whether members that have all failed may only be restarting. Not if none has ever
-        answered, or all refuse this client. A local node returns only if a client starts it."""
-        if self.feed.router is None or isinstance(self._seeds, ChangingSeeds):
+        answered, or all refuse this client."""
+        if self.feed.router is None:
             return False
         return any(link.refusal is None for link in self)
 
@@ -671,8 +652,7 @@ class Members:
 
     def _has_only_one_address(self) -> bool:
         """Whether the user gave one address, and no map has named others."""
-        is_given = not isinstance(self._seeds, ChangingSeeds)
-        return is_given and self.feed.router is None and len(self._addresses()) == 1
+        return self.feed.router is None and len(self._addresses()) == 1
 
     def _no_map_error(self) -> TierclusterError:
         answering = [link.address for link in self if link.is_ready]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from math import inf
 from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
 from tiercluster.cluster.protocol import messages
@@ -40,6 +41,7 @@ from tiercluster.cluster.protocol.messages import (
     Watched,
     WatchGet,
 )
+from tiercluster.cluster.protocol.routing import Router
 from tiercluster.errors import ProtocolError
 from tiercluster.store.operations import (
     Counter,
@@ -53,6 +55,7 @@ from tiercluster.store.operations import (
     TouchOp,
     UnixTime,
 )
+from tiercluster.store.steps import Procedure
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
 T = TypeVar("T")
@@ -66,13 +69,10 @@ class ClusterOp(Operation):
 
     kind: ClassVar[Kind]
 
-    @property
-    def name(self) -> str:  # type: ignore[override]
-        return self.kind.name
-
     def __init_subclass__(cls) -> None:
         declared = vars(cls)
         if "kind" in declared:
+            cls.name = cls.kind.name
             cls.is_write = declared.get("is_write", cls.kind in WRITES)
             is_repeatable = not cls.is_write or cls.kind in REPEATABLE_WRITES
             cls.is_repeatable = declared.get("is_repeatable", is_repeatable)
@@ -356,6 +356,7 @@ class NodeOp(ClusterOp):
 
     def __init__(self, kind: Kind, node: str, fields: Fields) -> None:
         self.kind = kind  # type: ignore[misc]
+        self.name = kind.name
         self.node = node
         self.keys = (b"",)
         self.fields = fields
@@ -419,3 +420,12 @@ def cut(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:
         return [*values_of(body, sizes)]
     found = iter(values_of(body, [size for size in sizes if size >= 0]))
     return [next(found) if size >= 0 else None for size in sizes]
+
+
+def fetch_map(until: float = inf) -> Procedure[Router]:
+    """The newest map, from any member."""
+    operation = MapOp()
+    operation.until = until
+    yield operation
+    assert operation.router is not None
+    return operation.router

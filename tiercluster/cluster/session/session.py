@@ -20,7 +20,7 @@ import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import zmq
@@ -56,6 +56,7 @@ from tiercluster.errors import (
     Unavailable,
 )
 from tiercluster.platforms.polling import has_greenlets
+from tiercluster.store.interface import ClientClosed, Counts
 from tiercluster.store.operations import Operation, Patience
 
 from .attempt import Attempt, RetryBudget, Sent, Subcall
@@ -75,10 +76,6 @@ WINDOW_BYTES = 16 * 2**20
 # as long as its body takes at this rate.
 KEPT_S, SLOWEST_BYTES_PER_S = 10.0, 64_000
 _ONE: KeyIndices = (0,)
-
-
-class ClientClosed(Unavailable):
-    """A call has failed for a reason that says nothing about the cluster."""
 
 
 class Pool:
@@ -205,6 +202,9 @@ class Pool:
 
     def sessions(self) -> list[Session]:
         return self._ours().sockets.sessions()
+
+    def counts(self) -> Counts:
+        return counts_of(self.sessions(), self.retired)
 
     @property
     def retired(self) -> Counts:
@@ -864,22 +864,13 @@ class _Detour(NamedTuple):
     left: KeyIndices = ()
 
 
-@dataclass(slots=True)
-class Counts:
-    """The counters of a session. Only the thread that uses it writes them."""
-
-    calls: int = 0
-    hits: int = 0
-    misses: int = 0
-    retries: int = 0
-    retries_denied: int = 0
-    rerouted: int = 0
-    stale_maps: int = 0
-    late_answers: int = 0
-    bad_answers: int = 0
-
-    def __add__(self, other: Counts) -> Counts:
-        return Counts(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(self)))
+def counts_of(sessions: list[Session], retired: Counts) -> Counts:
+    """Add up the counters of a connection's open and closed sessions."""
+    return replace(
+        sum((session.counts for session in sessions), retired),
+        connections=sum(len(session.members.links) for session in sessions),
+        map_version=max((session.feed.version for session in sessions), default=0),
+    )
 
 
 class SharedSession:

@@ -9,8 +9,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from tiercluster.cluster.protocol.routing import NEIGHBOURS, SLOTS
+from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.common.addresses import join, split
+from tiercluster.store.key_slots import NEIGHBOURS
 from tiercluster.tiermap import Member, NodeState
 from tiercluster.values.keys import DATABASES
 from tiercluster.values.limits import MAX_VALUE_BYTES

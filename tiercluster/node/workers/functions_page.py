@@ -11,7 +11,7 @@ import zmq
 
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.session.session import Pool
+from tiercluster.cluster.store import ClusterStore
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import catalog
@@ -32,12 +32,13 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> bytes | 
         assert isinstance(step, Operation)
         pool.call(step, TIMEOUT_S)
 
+    store = ClusterStore(tuple(seeds), TIMEOUT_S, keys)
     api = Api(
-        make_options(seeds, "", None, "bytes", TIMEOUT_S, "raise", 0), Space(b""), Swallowed()
+        make_options(store, "", None, "bytes", TIMEOUT_S, "raise", 0), Space(b""), Swallowed()
     )
     listing = catalog.functions(api, everywhere=True, most=MAX_ENTRIES)
     try:
-        with closing(Pool(seeds, keys)) as pool:
+        with closing(store.connect()) as pool:
             found, is_partial = run(with_deadline(monotonic() + TIMEOUT_S, listing), carry_out)
     except (TierclusterError, OSError, zmq.ZMQError):
         return None

@@ -10,13 +10,13 @@ import pytest
 
 from tiercluster.cluster.near_cache import copies
 from tiercluster.cluster.near_cache.copies import (
-    ABSENT,
     FOREVER,
     MAX_COPY_BYTES,
     MAX_DECODED_BYTES,
     Copies,
     Read,
 )
+from tiercluster.store.interface import ABSENT
 from tiercluster.values.serialization import INT, RAW, Encoding, ValueCodec
 
 K, L = b"\0k", b"\0l"

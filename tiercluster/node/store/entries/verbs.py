@@ -44,7 +44,7 @@ from tiercluster.cluster.protocol.messages import (
     Touch,
     Values,
 )
-from tiercluster.cluster.protocol.routing import SLOTS, slots_of, slots_with
+from tiercluster.cluster.protocol.routing import SLOTS, slots_of
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.wall_clock import WallClock
@@ -55,6 +55,7 @@ from tiercluster.node.store.changes import (
     idempotency_key_of,
 )
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
+from tiercluster.store.key_slots import slots_with
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (
     ENCODING,

@@ -1,0 +1,16 @@
+"""The options of a client whose operations a test carries out itself."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tiercluster.cluster.store import ClusterStore
+from tiercluster.store.options import Options, make_options
+
+
+def cluster_options(
+    namespace: str, ttl: float | None, serializer: Any, timeout: float, *rest: Any, **named: Any
+) -> Options:
+    """`make_options` for a cluster to which nobody connects."""
+    store = ClusterStore(("127.0.0.1:1",), timeout, disk_cache=named.get("disk_cache"))
+    return make_options(store, namespace, ttl, serializer, timeout, *rest, **named)

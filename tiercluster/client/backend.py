@@ -1,0 +1,57 @@
+"""What a client needs to know about its kind of store, apart from the calls."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, closing
+from typing import TYPE_CHECKING, Any
+
+from tiercluster.errors import NeedsCluster
+from tiercluster.store.interface import Connection, Store
+from tiercluster.store.options import Options
+
+if TYPE_CHECKING:
+    from .cluster import ClusterBackend
+
+
+class Backend:
+    """The store of a client, with the settings and the connections that depend on its kind."""
+
+    store: Store
+
+    @property
+    def destination(self) -> object:
+        """What is equal for clients that may share their connections."""
+        return self.store
+
+    def arguments(self) -> dict[str, Any]:
+        """Return the arguments of `Client` by which a pickled copy finds the store."""
+        return {"nodes": self, "credentials": None}
+
+    def stands_for(self) -> object:
+        """Return what represents the store in the key of a cached function."""
+        return self.store.location
+
+    def adapted(self, options: Options) -> Options:
+        return options
+
+    def as_cluster(self, feature: str) -> ClusterBackend:
+        """Return this backend, for a feature that only a cluster has; else raise NeedsCluster."""
+        raise NeedsCluster(
+            f"{feature} needs a cluster, and this is a local cache: run `tiercluster start`, and "
+            "use tiercluster.Client"
+        )
+
+    # --- for background threads -------------------------------------------------------------------
+
+    def connection(self) -> AbstractContextManager[Connection]:
+        """Open a connection for a thread."""
+        return closing(self.store.connect())
+
+    def follow(self, connection: Any) -> None:
+        """Note one of the client's own connections, which may learn where the store has moved."""
+
+    def learn(self) -> None:
+        """Remember what those have learned: the client may be gone before a thread begins."""
+
+    def forget_outages(self) -> None:
+        """Tell them that the store is back."""

@@ -1,0 +1,114 @@
+"""`tiercluster.local` and `async_local`: the clients of a cache in a directory."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack
+
+from tiercluster.calls.local_secret import LocalSecret
+from tiercluster.embedded.store import EmbeddedStore
+from tiercluster.store.options import Options
+from tiercluster.values.serialization import TTL, Serializer
+from tiercluster.values.signed import HmacKey
+
+from .backend import Backend
+from .client import Client
+from .setup import api_of, runner_of
+
+if TYPE_CHECKING:
+    from .async_client import AsyncClient
+
+TIMEOUT_S = 10.0  # a call may wait for other processes, on a machine that is busy computing
+MAX_ENTRY_BYTES = 2**20  # a larger value is always a file; for smaller ones see `thresholds`
+
+_NO_TIERS = "a local cache has no memory tiers. Leave it out, or run `tiercluster start` for tiers"
+_ADVICE = {
+    "hot": _NO_TIERS,
+    "warm": _NO_TIERS,
+    "cold": "pass size= to limit the space on disk",
+    "linger": "a local cache has no process that could linger. Leave it out",
+    "near_cache": "a local cache is read in this process anyway. Leave it out",
+}
+
+
+class ClientOptions(TypedDict, total=False):
+    """The arguments of `Client` that a local client has, too."""
+
+    namespace: str
+    default_ttl: TTL
+    serializer: str | Serializer
+    timeout: float
+    on_error: str
+    persist: bool | None
+    hmac_key: HmacKey | None
+
+
+def local(
+    directory: str | os.PathLike[str] | None = None,
+    *,
+    size: int | str | None = None,
+    **options: Unpack[ClientOptions],
+) -> Client:
+    """Return a client for a cache in a directory of this machine.
+
+    It starts no process and opens no port. All of the current user's processes that name the same
+    directory share the cache; other users cannot access it. `Client.tiers`, `Client.explain` and
+    `Client.on_event` raise `NeedsCluster`.
+
+    Args:
+        directory: Where to keep the cache; by default the user's cache directory, such as
+            ``~/.cache``. All files are kept in its subdirectory ``tiercluster-UID``.
+        size: The most that the cache may take on disk, in bytes or as a string such as ``"20GiB"``.
+            None keeps the last size; initially a quarter of the free space, at most 16 GiB.
+        **options: ``namespace``, ``default_ttl``, ``serializer``, ``timeout``, ``on_error``,
+            ``persist`` and ``hmac_key``, as for `Client`. ``timeout`` defaults to 10 s, and the
+            secret to one in ``~/.local/state/tiercluster``.
+
+    Raises:
+        ValueError: An argument has an invalid value.
+        TypeError: An argument is unknown or has the wrong type.
+        TierclusterError: Only with ``on_error="raise"``: the directory cannot be used. Otherwise
+            it is opened by the first call. If that fails, cached functions run without the cache
+            and a warning says why, and other calls fail as they do when a cluster is down.
+    """
+    store = EmbeddedStore.of(directory, size)
+    client = Client(**_arguments(store, options))
+    if not api_of(client).options.computes:
+        runner_of(client)(store.open())
+    return client
+
+
+def async_local(
+    directory: str | os.PathLike[str] | None = None,
+    *,
+    size: int | str | None = None,
+    **options: Unpack[ClientOptions],
+) -> AsyncClient:
+    """Return an `AsyncClient` for a cache on this machine. See `local` for the arguments.
+
+    The directory is opened by the first call, whatever ``on_error`` is."""
+    from .async_client import AsyncClient  # noqa: PLC0415 - asyncio imports sockets
+
+    return AsyncClient(**_arguments(EmbeddedStore.of(directory, size), options))
+
+
+def _arguments(store: EmbeddedStore, options: ClientOptions) -> dict[str, Any]:
+    if unknown := options.keys() - ClientOptions.__annotations__.keys():
+        name = min(unknown)
+        advice = f": {_ADVICE[name]}" if name in _ADVICE else ""
+        raise TypeError(f"a local client takes no argument {name!r}{advice}")
+    return {"nodes": LocalBackend(store), "timeout": TIMEOUT_S, **options}
+
+
+class LocalBackend(Backend):
+    """The `Backend` of a directory. Pickled clients name this class."""
+
+    store: EmbeddedStore
+
+    def __init__(self, store: EmbeddedStore) -> None:
+        self.store = store
+
+    def adapted(self, options: Options) -> Options:
+        secret = options.secret or LocalSecret(self.store.directory)
+        return replace(options, values=options.values.with_limit(MAX_ENTRY_BYTES), secret=secret)

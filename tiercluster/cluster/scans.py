@@ -1,0 +1,195 @@
+"""What asks each member in turn: scans, prefix deletes, and the list of namespaces."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from copy import copy
+
+from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE, Count, Kind, Reclaim, UsageQuery
+from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router
+from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
+from tiercluster.cluster.session.operations import DeletePrefixOp, NodeOp, ScanOp, fetch_map
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
+from tiercluster.store.interface import Namespaces
+from tiercluster.store.key_slots import slot_of, slots_with
+from tiercluster.store.operations import PeekOp
+from tiercluster.store.steps import Pause, Procedure
+
+POLL_S = 0.02
+_NOBODY = "no member is serving in the latest map"
+_END = SLOTS << POSITION_BITS
+
+
+class SlotCursor:
+    """A `Cursor` with a position for each slot, not for each node, so a slot that changes its owner
+    meanwhile goes on at the new one."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self._prefix = prefix
+        # Those of the unfinished slots.
+        self._cursors = {slot: slot << POSITION_BITS for slot in slots_with(prefix)}
+        self._router: Router | None = None
+
+    def branch(self) -> SlotCursor:
+        other = copy(self)
+        other._cursors = dict(self._cursors)
+        return other
+
+    @property
+    def is_done(self) -> bool:
+        return not self._cursors
+
+    def page(self, most: int, *, to_delete: bool = False) -> Procedure[list[bytes]]:
+        router = self._router or (yield from self._first_map())
+        first, cursor = next(iter(self._cursors.items()))
+        node = router.owner(first)
+        if node is None:
+            raise Unavailable(_NOBODY)
+        operation = ScanOp(node, self._prefix, cursor, min(most, MAX_SCAN_PAGE), to_delete)
+        self._router = yield from _ask_owner(router, operation)
+        if not _has_same_owners(self._router, router):
+            return []  # it is not known which slots this page covers
+        # Another slot that was begun at its former owner waits: this page would repeat its keys.
+        unbegun = (slot for slot, at in self._cursors.items() if at == slot << POSITION_BITS)
+        own = {first, *(slot for slot in unbegun if router.owner(slot) == node)}
+        found = [
+            key
+            for key in operation.page.keys
+            if slot_of(key) in own and key.startswith(self._prefix)
+        ]
+        self._advance(own, operation.page.cursor)
+        return found
+
+    def _first_map(self) -> Procedure[Router]:
+        """A scan of one slot needs no other member than its owner, whom any request finds."""
+        if len(self._cursors) > 1:
+            return (yield from fetch_map())
+        yield (peek := PeekOp((self._prefix,)))
+        return peek.router or (yield from fetch_map())
+
+    def _advance(self, slots: set[int], cursor: int) -> None:
+        """The owner of these slots has listed their keys below ``cursor``; -1: all."""
+        reached = cursor if cursor >= 0 else _END
+        for slot in slots:
+            if slot < reached >> POSITION_BITS:
+                del self._cursors[slot]
+            else:
+                self._cursors[slot] = max(self._cursors[slot], reached)
+
+
+def _ask_owner(router: Router, operation: NodeOp) -> Procedure[Router]:
+    """Send a member a request about all of its slots, and return the newest map.
+
+    A member refuses a request whose map has other owners than its own. So the operation has an
+    answer only if the returned map has the same owners as ``router``, and the answer then covers
+    the slots that ``router`` assigns to the member."""
+    operation.ring_version = router.tier_map.ring_version
+    try:
+        yield operation
+    except (Unavailable, DeadlineExceeded):
+        with suppress(Unavailable, DeadlineExceeded):
+            newest = yield from fetch_map()
+            if not _has_same_owners(newest, router):
+                return newest
+        raise
+    assert operation.router is not None
+    return operation.router
+
+
+def _has_same_owners(one: Router, other: Router) -> bool:
+    return one.tier_map.ring_version == other.tier_map.ring_version
+
+
+def clear_at_owners(encoded_key: bytes) -> Procedure[list[DeletePrefixOp]]:
+    router = yield from fetch_map()
+    done: list[DeletePrefixOp] = []
+    left = _owners(router)
+    while left:
+        operation = DeletePrefixOp(left.pop(0), encoded_key, 0)
+        newest = yield from _ask_owner(router, operation)
+        done += [operation] if operation.result is not None else []
+        if not _has_same_owners(newest, router):
+            # Begin again with all members, also those that are done:
+            # 1. n1 deletes the prefix in the slots that it owns.
+            # 2. n2 dies before it has done so. n1 takes over its slots, with their replicas.
+            # 3. If we only went on with the members that are left, those keys would live on at n1.
+            router, left = newest, _owners(newest)
+    return done
+
+
+def _owners(router: Router) -> list[str]:
+    if not router.tier_map.serving:
+        raise Unavailable(_NOBODY)
+    return [member.id for member in router.tier_map.serving]
+
+
+def count_deleted(
+    done: list[DeletePrefixOp], prefix: bytes, on_deleted: Callable[[int], object]
+) -> Procedure[None]:
+    """Count what `clear_at_owners` has deleted. An error only ends the counting."""
+    on_deleted(sum(operation.count.count for operation in done))
+    with suppress(TierclusterError):
+        for first in done:
+            operation = first
+            while operation.count.cursor > 0:
+                operation = DeletePrefixOp(str(first.node), prefix, operation.count.cursor)
+                operation.ring_version = first.ring_version
+                yield operation
+                on_deleted(operation.count.count)
+
+
+def free_space(until: float) -> Procedure[list[str]]:
+    """Have all members give the disk space of deleted entries back, and wait for that. Returns
+    those that have not finished by ``until``."""
+    router = yield from fetch_map()
+    cursors = {member.id: 0 for member in router.tier_map.up}
+    while True:
+        for node, cursor in cursors.items():
+            yield (operation := NodeOp(Kind.RECLAIM, node, Reclaim(cursor)))
+            assert isinstance(operation.result, Count)
+            cursors[node] = operation.result.cursor
+        cursors = {node: cursor for node, cursor in cursors.items() if cursor}
+        if not cursors or monotonic() >= until:
+            return list(cursors)
+        yield Pause(POLL_S)
+
+
+# --- namespaces -----------------------------------------------------------------------------------
+
+MAX_COUNT_S = 300.0  # for a node to find its namespaces
+COUNT_PAUSE_S = 0.05
+COUNT_TRIES = 4
+
+
+def namespaces() -> Procedure[Namespaces]:
+    """The users' namespaces that have entries, by the nodes' counts: no scan goes across them."""
+    held = [one for usage in (yield from _usages()) for one in usage.held]
+    names = {one.namespace for one in held if one.namespace is not None}
+    unnamed = sum(one.entries for one in held if one.namespace is None)
+    return Namespaces({name for name in names if not name.startswith(b"\0")}, unnamed)
+
+
+def _usages() -> Procedure[list[NodeUsage]]:
+    """A new count of each member's namespaces."""
+    for _ in range(COUNT_TRIES):  # a failover voids the counts
+        before = (yield from fetch_map()).tier_map
+        for member in before.serving:
+            yield NodeOp(Kind.USAGE, member.id, UsageQuery(recount=True))
+        found = []
+        for member in before.serving:
+            found.append((yield from _counted(member.id)))
+        if (yield from fetch_map()).tier_map.ring_version == before.ring_version:
+            return found
+    raise Unavailable("members keep joining and leaving: name the namespaces")
+
+
+def _counted(node: str) -> Procedure[NodeUsage]:
+    until = monotonic() + MAX_COUNT_S
+    while monotonic() < until:
+        yield (ask := NodeOp(Kind.USAGE, node, UsageQuery()))
+        if not (usage := decode_usage(ask.result)).is_counting:
+            return usage
+        yield Pause(COUNT_PAUSE_S)
+    raise DeadlineExceeded(f"{node} has not listed its namespaces in time: name the ones you mean")

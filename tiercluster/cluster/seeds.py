@@ -1,0 +1,64 @@
+"""The addresses by which a client finds its cluster, checked when it is created."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from tiercluster.common.addresses import join, split
+from tiercluster.store.options import DEFAULT_PORT
+
+MAX_SEEDS = 64
+PROXY_SCHEMES = "socks5", "socks5h"  # the same here: names are always resolved by the proxy
+DEFAULT_PROXY_PORT = 1080
+
+
+@dataclass(frozen=True, slots=True)
+class ProxiedSeeds(Iterable[str]):
+    """Addresses that are reached through the SOCKS5 proxy at ``proxy``, like all other members."""
+
+    addresses: tuple[str, ...]
+    proxy: str
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.addresses)
+
+
+def proxy_of(seeds: Iterable[str]) -> str:
+    """The address of their proxy; empty for none."""
+    return seeds.proxy if isinstance(seeds, ProxiedSeeds) else ""
+
+
+def seeds_of(nodes: str | Iterable[str], proxy: str | None) -> Iterable[str]:
+    """Check the arguments ``nodes`` and ``proxy``; ValueError says which one is wrong."""
+    addresses = parse_nodes(nodes)
+    return addresses if proxy in (None, "") else ProxiedSeeds(addresses, parse_proxy(proxy))
+
+
+def parse_proxy(url: object) -> str:
+    """The address in ``socks5://HOST:PORT``. The error does not quote a URL, which may contain a
+    password."""
+    scheme, _, address = url.partition("://") if isinstance(url, str) else ("", "", "")
+    if scheme not in PROXY_SCHEMES:
+        raise ValueError(
+            "proxy must be a SOCKS5 proxy such as `ssh -D`: expected socks5://HOST:PORT"
+        )
+    try:
+        return join(*split(address.removesuffix("/"), DEFAULT_PROXY_PORT))
+    except ValueError as error:
+        raise ValueError(f"proxy: {error}") from None
+
+
+def parse_nodes(nodes: str | Iterable[str]) -> tuple[str, ...]:
+    """Parse ``h:p,h:p`` or an iterable of ``h:p`` into addresses; the port is optional."""
+    texts = nodes.split(",") if isinstance(nodes, str) else list(nodes)
+    found = tuple(dict.fromkeys(_address(text) for text in texts))
+    if not 0 < len(found) <= MAX_SEEDS:
+        raise ValueError(f"specify 1 to {MAX_SEEDS} nodes, as HOST:PORT[,HOST:PORT...]")
+    return found
+
+
+def _address(text: str) -> str:
+    if not isinstance(text, str):
+        raise ValueError(f"{text!r} is not an address: expected HOST:PORT")
+    return join(*split(text.strip(), DEFAULT_PORT))
