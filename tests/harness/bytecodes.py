@@ -40,7 +40,7 @@ import tiercluster
 from tiercluster import Client
 from tiercluster.cli.run.keygen import keygen
 from tiercluster.common.clock import monotonic
-from tiercluster.memoize.claims import Claim
+from tiercluster.memoize import claims
 from tiercluster.node.access.security import load_node_keys
 from tiercluster.node.common.messages import ConsensusReport, UseMap, Withhold
 from tiercluster.node.peers.replication.sender import ReplicationSender
@@ -246,7 +246,7 @@ def main() -> None:
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory,
         redirect_stdout(sys.stderr),  # the nodes' log
         long_wait,
-        patch.object(Claim, "store", once_replicated(Claim.store)),
+        patch.object(claims, "store", once_replicated(claims.store)),
     ):
         counted = dict(measure(Path(directory)))
         turn_lock.acquire()  # stops the shards

@@ -13,7 +13,7 @@ from random import Random
 from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize.claims import Claim
+from tiercluster.memoize import claims
 from tiercluster.store.operations import Attachment, DeleteOp
 from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Space
@@ -63,14 +63,17 @@ class Claimers:
         self._invalidated[key] = max(self._invalidated[key], state)
 
     def _call(self, key: str) -> Procedure[None]:
-        claim = Claim(self._api, key)
+        claim = claims.Claim(self._api, key)
         least = self._invalidated[key]
         found = yield from self._api.lookup(claim.encoded_key, claim.fetch)
         if found is not None and found.value < least:
             raise Violation(NOT_UNDONE, f"{key} has the state {found.value} after {least}")
-        if found is None and (yield from claim.take()):
+        if found is None:
+            yield from claims.take(self._api, [claim])
+        if claim.is_taken:
             result = b"%d" % self._states[key]
             yield Pause(self._random.choice(COMPUTING_S))
             record = Attachment(claim.encoded_key + b":record", result, None)
             if self._is_on:
-                yield from claim.store(result, self._flags, None, record)
+                entry = claims.Entry(claim, result, self._flags, record)
+                yield from claims.store(self._api, [entry], None)

@@ -648,17 +648,14 @@ class Api:
         flags: int,
         ttl: TTL | Default,
         expected: int = 0,
-        attachment: Attachment | None = None,
     ) -> Procedure[int]:
-        """`store_once` for a value that is prepared already. ``attachment``: only for a CAS."""
+        """`store_once` for a value that is prepared already."""
         ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
         if isinstance(data, Large):
-            return self.store_large_once(
-                mode, encoded_key, data, flags, ttl_s, expected, attachment
-            )
+            return self.store_large_once(mode, encoded_key, data, flags, ttl_s, expected)
         if mode is Mode.ADD:
             return self.add_entry(encoded_key, ttl_s, flags, data)
-        return _store_if(mode, encoded_key, ttl_s, expected, flags, data, attachment)
+        return _store_if(mode, encoded_key, ttl_s, expected, flags, data)
 
     def add(
         self,
@@ -980,11 +977,23 @@ class Tags:
         # 3. We store the token again, and all entries that name it are valid once more.
         # A compare-and-set fails in step 3. It needs no second try: a token changes only by its
         # removal, or because another writer has made it persistent.
-        ours, flags = dict(tokens), RAW | PERSISTENT
-        for tag, found in (yield from self._tokens(ours, meta=True)).items():
-            if found.data == ours[tag] and not found.is_persistent:
-                key = self._prefix + tag
-                yield from _store_if(Mode.CAS, key, found.ttl, found.version, flags, found.data)
+        ours = set(tokens)
+        known = yield from self._tokens(dict(tokens), meta=True)
+        weak = {
+            tag: found
+            for tag, found in known.items()
+            if (tag, found.data) in ours and not found.is_persistent
+        }
+        if not weak:
+            return
+        datas = [found.data for found in weak.values()]
+        flags = bytes((RAW | PERSISTENT,)) * len(weak)
+        write = OnceStoreOp(Mode.CAS, self.encode_keys(weak), datas, flags, None)
+        write.each_expected = [found.version for found in weak.values()]
+        write.ttls = [found.ttl for found in weak.values()]
+        yield write
+        if UNSTORED in write.versions:
+            raise Unavailable(NO_ROOM)
 
     def encode_keys(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
         return tuple(self._prefix + one for one in ids)

@@ -4,7 +4,7 @@
         claim the keys --> call the function once --> store each row if its claim is intact
 
 A call that cannot be split safely runs whole, and neither reads nor stores anything.
-Each item is stored like the result of a cached call, and `Lockstep` merges their requests.
+The items of a batch are claimed and stored together, by the same `Load` as a single call's result.
 See docs/decisions/0067-batches.md.
 """
 
@@ -23,7 +23,6 @@ from typing import Any, Final, NamedTuple
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError
-from tiercluster.store.lockstep import BARRIER, Lockstep
 from tiercluster.store.steps import Compute, FileWork, Just, Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, Metadata
@@ -34,14 +33,13 @@ from .bugs import nothing, shielded, unshielded
 from .bytecode import analyze
 from .cached_calls import Batching, CachedCalls, Caching, Freshness, objection, why_uncached
 from .caveats import Caveat
-from .claims import Claim
 from .default_keys import Call, ChangedArgument, DefaultKeys, NoKey
 from .hits import Hits
 from .models import torch_mode
 from .origins import innermost
 from .outside import NoValidator
 from .reports import Explanation
-from .results import Computed
+from .results import Computed, Load
 from .rows import Row, Unsplittable
 from .runs import Run
 from .single_flight import Fate, Outcome, Turn
@@ -59,16 +57,6 @@ _OPTIONS = (
 # The names by which code gets numbers that no seed determines.
 _CHANCE = frozenset(("urandom", "uuid4", "secrets", "SystemRandom"))
 _WHOLE = "so the call ran whole and without the cache"
-
-
-class _Done(NamedTuple):
-    """What a batch has computed for one item. ``is_unchanged``: its key describes its inputs."""
-
-    row: Row
-    cost_s: float
-    persist: bool | None
-    is_unchanged: bool
-    trace: bytes
 
 
 class _Lookup(NamedTuple):
@@ -348,42 +336,20 @@ class BatchedCalls(CachedCalls):
         self, batch: Given, shared: Call, calls: list[Call], mode: str, total: int
     ) -> Procedure[list[Row]]:
         """Compute and store the items of these ``calls``."""
-        done: list[_Done] = []
-        steps = Lockstep(self._load_item(call, at, done, mode) for at, call in enumerate(calls))
-        try:
-            yield from steps.advance()
-            done += yield from self._compute(batch, shared.including(calls), calls, total)
-            yield from steps.advance()
-        except GeneratorExit:  # no further steps will be run
-            raise
-        except BaseException as error:
-            traceback = error.__traceback__
-            yield from steps.advance(error)
-            error.__traceback__ = traceback  # without the frames of all the items
-            raise
-        return [one.row for one in done]
-
-    def _load_item(self, call: Call, at: int, done: list[_Done], mode: str) -> Procedure[Outcome]:
-        """Claim an item's key, wait for its batch, and store what ``done`` then has ``at``."""
-
-        def wait(metadata: Metadata | None) -> Procedure[Computed | Outcome]:
-            yield BARRIER
-            row, cost_s, persist, is_unchanged, trace = done[at]
-            if metadata is None:
-                return Outcome(row, Fate.UNPREPARED)
-            if why := objection(self._parts, rows.element(row), is_unchanged):
-                return Outcome(row, Fate.UNSTORED, why)
-            return Computed(
-                row, call, metadata._replace(cost_s=cost_s, persist=persist, trace=trace)
-            )
-
-        claim = Claim(self._api, call.key, is_in_bulk=True)
-        load = self._parts.results.load(call, claim, Turn(), self._ttl_s, wait)
-        return self._overwrite(call.key, load) if mode == switches.REFRESH else load
+        compute = partial(self._compute, batch, shared.including(calls), calls, total)
+        outcomes = yield from Load(self._parts.results, calls, Turn(), self._ttl_s).run(compute)
+        if mode == switches.REFRESH:
+            yield from self._delete_unreplaced(calls, outcomes)
+        return [outcome.value for outcome in outcomes]
 
     def _compute(
-        self, batch: Given, whole: Call, calls: list[Call], total: int
-    ) -> Procedure[list[_Done]]:
+        self,
+        batch: Given,
+        whole: Call,
+        calls: list[Call],
+        total: int,
+        prepared: Sequence[Metadata | None],
+    ) -> Procedure[list[Computed | Outcome]]:
         """Call the function, and split its result among the ``calls``."""
         api, name = self._api, self._keys.name
         # Another thread or task may have mutated an argument while the keys were being claimed.
@@ -394,15 +360,21 @@ class BatchedCalls(CachedCalls):
         cost_s = (monotonic() - began) / len(calls)
         computed = unshielded(self._split, result, batch)
         tracing = _traces(run, whole, result, batch.items)
-        traces = yield from api.best_effort(tracing, None, subject=name)
+        traces: list[bytes] = yield from api.best_effort(tracing, [], subject=name)
         is_unchanged &= bool(traces)
         yield from run.note_imports(self._catalog, calls, self._ttl_s)
         # An embedding takes milliseconds; what is costly to lose is the call as a whole.
         persist = api.persists(self._caching.persist, cost_s * total) or self._caching.persist
-        return [
-            _Done(row, cost_s, persist, is_unchanged, trace)
-            for row, trace in zip(computed, traces or [b""] * len(computed), strict=True)
-        ]
+        results: list[Computed | Outcome] = []
+        for at, (row, metadata) in enumerate(zip(computed, prepared, strict=True)):
+            if metadata is None:
+                results.append(Outcome(row, Fate.UNPREPARED))
+            elif why := objection(self._parts, rows.element(row), is_unchanged):
+                results.append(Outcome(row, Fate.UNSTORED, why))
+            else:
+                complete = metadata._replace(cost_s=cost_s, persist=persist, trace=traces[at])
+                results.append(Computed(row, calls[at], complete))
+        return results
 
     @contextmanager
     def _progress(self, total: int, cached: int) -> Iterator[Callable[[int], object]]:

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import compress
 from math import inf
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
@@ -25,7 +26,7 @@ from tiercluster.calls.api import Api, Fetch
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError, TierclusterError
-from tiercluster.store.operations import GetOp
+from tiercluster.store.operations import DeleteOp, GetOp
 from tiercluster.store.steps import Compute, Just, Procedure, with_one_timeout
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_TTL_S
@@ -40,7 +41,7 @@ from tiercluster.values.serialization import (
     checked_persist,
 )
 
-from . import slots, switches
+from . import claims, slots, switches
 from .bugs import nothing, shielded, unshielded
 from .catalog import Catalog
 from .caveats import Caveat, Caveats
@@ -55,7 +56,7 @@ from .projects import Home
 from .reach import Tracking
 from .reports import RESULT_HEADINGS, CachedResult, Explanation, Table
 from .result_codec import api_for_results
-from .results import Computed, Results
+from .results import Computed, Load, Results
 from .runs import Run, completed
 from .single_flight import (
     RENEWED_LOCK,
@@ -223,7 +224,10 @@ class CachedCalls:
             keeps_cost=caching.fresh.early > 0, is_optional=True, persist=caching.persist
         )
         hashed = tuple(self.tracking.hash_by) if caching.previews else None
-        results = Results(api, self._keys, trust, self._explainer, given, hashed)
+        is_batched = caching.batching is not None
+        results = Results(
+            api, self._keys, trust, self._explainer, given, hashed, is_batched=is_batched
+        )
         self._parts = Parts(api, function, caching, self._keys, self._catalog, results, trust)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
@@ -290,8 +294,9 @@ class CachedCalls:
 
     def _cached(self, call: Call) -> Procedure[Any]:
         api, fresh = self._api, self._caching.fresh
-        encoded_key, deadline = api.space.encode_key(call.key), first_read_deadline(api)
+        deadline = first_read_deadline(api)
         claim = Claim(api, call.key)
+        encoded_key = claim.encoded_key
         # With a lock another caller may compute, and after imports the key may be another.
         fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
         if not fresh.renews:
@@ -307,7 +312,7 @@ class CachedCalls:
             if aged is not None:
                 self._hits.note(self._catalog.start, call.key)
                 return aged.value
-        return (yield from claim.withdrawn_on_error(self._missed(call, claim, deadline)))
+        return (yield from claims.withdrawn_on_error([claim], self._missed(call, claim, deadline)))
 
     def _missed(self, call: Call, claim: Claim, deadline: float) -> Procedure[Any]:
         if not call.slot:
@@ -316,7 +321,7 @@ class CachedCalls:
                 note_files(fuller.keyed_paths)
                 return (yield from self._cached(fuller))
             if (other := (yield from _in_chosen_slot(self._parts, call))).slot:
-                yield from claim.withdraw()
+                yield from claims.withdraw([claim])
                 return (yield from self._cached(other))
         yield from self._log_miss(call)
         loader = self._loader(call, claim if claim.is_own else None)
@@ -393,15 +398,19 @@ class CachedCalls:
         if (default := self._keys.default) is not None:
             others = [default.in_slot(call, slot).key for slot in range(1, slots.SLOTS)]
             yield from self._api.or_recompute(self._api.delete_many(others))
-        return (yield from self._overwrite(call.key, self._loader(call).load(Turn()))).value
+        outcome = yield from self._loader(call).load(Turn())
+        yield from self._delete_unreplaced([call], [outcome])
+        return outcome.value
 
-    def _overwrite(self, key: Key, load: Procedure[Outcome]) -> Procedure[Outcome]:
-        """Run ``load``. If its result is not stored, delete the key: what it holds may come from a
-        call that began before this one, and so be older."""
-        outcome = yield from load
-        if outcome.fate is not Fate.STORED:
-            yield from self._delete(key)
-        return outcome
+    def _delete_unreplaced(
+        self, calls: Sequence[Call], outcomes: Sequence[Outcome]
+    ) -> Procedure[None]:
+        """Delete the keys whose refreshed results were not stored.
+
+        What they hold may come from a call that began before this one, and so be older."""
+        pairs = zip(calls, outcomes, strict=True)
+        if keys := [call.key for call, outcome in pairs if outcome.fate is not Fate.STORED]:
+            yield from self._delete(keys)
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         """Replace the result for these arguments, and delete those of other versions."""
@@ -424,7 +433,7 @@ class CachedCalls:
         """Delete the results of all versions for these arguments; True if there was one."""
         try:
             if (default := self._keys.default) is None:
-                return (yield from self._delete(self._keys.key(args, kwargs)))
+                return (yield from self._delete([self._keys.key(args, kwargs)]))
             return (yield from self._delete_group(default.group(args, kwargs)))
         except NoKey as error:  # so it has no result either
             yield from self._go_without_key(error)
@@ -435,10 +444,11 @@ class CachedCalls:
         yield from self._catalog.invalidate(deleted)
         return bool(deleted)
 
-    def _delete(self, key: Key) -> Procedure[bool]:
-        if was_there := (yield from self._api.or_miss(self._api.delete(key, None), False)):
-            yield from self._catalog.invalidate([key])
-        return was_there
+    def _delete(self, keys: Sequence[Key]) -> Procedure[bool]:
+        delete = DeleteOp(self._api.space.encode_keys(keys))
+        yield from self._api.or_miss(self._api.unconfirmed.invalidating(delete), None)
+        yield from self._catalog.invalidate(list(compress(keys, delete.found)))
+        return any(delete.found)
 
     def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
         if (mode := switches.mode()) != switches.ON:
@@ -534,12 +544,18 @@ class CallLoader:
         has_moved = turn.hold is not None and (yield from self._follow_key())
         if has_moved and (found := (yield from self.read())) is not None:
             return Outcome(found.value, Fate.FOUND)
-        claim = self._claim or Claim(self.api, self.call.key, is_exclusive=turn.is_exclusive)
-        compute = partial(self._compute, turn)
-        return (yield from self._parts.results.load(self.call, claim, turn, self._ttl_s, compute))
+
+        def compute(prepared: Sequence[Metadata | None]) -> Procedure[list[Computed | Outcome]]:
+            return [(yield from self._compute(turn, prepared[0]))]
+
+        claimed = [self._claim] if self._claim else []
+        load = Load(self._parts.results, [self.call], turn, self._ttl_s, claimed)
+        (outcome,) = yield from load.run(compute)
+        return outcome
 
     def can_prepare(self) -> Procedure[bool]:
-        return self._parts.results.can_prepare(self.call)
+        # In an exclusive turn, the claim would replace a newer result.
+        return Load(self._parts.results, [self.call], Turn(), self._ttl_s).can_prepare()
 
     def _follow_key(self) -> Procedure[bool]:
         """After a wait for the lock, look at the files again: if its holder has written any, or has

@@ -12,25 +12,27 @@ With a claim, step 2 deletes the placeholder and step 3 fails, as it does if the
 in any other way. Callers that miss at the same time share one claim. Claims are the leases of
 R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
 
-    NONE --fetch, take--> ASKED --our placeholder was stored--> OWN ----store, withdraw--> NONE
-                            |----`take` finds an entry--------> SHARED --store-----------> NONE
+    NONE --fetch, take--> ASKED --our placeholder was stored--> OWN -----store--> STORED or BROKEN
+                            |                                    '--withdraw----> NONE
+                            |----`take` finds an entry--------> SHARED --store--> STORED or BROKEN
                             '----anything else----------------> NONE
 
-Usually the read that misses makes the claim (`Claim.fetch`), and `Claim.take` has nothing to do.
+Claims are taken, stored and withdrawn in bulk: those of a batch together, and that of a single call
+as a list of one. The read by which a single call misses usually makes its claim (`Claim.fetch`).
 Nodes pin a placeholder against eviction, and also the entry that makes its ADD fail.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
-from tiercluster.calls.api import Api
+from tiercluster.calls.api import NO_ROOM, Api
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
-from tiercluster.errors import TierclusterError
+from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.store.operations import (
     UNSTORED,
     Attachment,
@@ -43,7 +45,7 @@ from tiercluster.store.operations import (
 )
 from tiercluster.store.steps import Procedure, with_deadline, with_one_timeout
 from tiercluster.values.keys import Key
-from tiercluster.values.limits import CLAIM_S
+from tiercluster.values.limits import CLAIM_S, MAX_VALUE_BYTES
 from tiercluster.values.serialization import (
     ENVELOPE,
     Large,
@@ -57,192 +59,301 @@ T = TypeVar("T")
 
 INTERRUPTED_S: Final = 0.05  # that an interrupted read may take to remove its claim
 CLAIM_TRIES: Final = 3  # to claim a key while others delete it
+MAX_BULK_KEYS: Final = 512  # in one operation, which has to end within one timeout
+MAX_ATTACHED_BYTES: Final = 2**18  # no records are added beyond this, as they travel in the header
 
 _FLAGS = bytes((ENVELOPE,))
 
 
-class _State(Enum):
+class State(Enum):
+    """Where a claim stands in the picture above."""
+
     NONE = auto()
     ASKED = auto()  # our placeholder may have been stored
     OWN = auto()  # the claimed entry is our placeholder, so we must remove it
     SHARED = auto()  # it is another caller's placeholder, or an earlier result
+    STORED = auto()  # our result has replaced the claimed entry
+    BROKEN = auto()  # our result was refused, because the key had changed
+
+
+_TAKEN = (State.OWN, State.SHARED)
 
 
 class Claim:
-    """One caller's claim of a key. ``is_exclusive``: the caller holds the single-flight lock, and
-    the key has missed under it. ``is_in_bulk``: it is one of many in a `Lockstep`."""
+    """One caller's claim of a key. Only this module changes its attributes.
 
-    def __init__(
-        self, api: Api, key: Key, *, is_exclusive: bool = False, is_in_bulk: bool = False
-    ) -> None:
-        self.key = key
+    Attributes:
+        token: Tells our placeholder from those of other callers.
+        version: The version of the claimed entry.
+        store_id: The identity of the store that has given that version.
+        is_far: Whether that store has answered over a slow link.
+    """
+
+    state = State.NONE
+    version = 0
+    store_id: Hashable = None
+    is_far = False
+
+    def __init__(self, api: Api, key: Key) -> None:
         self._api = api
-        self._is_exclusive = is_exclusive
-        self.is_in_bulk = is_in_bulk
-        self._token = chance.getrandbits(63) or 1
-        self._state = _State.NONE
-        self._version = 0  # of the claimed entry
-        self.store_id: Hashable = None  # of the store that has given that version
-        self.is_far = False  # whether it has answered over a slow link
-
-    @property
-    def encoded_key(self) -> bytes:
-        return self._api.space.encode_key(self.key)
+        self.key = key
+        self.encoded_key = api.space.encode_key(key)
+        self.token = chance.getrandbits(63) or 1
 
     @property
     def is_own(self) -> bool:
-        return self._state is _State.OWN
+        return self.state is State.OWN
 
     @property
-    def _placeholder(self) -> bytes:
-        return claim_placeholder(self._token)
-
-    # --- taking it --------------------------------------------------------------------------------
+    def is_taken(self) -> bool:
+        """Whether a result may be stored under this claim."""
+        return self.state in _TAKEN
 
     def fetch(self, read: GetOp) -> Procedure[dict[int, Metadata]]:
-        """`Api.fetch` for a read of the key, which its node is asked to claim if it is absent."""
-        read.claim = self._token
-        self._state = _State.ASKED
+        """`Api.fetch` for a read of the key, which the store is asked to claim if it is absent."""
+        read.claim = self.token
+        self.state = State.ASKED
         try:
             return (yield from self._api.fetch(read))
         except (GeneratorExit, TierclusterError):  # a further request would fail, too
             raise
         except BaseException:
             # Only briefly: the caller may have given up because the cluster does not answer.
-            yield from with_deadline(monotonic() + INTERRUPTED_S, self.withdraw())
+            yield from with_deadline(monotonic() + INTERRUPTED_S, withdraw([self]))
             raise
         finally:
-            self._state = _State.NONE
-            self._note_answer(read, read.claimed)
+            self.state = State.NONE
+            if read.claimed:
+                _note_placeholders([self], read, [read.claimed])
 
-    def take(self) -> Procedure[bool]:
-        """Claim the key, so that any later invalidation makes `store` fail. False if the cluster
-        fails, no tier can store a placeholder, or the key keeps changing between two requests."""
-        if self.is_own:
-            return True
-        self._state = _State.ASKED
-        is_taken = yield from self._api.best_effort(with_one_timeout(self._take()), False)
-        if not is_taken:
-            self._state = _State.NONE
-        return is_taken
-
-    def _take(self) -> Procedure[bool]:
-        for _ in range(CLAIM_TRIES):
-            version = yield from self._put(Mode.ADD)
-            if not version:
-                version = yield from self._dead_entry() if self._is_exclusive else self._entry()
-            if version == UNSTORED:
-                return False
-            if version:
-                self._version = version
-                self._state = _State.OWN if self.is_own else _State.SHARED
-                return True
-        return False
-
-    def _put(self, mode: Mode, expected: int = 0) -> Procedure[int]:
-        """Store the placeholder by ADD or CAS. Returns its version, 0 if the condition did not
-        hold, or UNSTORED if no tier took it."""
-        put = OnceStoreOp(
-            mode, (self.encoded_key,), (self._placeholder,), _FLAGS, CLAIM_S, expected
-        )
-        yield put
-        self._note_answer(put, put.versions[0])
-        return put.versions[0]
-
-    def _note_answer(self, operation: Operation, version: int) -> None:
-        """``version``: that of our placeholder, as `_put` returns it."""
-        self.is_far = operation.path.slack_s > 0
-        if operation.store_id is not None:
-            self.store_id = operation.store_id
-        if version not in (0, UNSTORED):
-            self._version = version
-            self._state = _State.OWN
-
-    def _entry(self) -> Procedure[int]:
-        """The version of the key's existing entry, which then serves as the claim, even if the
-        entry reads as a miss; 0 if there is no entry. Only the manifest of an evicted result is
-        replaced, if it may expire during the computation: its node has given it a day."""
-        peek = PeekOp((self.encoded_key,), with_heads=True)
-        yield peek
-        may_expire = is_manifest(peek.heads[0], peek.flags[0]) and not _is_lasting(peek.ttls[0])
-        if may_expire and not (yield from self._api.exists(self.key)):
-            return (yield from self._dead_entry())
-        return peek.versions[0]
-
-    def _dead_entry(self) -> Procedure[int]:
-        """Claim a key whose entry has just read as a miss, such as a result with an
-        invalidated tag or an earlier placeholder. Returns a version as `_put` does.
-
-        That entry could expire during a long computation and make our compare-and-set fail, so our
-        placeholder replaces it. A recent placeholder is shared instead: its caller may have lost
-        only the lock and still be computing, and would then finish before us."""
-        read = GetOp((self.encoded_key,), meta=True)
-        yield read
-        if (found := read.found(0)) is None:
-            return 0
-        if _is_lasting(found.ttl) and is_claim(found.data, found.flags):
-            return found.version
-        return (yield from self._put(Mode.CAS, found.version))
-
-    def move_to(self, key: Key) -> Procedure[bool]:
+    def move_to(self, key: Key, *, is_exclusive: bool) -> Procedure[bool]:
         """Claim another key instead; False if that fails, or the old claim was no longer intact.
 
         The new claim is made before the old one is checked, so no invalidation falls between."""
-        old = DeleteOp((self.encoded_key,), self._version)
+        old = DeleteOp((self.encoded_key,), self.version)
         self.key = key
-        self._state = _State.NONE
-        is_taken = yield from self.take()
+        self.encoded_key = self._api.space.encode_key(key)
+        self.state = State.NONE
+        yield from take(self._api, [self], is_exclusive=is_exclusive)
         yield old
-        return is_taken and old.found[0]
+        return self.is_taken and old.found[0]
 
-    # --- ending it --------------------------------------------------------------------------------
 
-    def store(
-        self, data: bytes | Large, flags: int, ttl_s: float | None, record: Attachment
-    ) -> Procedure[bool]:
-        """Replace the claimed entry, and store the record with it; False if the key has changed.
-        After an error this may be repeated, because it cannot overwrite a newer value."""
-        version = yield from self._api.store_encoded_once(
-            Mode.CAS, self.encoded_key, data, flags, ttl_s, self._version, record
-        )
-        self._state = _State.NONE
-        return bool(version)
+def in_portions(items: Sequence[T]) -> list[Sequence[T]]:
+    """Split items with one key each into portions for one operation."""
+    return [items[at : at + MAX_BULK_KEYS] for at in range(0, len(items), MAX_BULK_KEYS)]
 
-    def withdrawn_on_error(self, procedure: Procedure[T]) -> Procedure[T]:
-        """Run a procedure, and `withdraw` if it raises."""
-        try:
-            return (yield from procedure)
-        except GeneratorExit:  # no further steps will be run
-            raise
-        except BaseException:
-            yield from self.withdraw()
-            raise
 
-    def withdraw(self) -> Procedure[None]:
-        """Remove our placeholder if no result has replaced it; otherwise it would stay for CLAIM_S.
-        Cluster errors are ignored, so that they cannot hide the function's result or exception."""
-        if self._state is _State.NONE:
-            return
-        with suppress(TierclusterError):  # the claim will expire
-            yield from with_one_timeout(self._withdraw())
-        self._state = _State.NONE
+def _having(state: State, claims: Sequence[Claim]) -> list[Claim]:
+    return [claim for claim in claims if claim.state is state]
 
-    def _withdraw(self) -> Procedure[None]:
-        """The removal names a version, so a result that another caller has stored stays."""
-        keys = (self.encoded_key,)
-        if self._state is _State.ASKED:  # the request was interrupted
-            yield (peek := PeekOp(keys, with_heads=True))
-            if peek.heads[0] == self._placeholder:
-                self._version = peek.versions[0]
-                self._state = _State.OWN
-        if self.is_own and self.is_in_bulk:
-            # Make it expire at once. Deletes cannot be merged, as a request names only one version,
-            # so a cancelled call would wait a round trip for each item.
-            yield OnceStoreOp(Mode.CAS, keys, (self._placeholder,), _FLAGS, 0.0, self._version)
-        elif self.is_own:
-            yield DeleteOp(keys, self._version)
+
+def _set_state(state: State, claims: Sequence[Claim]) -> None:
+    for claim in claims:
+        claim.state = state
+
+
+def _keys_of(claims: Sequence[Claim]) -> list[bytes]:
+    return [claim.encoded_key for claim in claims]
+
+
+# --- taking claims --------------------------------------------------------------------------------
+
+
+def take(api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False) -> Procedure[None]:
+    """Claim the keys, so that any later invalidation makes `store` fail.
+
+    A claim is not taken if the store fails, has no room for a placeholder, or the key keeps
+    changing between two requests. ``is_exclusive``: the caller holds the single-flight lock, and
+    the key has missed under it."""
+    for portion in in_portions(_having(State.NONE, claims)):
+        _set_state(State.ASKED, portion)
+        yield from api.best_effort(with_one_timeout(_take(api, portion, is_exclusive)), None)
+        _set_state(State.NONE, _having(State.ASKED, portion))
+
+
+def _take(api: Api, claims: Sequence[Claim], is_exclusive: bool) -> Procedure[None]:
+    claim_entries = _claim_dead_entries if is_exclusive else _share_entries
+    for _ in range(CLAIM_TRIES):
+        if claims := _having(State.ASKED, claims):
+            yield from _put(Mode.ADD, claims)
+        if claims := _having(State.ASKED, claims):
+            yield from claim_entries(api, claims)
+
+
+def _write_of_placeholders(mode: Mode, claims: Sequence[Claim], ttl_s: float) -> OnceStoreOp:
+    placeholders = [claim_placeholder(claim.token) for claim in claims]
+    write = OnceStoreOp(mode, _keys_of(claims), placeholders, _FLAGS * len(claims), ttl_s)
+    write.each_expected = [claim.version for claim in claims]
+    return write
+
+
+def _put(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
+    """Store the placeholders by ADD or CAS. A claim whose condition does not hold stays ASKED."""
+    put = _write_of_placeholders(mode, claims, CLAIM_S)
+    try:
+        yield put
+    finally:  # one owner's failure does not undo what the others have acknowledged
+        _note_placeholders(claims, put, put.versions)
+
+
+def _note_placeholders(claims: Sequence[Claim], answer: Operation, versions: Sequence[int]) -> None:
+    """Note each placeholder's version: 0 if it was refused, UNSTORED if there was no room."""
+    is_far = answer.path.slack_s > 0
+    for claim, version in zip(claims, versions, strict=True):
+        claim.is_far = is_far
+        claim.store_id = answer.store_id
+        if version == UNSTORED:
+            claim.state = State.NONE
+        elif version:
+            claim.version = version
+            claim.state = State.OWN
+
+
+def _share_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
+    """Let each key's existing entry serve as its claim, even if the entry reads as a miss.
+
+    Only the manifest of an evicted result is replaced, if it may expire during the computation:
+    its node has given it a day."""
+    yield (peek := PeekOp(_keys_of(claims), with_heads=True))
+    evicted = []
+    for at, claim in enumerate(claims):
+        may_expire = is_manifest(peek.heads[at], peek.flags[at]) and not _is_lasting(peek.ttls[at])
+        if may_expire and not (yield from api.exists(claim.key)):
+            evicted.append(claim)
+        elif peek.versions[at]:
+            claim.version = peek.versions[at]
+            claim.state = State.SHARED
+    if evicted:
+        yield from _claim_dead_entries(api, evicted)
+
+
+def _claim_dead_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
+    """Claim keys whose entries have just read as misses, such as results with an invalidated tag.
+
+    Such an entry could expire during a long computation and make our compare-and-set fail, so our
+    placeholder replaces it. A recent placeholder is shared instead: its caller may have lost only
+    the lock and still be computing, and would then finish before us."""
+    yield (read := GetOp(_keys_of(claims), meta=True))
+    replaced = []
+    for at, claim in enumerate(claims):
+        if (found := read.found(at)) is None:
+            continue
+        claim.version = found.version
+        if _is_lasting(found.ttl) and is_claim(found.data, found.flags):
+            claim.state = State.SHARED
+        else:
+            replaced.append(claim)
+    if replaced:
+        yield from _put(Mode.CAS, replaced)
 
 
 def _is_lasting(ttl_s: float | None) -> bool:
     """Whether an entry with so much time left can serve as a claim."""
     return ttl_s is None or ttl_s > CLAIM_S / 2
+
+
+# --- storing results ------------------------------------------------------------------------------
+
+
+class Entry(NamedTuple):
+    """What is to replace a claimed entry, and the record that is stored with it."""
+
+    claim: Claim
+    data: bytes | Large
+    flags: int
+    record: Attachment
+
+
+def in_requests(entries: Sequence[Entry]) -> Iterator[list[int]]:
+    """Yield the positions of the entries for each call of `store`. Large ones go last, alone."""
+    large = []
+    request: list[int] = []
+    size_bytes = attached_bytes = 0
+    for at, (_, data, _, record) in enumerate(entries):
+        if isinstance(data, Large):
+            large.append([at])
+            continue
+        request.append(at)
+        size_bytes += len(data)
+        attached_bytes += len(record.value)
+        is_full = size_bytes >= MAX_VALUE_BYTES or attached_bytes >= MAX_ATTACHED_BYTES
+        if is_full or len(request) == MAX_BULK_KEYS:
+            yield request
+            request = []
+            size_bytes = attached_bytes = 0
+    if request:
+        yield request
+    yield from large
+
+
+def store(api: Api, entries: Sequence[Entry], ttl_s: float | None) -> Procedure[None]:
+    """Store the entries of one request, which leaves each claim STORED or BROKEN.
+
+    After an error, this may be repeated for the claims that are still taken, because it cannot
+    overwrite a newer value."""
+    claim, data, flags, record = entries[0]
+    if isinstance(data, Large):
+        version = yield from api.store_large_once(
+            Mode.CAS, claim.encoded_key, data, flags, ttl_s, claim.version, record
+        )
+        claim.state = State.STORED if version else State.BROKEN
+        return
+    claims, datas, each_flags, records = zip(*entries, strict=True)
+    write = OnceStoreOp(Mode.CAS, _keys_of(claims), datas, bytes(each_flags), ttl_s)
+    write.each_expected = [claim.version for claim in claims]
+    write.attachments = records
+    is_answered = False
+    try:
+        yield write
+        is_answered = True
+    finally:  # as in `_put`
+        for claim, version in zip(claims, write.versions, strict=True):
+            if version not in (0, UNSTORED):
+                claim.state = State.STORED
+            elif is_answered and not version:
+                claim.state = State.BROKEN
+    if UNSTORED in write.versions:
+        raise Unavailable(NO_ROOM)
+
+
+# --- withdrawing claims ---------------------------------------------------------------------------
+
+
+def withdrawn_on_error(claims: Sequence[Claim], procedure: Procedure[T]) -> Procedure[T]:
+    """Run a procedure, and `withdraw` if it raises."""
+    try:
+        return (yield from procedure)
+    except GeneratorExit:  # no further steps will be run
+        raise
+    except BaseException:
+        yield from withdraw(claims)
+        raise
+
+
+def withdraw(claims: Sequence[Claim]) -> Procedure[None]:
+    """Remove our placeholders that no result has replaced; otherwise they would stay for CLAIM_S.
+
+    The store's errors are ignored, so that they cannot hide the function's result or exception."""
+    ours = (State.ASKED, State.OWN)
+    for portion in in_portions([claim for claim in claims if claim.state in ours]):
+        with suppress(TierclusterError):  # the claims will expire
+            yield from with_one_timeout(_withdraw(portion))
+        _set_state(State.NONE, portion)
+
+
+def _withdraw(claims: Sequence[Claim]) -> Procedure[None]:
+    """Remove the placeholders by their versions, so that the results of other callers stay."""
+    if interrupted := _having(State.ASKED, claims):
+        yield (peek := PeekOp(_keys_of(interrupted), with_heads=True))
+        for claim, head, version in zip(interrupted, peek.heads, peek.versions, strict=True):
+            if head == claim_placeholder(claim.token):
+                claim.version = version
+                claim.state = State.OWN
+    own = _having(State.OWN, claims)
+    if len(own) == 1:
+        yield DeleteOp(_keys_of(own), own[0].version)
+    elif own:
+        # Make them expire at once. A delete names only one version, so a cancelled call would wait
+        # a round trip for each item.
+        yield _write_of_placeholders(Mode.CAS, own, 0.0)

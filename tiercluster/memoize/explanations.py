@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import re
+import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum
 from functools import partial
 from pathlib import PurePath
 from types import FunctionType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from tiercluster.calls.api import Api
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
-from tiercluster.store.operations import Attachment, GetOp
+from tiercluster.store.operations import GetOp
 from tiercluster.store.parts import read_manifest
 from tiercluster.store.steps import FileWork, Procedure
 from tiercluster.values.classes import module_of
@@ -42,6 +43,7 @@ MAX_PREVIEW_CHARS: Final = 120
 MAX_VALUE_CHARS: Final = 32
 MAX_PREVIEW_ITEMS: Final = 4
 
+_NO_TOKENS = in_envelope(b"", RAW, Metadata())
 _SECRET_NAME = re.compile(
     r"pass(word|wd|phrase|code|$)|pwd|secret|token$|key$|(api|access|private)_?(key|token)|cookie"
     r"|credential|auth(?!or$)|bearer|session_?id|(^|_)(pw|pin|otp|jwt|creds?|signature|dsn)(_|$)",
@@ -56,18 +58,6 @@ _SECRET_TEXT = re.compile(
     r"|\?[\w.-]+=.*|(password|pwd|secret|token|key)[\"' ]*[=:].*|(?<=Bearer ).*|(?<=Basic )\S+$",
     re.I | re.S,
 )
-
-
-class Stored(NamedTuple):
-    """A result that is being stored: the size of its value, and the flags of its entry.
-    ``began_at``: the Unix time before the write, so that it never seems to expire too early."""
-
-    call: Call
-    size_bytes: int
-    flags: int
-    metadata: Metadata
-    ttl_s: float | None
-    began_at: float
 
 
 class Explainer:
@@ -85,33 +75,33 @@ class Explainer:
         self._unstored.put(call.key, why)
 
     def record_of(
-        self, stored: Stored, arguments: str
-    ) -> tuple[Attachment, Callable[[], Procedure[None]]]:
-        """The record of a result, and what to run once both are stored. Neither keeps the call's
-        arguments alive."""
-        call, metadata = stored.call, stored.metadata
-        record = Record(
+        self, call: Call, arguments: str, size_bytes: int, metadata: Metadata, ttl_s: float | None
+    ) -> Record:
+        """Describe a result. Call this before its write, so it never seems to expire too early."""
+        return Record(
             namespace=self._api.space.name,
             function=self._keys.prefix.removesuffix(":"),
             key=encode_key(call.key),
             version=call.version,
             arguments=arguments,
-            size_bytes=stored.size_bytes,
-            stored_at=stored.began_at,
+            size_bytes=size_bytes,
+            stored_at=time.time(),
             cost_s=metadata.cost_s,
-            ttl_s=stored.ttl_s,
-            tokens=in_envelope(b"", RAW, metadata._replace(trace=b"")),
+            ttl_s=ttl_s,
+            tokens=in_envelope(b"", RAW, Metadata(metadata.tokens))
+            if metadata.tokens
+            else _NO_TOKENS,
             inputs=shortened(call.inputs),
         )
-        then = partial(self._note_stored, call.key, record, self._symbols(call), stored.flags)
-        return self.catalog.attachment(record), then
 
-    def _note_stored(
-        self, key: Key, record: Record, symbols: dict[str, bytes], flags: int
+    def note_stored(
+        self, records: Mapping[Key, Record], symbols: dict[str, bytes], flags: int
     ) -> Procedure[None]:
-        self._recent.append(record)
-        self._unstored.put(key, "")
-        return self.catalog.add_version(record, symbols, flags)
+        """Note that these results of one version were stored. ``flags``: those of their entries."""
+        self._recent.extend(records.values())
+        for key in filter(self._unstored.get, records):
+            self._unstored.put(key, "")
+        return self.catalog.add_version(next(iter(records.values())), symbols, flags)
 
     def _outdated(self, call: Call, entry: Envelope | None) -> Procedure[list[str]]:
         """The inputs that have changed since this result was stored."""
@@ -191,7 +181,7 @@ class Explainer:
         Code cannot be compared across versions of Python, so records of this one come first."""
         own = python_of(call.version)
         records = sorted(records, key=lambda one: (python_of(one.version) != own, -one.stored_at))
-        inputs, symbols = shortened(call.inputs), shortened(self._symbols(call))
+        inputs, symbols = shortened(call.inputs), shortened(self.symbols(call))
         in_code: dict[str, list[str]] = {call.version: []}
         for version in (one.version for one in records):
             if version in in_code:
@@ -205,7 +195,8 @@ class Explainer:
         found = [_changed_inputs(one, inputs, own) + in_code[one.version] for one in known]
         return min(found, key=len, default=[])
 
-    def _symbols(self, call: Call) -> dict[str, bytes]:
+    def symbols(self, call: Call) -> dict[str, bytes]:
+        """Return the fingerprints that make up the version of a call, by label."""
         default = self._keys.default
         return {} if default is None else {**default.options, **call.reaches[0].symbols}
 

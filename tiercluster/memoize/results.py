@@ -1,7 +1,7 @@
-"""Storing one result of a cached function, whether a call or a batch computes it.
+"""Storing the results of one run of a cached function: those of a batch, or that of a single call.
 
-    claim the key --> read the tags' tokens --> compute --> store, with its record
-                                                              '--not stored--> withdraw the claim
+    claim the keys --> read the tags' tokens --> compute --> store each result with its record
+                                                               '--not stored--> withdraw its claim
 
 A failure of the cluster, at any of these steps, only leaves the result uncached. But if an outage
 begins after the first two, a costly result is kept, and stored under its claim when that is over.
@@ -9,8 +9,8 @@ begins after the first two, a costly result is kept, and stored under its claim 
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -18,16 +18,18 @@ from tiercluster.calls.api import NOT_CACHED, Api
 from tiercluster.calls.gate import FAILURES, Kept
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
-from tiercluster.store.operations import Attachment
 from tiercluster.store.steps import Procedure
 from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metadata
 
-from .claims import Claim
+from . import claims
+from .claims import Claim, Entry, State
 from .default_keys import Call, ChangedArgument
-from .explanations import Explainer, Stored, preview
+from .explanations import Explainer, preview
 from .function_keys import FunctionKeys
 from .named_files import strings_in
+from .records import Record
 from .single_flight import Fate, Outcome, Turn
+from .traces import holds_path
 from .trust import Trust
 
 SEE_THE_LOG: Final = "it ran, but its result could not be stored; see the logger tiercluster"
@@ -41,155 +43,230 @@ class Computed(NamedTuple):
     metadata: Metadata
 
 
-# Runs the function, or waits for the batch. It gets the metadata with the tokens of the tags, or
-# None if the result cannot be stored. It returns an `Outcome` for a result that is not to be.
-Computation = Callable[[Metadata | None], Procedure[Computed | Outcome]]
+# Runs the function once. For each call, it gets the metadata with the tokens of the tags, or None
+# if the result cannot be stored. It returns an `Outcome` for a result that is not to be stored.
+Computation = Callable[[Sequence[Metadata | None]], Procedure[Sequence[Computed | Outcome]]]
 
 
+class _Write(NamedTuple):
+    """An encoded result. It keeps neither the value nor the call's arguments alive."""
+
+    entry: Entry
+    metadata: Metadata
+    record: Record
+
+
+@dataclass(frozen=True, slots=True)
 class Results:
-    """Stores the results of one function. ``given``: the metadata that they have in common.
-    ``hashed``: as for `preview`; None if the arguments are not to be shown."""
+    """What it takes to store the results of one function.
 
-    def __init__(
-        self,
-        api: Api,
-        keys: FunctionKeys,
-        trust: Trust,
-        explainer: Explainer,
-        given: Metadata,
-        hashed: tuple[type, ...] | None,
-    ) -> None:
-        self._api = api
-        self._keys = keys
-        self._trust = trust
-        self._explainer = explainer
-        self._given = given
-        self._hashed = hashed
+    Attributes:
+        given: The metadata that they have in common.
+        hashed: As for `preview`; None if the arguments are not to be shown.
+        is_batched: The function is under `Client.batched`.
+    """
 
-    def load(
-        self, call: Call, claim: Claim, turn: Turn, ttl_s: float | None, compute: Computation
-    ) -> Procedure[Outcome]:
-        """Take the claim, compute the result, and store it if the claim is intact."""
-        # This comes first, because the function may change its arguments.
-        arguments = "" if self._hashed is None else preview(call, self._hashed)
-
-        def compute_and_store() -> Procedure[Outcome]:
-            result = yield from compute((yield from self._prepare(call, claim, turn)))
-            if isinstance(result, Outcome):
-                return result
-            return (yield from self._try_to_store(result, claim, turn, ttl_s, arguments))
-
-        result = yield from claim.withdrawn_on_error(compute_and_store())
-        if result.fate is not Fate.KEPT:
-            yield from claim.withdraw()
-        if result.fate in (Fate.UNPREPARED, Fate.UNSTORED):
-            self._explainer.note_unstored(call, result.why or SEE_THE_LOG)
-        return result
-
-    def can_prepare(self, call: Call) -> Procedure[bool]:
-        """Whether the key can be claimed, and the tags read, now."""
-        claim = Claim(self._api, call.key)  # an exclusive one would replace a newer result
-        metadata = yield from claim.withdrawn_on_error(self._prepare(call, claim, Turn()))
-        yield from claim.withdraw()
-        return metadata is not None
-
-    def _prepare(self, call: Call, claim: Claim, turn: Turn) -> Procedure[Metadata | None]:
-        tags = self._keys.tags(call.args, call.kwargs)
-        if not (yield from claim.take()):
-            return None
-        if claim.is_own or turn.is_exclusive:
-            turn.relies_on.append(claim.encoded_key)
-        return (yield from turn.read_tokens(self._api, tags, self._given))
-
-    def _try_to_store(
-        self, result: Computed, claim: Claim, turn: Turn, ttl_s: float | None, arguments: str
-    ) -> Procedure[Outcome]:
-        try:
-            fate = yield from self._store(result, claim, turn, ttl_s, arguments)
-        except TierclusterError as error:
-            return self.failed(result.value, error)
-        return Outcome(result.value, fate)
+    api: Api
+    keys: FunctionKeys
+    trust: Trust
+    explainer: Explainer
+    given: Metadata
+    hashed: tuple[type, ...] | None
+    is_batched: bool
 
     def failed(self, value: Any, error: TierclusterError) -> Outcome:
         """Report the error that keeps a result from being stored."""
         if not isinstance(error, ChangedArgument):
-            self._api.swallowed.note(error, NOT_CACHED, self._keys.name)
+            self.api.swallowed.note(error, NOT_CACHED, self.keys.name)
         return Outcome(value, Fate.UNSTORED, str(error))  # the log has only the first of a burst
 
-    def _store(
-        self, result: Computed, claim: Claim, turn: Turn, ttl_s: float | None, arguments: str
-    ) -> Procedure[Fate]:
+
+class Load:
+    """Computes and stores the results of some calls, by one run of their function.
+
+    ``claimed``: the claims of the calls, if their reads have made any."""
+
+    def __init__(
+        self,
+        results: Results,
+        calls: Sequence[Call],
+        turn: Turn,
+        ttl_s: float | None,
+        claimed: Sequence[Claim] = (),
+    ) -> None:
+        self._results = results
+        self._api = results.api
+        self._calls = calls
+        self._turn = turn
+        self._ttl_s = ttl_s
+        self._claims = claimed or [Claim(results.api, call.key) for call in calls]
+        default = results.keys.default
+        self._checkout = () if default is None else default.surroundings.spellings()
+
+    def run(self, compute: Computation) -> Procedure[list[Outcome]]:
+        """Take the claims, compute the results, and store those whose claims are intact."""
+        outcomes = yield from claims.withdrawn_on_error(self._claims, self._run(compute))
+        unstored = (Fate.UNPREPARED, Fate.UNSTORED)
+        if failed := [at for at, outcome in enumerate(outcomes) if outcome.fate in unstored]:
+            yield from claims.withdraw([self._claims[at] for at in failed])
+        for at in failed:
+            self._results.explainer.note_unstored(self._calls[at], outcomes[at].why or SEE_THE_LOG)
+        return outcomes
+
+    def can_prepare(self) -> Procedure[bool]:
+        """Return whether the keys can be claimed, and the tags read, now."""
+        prepared = yield from claims.withdrawn_on_error(self._claims, self._prepare())
+        yield from claims.withdraw(self._claims)
+        return None not in prepared
+
+    def _run(self, compute: Computation) -> Procedure[list[Outcome]]:
+        # This comes first, because the function may change its arguments.
+        hashed = self._results.hashed
+        previews = ["" if hashed is None else preview(call, hashed) for call in self._calls]
+        results = yield from compute((yield from self._prepare()))
+        outcomes: dict[int, Outcome] = {}
+        ready: list[tuple[int, Computed, _Write]] = []
+        for at, result in enumerate(results):
+            if isinstance(result, Outcome):
+                outcomes[at] = result
+                continue
+            claim = self._claims[at]
+            try:
+                if result.call.key == claim.key or (yield from self._move(claim, result.call)):
+                    ready.append((at, result, self._encode(result, claim, previews[at])))
+                else:
+                    outcomes[at] = Outcome(result.value, Fate.UNSTORED)
+            except TierclusterError as error:
+                outcomes[at] = self._results.failed(result.value, error)
+        for request in claims.in_requests([write.entry for _, _, write in ready]):
+            positions, computed, writes = zip(*[ready[at] for at in request], strict=True)
+            outcomes.update(zip(positions, (yield from self._store(computed, writes)), strict=True))
+        return [outcomes[at] for at in range(len(results))]
+
+    def _prepare(self) -> Procedure[list[Metadata | None]]:
+        """Take the claims, and return the argument of the `Computation`."""
+        turn = self._turn
+        tags = [self._results.keys.tags(call.args, call.kwargs) for call in self._calls]
+        yield from claims.take(self._api, self._claims, is_exclusive=turn.is_exclusive)
+        taken = [at for at, claim in enumerate(self._claims) if claim.is_taken]
+        prepared: dict[int, Metadata] = {}
+        for at in taken:
+            if turn.is_exclusive or self._claims[at].is_own:
+                turn.relies_on.append(self._claims[at].encoded_key)
+        for portion in claims.in_portions(taken):
+            read = turn.read_tokens(self._api, [tags[at] for at in portion], self._results.given)
+            if found := (yield from read):
+                prepared.update(zip(portion, found, strict=True))
+        return list(map(prepared.get, range(len(tags))))
+
+    def _move(self, claim: Claim, after: Call) -> Procedure[bool]:
+        """Claim the key that a call has now that its function has written files that are in it.
+
+        So the result hits for as long as those stay as the function has left them."""
+        return claim.move_to(after.key, is_exclusive=self._turn.is_exclusive)
+
+    def _encode(self, result: Computed, claim: Claim, arguments: str) -> _Write:
         api = self._api
+        results = self._results
         value, call, metadata = result
-        # If the function has written files that are in its key, the result goes under the key that
-        # they give now. So it hits for as long as they stay as the function has left them.
-        if call.key != claim.key and not (yield from claim.move_to(call.key)):
-            return Fate.UNSTORED
-        began_at = time.time()
         data, flags = api.values.encode(value, claim.encoded_key)
-        size_bytes = data.size_bytes if isinstance(data, Large) else len(data)
-        if not (claim.is_far or claim.is_in_bulk):  # each file takes round trips of its own
+        buffers = data.buffers if isinstance(data, Large) else [data]
+        if not (claim.is_far or results.is_batched):  # each file takes round trips of its own
             data, flags = api.quickest_form(data, flags, metadata)
-        if (default := self._keys.default) is not None:
-            buffers = data.buffers if isinstance(data, Large) else [data]
-            trace = default.surroundings.tied(metadata.trace, strings_in(value), buffers)
-            metadata = metadata._replace(trace=trace and self._trust.signed(call, trace))
+        if (default := results.keys.default) is not None:
+            trace = metadata.trace
+            if self._checkout and holds_path(self._checkout, strings_in(value), buffers):
+                trace = default.surroundings.tied(trace)
+            if trace:
+                metadata = metadata._replace(trace=results.trust.signed(call, trace))
         data, flags = api.entry(data, flags, metadata)
-        stored = Stored(call, size_bytes, flags, metadata, ttl_s, began_at)
-        record, note_stored = self._explainer.record_of(stored, arguments)
-        write = _Write(api, claim, data, flags, metadata, ttl_s, record, note_stored)
+        size_bytes = sum(map(len, buffers))
+        record = results.explainer.record_of(call, arguments, size_bytes, metadata, self._ttl_s)
+        attachment = results.explainer.catalog.attachment(record)
+        return _Write(Entry(claim, data, flags, attachment), metadata, record)
+
+    def _store(
+        self, computed: Sequence[Computed], writes: Sequence[_Write]
+    ) -> Procedure[list[Outcome]]:
+        """Store the results of one request, and return what has become of each."""
+        explainer = self._results.explainer
+        writer = _Writer(self._api, explainer, explainer.symbols(computed[0].call), self._ttl_s)
+        cost_s = writes[0].metadata.cost_s
+        unanswered: dict[Claim, Outcome] = {}
         try:
-            is_stored = yield from turn.retrying(api, lambda _: write.now(), metadata.cost_s)
-        except FAILURES:
-            if not write.keep(size_bytes, turn.end):
-                raise
-            return Fate.KEPT
-        return Fate.STORED if is_stored else Fate.SUPERSEDED
+            yield from self._turn.retrying(self._api, lambda _: writer.now(writes), cost_s)
+        except TierclusterError as error:
+            for result, write in zip(computed, writes, strict=True):
+                if not write.entry.claim.is_taken:
+                    continue
+                if isinstance(error, FAILURES) and writer.keep(write, self._turn.end):
+                    unanswered[write.entry.claim] = Outcome(result.value, Fate.KEPT)
+                else:
+                    unanswered[write.entry.claim] = self._results.failed(result.value, error)
+        yield from writer.note_stored(writes)
+        return [
+            unanswered.get(write.entry.claim) or Outcome(result.value, _fate_of(write.entry.claim))
+            for result, write in zip(computed, writes, strict=True)
+        ]
 
 
-class _Write(NamedTuple):
-    """An encoded result, with all that it takes to store it."""
+def _fate_of(claim: Claim) -> Fate:
+    return Fate.STORED if claim.state is State.STORED else Fate.SUPERSEDED
+
+
+class _Writer(NamedTuple):
+    """Stores encoded results, now or after an outage. ``symbols``: those of their version."""
 
     api: Api
-    claim: Claim
-    data: bytes | Large
-    flags: int
-    metadata: Metadata
+    explainer: Explainer
+    symbols: dict[str, bytes]
     ttl_s: float | None
-    record: Attachment
-    note_stored: Callable[[], Procedure[None]]
 
-    def now(self) -> Procedure[bool]:
-        """False if the claim is no longer intact."""
-        yield from self.api.persist_tokens(self.flags, self.metadata)
-        if not (yield from self.claim.store(self.data, self.flags, self.ttl_s, self.record)):
-            return False
-        yield from self.note_stored()
-        return True
+    def now(self, writes: Sequence[_Write]) -> Procedure[None]:
+        """Store the results of one request, as `claims.store` does."""
+        tokens = {
+            token: None
+            for entry, metadata, _ in writes
+            if entry.flags & PERSISTENT and not metadata.has_persistent_tokens
+            for token in metadata.tokens
+        }
+        if tokens:
+            yield from self.api.persist_tokens(PERSISTENT, Metadata((*tokens,), is_optional=True))
+        yield from claims.store(self.api, [write.entry for write in writes], self.ttl_s)
 
-    def keep(self, size_bytes: int, end: Callable[[], None]) -> bool:
+    def note_stored(self, writes: Sequence[_Write]) -> Procedure[None]:
+        """Tell the explainer which of these results were stored."""
+        if stored := [write for write in writes if write.entry.claim.state is State.STORED]:
+            records = {write.entry.claim.key: write.record for write in stored}
+            yield from self.explainer.note_stored(records, self.symbols, stored[0].entry.flags)
+
+    def keep(self, write: _Write, end: Callable[[], None]) -> bool:
         """Leave a costly result with the gate, if this is an outage and there is room."""
         gate = self.api.gate
-        cost_s = self.metadata.cost_s
-        is_costly = cost_s >= COSTLY_S or self.flags & PERSISTENT
-        if not (gate.is_shut and is_costly and gate.has_room(size_bytes)):
+        entry, metadata, record = write
+        is_costly = metadata.cost_s >= COSTLY_S or entry.flags & PERSISTENT
+        if not (gate.is_shut and is_costly and gate.has_room(record.size_bytes)):
             return False
         try:
-            store = partial(self._replace(data=_copied(self.data)).late, monotonic())
+            copy = write._replace(entry=entry._replace(data=_copied(entry.data)))
         except MemoryError:
             return False
-        return gate.keep(Kept(size_bytes, cost_s, self.claim.store_id, store, end))
+        store = partial(self.late, copy, monotonic())
+        return gate.keep(Kept(record.size_bytes, metadata.cost_s, entry.claim.store_id, store, end))
 
-    def late(self, kept_at: float) -> Procedure[bool]:
-        """Store it for the rest of its TTL, unless this client has tried to invalidate it."""
+    def late(self, write: _Write, kept_at: float) -> Procedure[bool]:
+        """Store a result for the rest of its TTL, unless this client has tried to invalidate it."""
         api = self.api
+        claim = write.entry.claim
         ttl_s = None if self.ttl_s is None else self.ttl_s - (monotonic() - kept_at)
-        tokens = api.tags.encode_keys(tag for tag, _ in self.metadata.tokens)
-        is_hidden = any(map(api.unconfirmed.hides, (self.claim.encoded_key, *tokens)))
+        tokens = api.tags.encode_keys(tag for tag, _ in write.metadata.tokens)
+        is_hidden = any(map(api.unconfirmed.hides, (claim.encoded_key, *tokens)))
         if is_hidden or (ttl_s is not None and ttl_s <= 0):
-            yield from self.claim.withdraw()
+            yield from claims.withdraw([claim])
             return False
-        return (yield from self._replace(ttl_s=ttl_s).now())
+        yield from self._replace(ttl_s=ttl_s).now([write])
+        yield from self.note_stored([write])
+        return claim.state is State.STORED
 
 
 def _copied(data: bytes | Large) -> bytes | Large:

@@ -25,6 +25,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
+from itertools import chain
 from math import inf
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -41,7 +42,7 @@ from tiercluster.errors import (
     Unavailable,
 )
 from tiercluster.store.operations import Mode, OnceStoreOp, PeekOp
-from tiercluster.store.steps import Compute, Just, Pause, Procedure, with_deadline
+from tiercluster.store.steps import Compute, Just, Pause, Procedure, with_deadline, with_one_timeout
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (
@@ -51,6 +52,7 @@ from tiercluster.values.serialization import (
     Metadata,
     checked_persist,
     checked_tags,
+    tag_ids,
 )
 
 T = TypeVar("T")
@@ -129,17 +131,25 @@ class Turn:
     relies_on: list[bytes] = field(default_factory=list)
 
     def read_tokens(
-        self, api: Api, tags: Sequence[Key], given: Metadata
-    ) -> Procedure[Metadata | None]:
-        """``given`` with the tokens of the tags. None if that fails: the value cannot be cached."""
+        self, api: Api, tags: Sequence[Sequence[Key]], given: Metadata
+    ) -> Procedure[list[Metadata] | None]:
+        """Return ``given`` with the tokens of each value's tags, which are all read together.
+
+        Returns None if that fails: the values cannot be cached."""
+        if not any(tags):
+            return [given] * len(tags)
         # The tokens are read before the value is computed. Otherwise:
         # 1. We read the old price from the database.
         # 2. Another client changes the price, and invalidates its tag.
         # 3. We read the tag's new token, and store the old price with it, as valid.
-        metadata = (yield from api.best_effort(api.metadata(tags, given), None)) if tags else given
-        if metadata is not None:
-            self.relies_on.extend(api.tags.encode_keys(tag for tag, _ in metadata.tokens))
-        return metadata
+        each_ids = list(map(tag_ids, tags))
+        all_ids = list(dict.fromkeys(chain.from_iterable(each_ids)))
+        read = api.tags.metadata_of_ids(all_ids, given, api.persists(given.persist))
+        if (found := (yield from api.best_effort(with_one_timeout(read), None))) is None:
+            return None
+        self.relies_on.extend(api.tags.encode_keys(all_ids))
+        tokens = dict(found.tokens)
+        return [found._replace(tokens=tuple((tag, tokens[tag]) for tag in ids)) for ids in each_ids]
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -160,8 +170,8 @@ class Turn:
             self.hold.give_up()
 
     def retrying(
-        self, api: Api, store: Callable[[bool], Procedure[bool]], cost_s: float
-    ) -> Procedure[bool]:
+        self, api: Api, store: Callable[[bool], Procedure[T]], cost_s: float
+    ) -> Procedure[T]:
         """Run ``store``, which is told whether this is a retry. If callers may be waiting for the
         value, retry the write through a failover; otherwise each of them would recompute.
 
@@ -263,20 +273,20 @@ class ValueLoader:
         return self.api.cached(self.encoded_key)
 
     def load(self, turn: Turn) -> Procedure[Outcome]:
-        metadata = yield from turn.read_tokens(self.api, self._tags, self._given)
+        prepared = yield from turn.read_tokens(self.api, [self._tags], self._given)
         began = monotonic()
         value = self._compute
         if callable(value):
             value = yield Compute(value, turn.running)
-        if metadata is None:
+        if prepared is None:
             return Outcome(value, Fate.UNPREPARED)
         cost_s = monotonic() - began
-        store = partial(self._store, value, metadata._replace(cost_s=cost_s))
+        store = partial(self._store, value, prepared[0]._replace(cost_s=cost_s))
         is_stored = yield from self.api.best_effort(turn.retrying(self.api, store, cost_s), False)
         return Outcome(value, Fate.STORED if is_stored else Fate.UNSTORED)
 
     def can_prepare(self) -> Procedure[bool]:
-        return (yield from Turn().read_tokens(self.api, self._tags, self._given)) is not None
+        return (yield from Turn().read_tokens(self.api, [self._tags], self._given)) is not None
 
     def _store(self, value: Any, metadata: Metadata, is_retry: bool) -> Procedure[bool]:
         """Try once to store the value; True if the key now has one. A retry does not overwrite an

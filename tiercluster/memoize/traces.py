@@ -141,18 +141,17 @@ class Surroundings(NamedTuple):
         directories = map(os.fsencode, (self.project, files.working_directory()))
         return digest_of([socket.gethostname(), *directories])[:STATE_BYTES]
 
-    def tied(self, data: bytes, texts: Sequence[str], buffers: Sequence[Buffer]) -> bytes:
-        """A packed trace with the location of the checkout as an input, if the strings of the
-        result or its encoded form hold a path there. Keys and inputs have such paths in a relative
-        form, but a colleague who got that result would go on to use the files of this checkout."""
+    def spellings(self) -> set[str]:
+        """Return what the paths in the checkout may begin with; nothing without a checkout."""
         if not self.project:
-            return data
-        starts = {self.project, os.path.join(os.path.realpath(self.project), "")}
-        encoded = [os.fsencode(one) for one in starts]
-        encoded += (one.encode("utf-32-le", "replace") for one in starts)  # as in NumPy's arrays
-        is_named = any(one in text or text == one[:-1] for one in starts for text in texts)
-        if not (is_named or any(one in sample for sample in _samples(buffers) for one in encoded)):
-            return data
+            return set()
+        return {self.project, os.path.join(os.path.realpath(self.project), "")}
+
+    def tied(self, data: bytes) -> bytes:
+        """Add the location of the checkout to a packed trace, for a result that holds a path there.
+
+        Keys and inputs have such paths in a relative form, but a colleague who got that result
+        would go on to use the files of this checkout."""
         trace, state = unpacked(data) or Trace(), digest_of(self.project)[:STATE_BYTES]
         inputs = (*trace.inputs, Input(Kind.CHECKOUT, Root.NONE, b"", states=(state,)))
         return replace(trace, inputs=inputs, place=self.place()).packed()
@@ -246,6 +245,15 @@ class Surroundings(NamedTuple):
                     pass
                 case _:
                     assert_never(one.kind)
+
+
+def holds_path(starts: Collection[str], texts: Sequence[str], buffers: Sequence[Buffer]) -> bool:
+    """Return whether a result's strings or its encoded form hold a path with such a start."""
+    if any(start in text or text == start[:-1] for start in starts for text in texts):
+        return True
+    encoded = [os.fsencode(start) for start in starts]
+    encoded += [start.encode("utf-32-le", "replace") for start in starts]  # as in NumPy's arrays
+    return any(start in sample for sample in _samples(buffers) for start in encoded)
 
 
 def _samples(buffers: Sequence[Buffer]) -> Iterator[bytes]:

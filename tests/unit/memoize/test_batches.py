@@ -21,9 +21,8 @@ from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.operations import build_request, read_reply
 from tiercluster.common.recent import Recent
 from tiercluster.errors import Unavailable
-from tiercluster.memoize import batches, caveats
+from tiercluster.memoize import batches, caveats, claims
 from tiercluster.memoize.batch_arguments import MAX_COLUMNS
-from tiercluster.store import lockstep
 from tiercluster.store.operations import DeleteOp, GetOp, OnceStoreOp, Operation
 from tiercluster.store.steps import Compute, run
 from tiercluster.values.serialization import PERSISTENT
@@ -97,7 +96,7 @@ def test_a_batch_takes_as_many_requests_as_one_item(memory: Memory, tags: Any) -
 
 
 def test_requests_are_limited(memory: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lockstep, "MAX_MERGED", 50)
+    monkeypatch.setattr(claims, "MAX_BULK_KEYS", 50)
     monkeypatch.setattr(batches, "MAX_READ", 64)
     f = Batched(memory, size=200)
     f(range(200))

@@ -130,7 +130,7 @@ def test_a_refresh_leaves_no_old_result(cache: Client, plant: Plant) -> None:
     assert not function.explain([1])
 
 
-@pytest.mark.parametrize("place", [KEY, "memoize.claims.Claim.withdraw"])
+@pytest.mark.parametrize("place", [KEY, "memoize.claims.withdraw"])
 def test_a_bug_does_not_replace_the_functions_error(
     cache: Client, plant: Plant, place: str, capsys: Any
 ) -> None:

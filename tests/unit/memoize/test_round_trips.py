@@ -30,7 +30,6 @@ from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize import claims
 from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
 from tiercluster.store.key_slots import tag_in_slot
-from tiercluster.store.lockstep import MAX_ATTACHED_BYTES, Lockstep
 from tiercluster.store.operations import Attachment, GetOp, Operation, Path
 from tiercluster.values.serialization import RAW, RAW_FLAGS
 
@@ -171,7 +170,6 @@ def test_a_tag_can_be_put_in_any_slot() -> None:
 
 
 def test_the_long_records_of_a_batch_take_several_requests(memory: Memory) -> None:
-    record = Attachment(RECORD, bytes(MAX_ATTACHED_BYTES // 2), None)
-    store = memory.api.store_encoded_once
-    memory.run(Lockstep(store(Mode.CAS, KEY, b"", RAW, None, 1, record) for _ in "abc").advance())
-    assert [len(step.attachments) for step in memory.steps] == [2, 1]
+    record = Attachment(RECORD, bytes(claims.MAX_ATTACHED_BYTES // 2), None)
+    entry = claims.Entry(claims.Claim(memory.api, "{k}"), b"", RAW, record)
+    assert [*map(len, claims.in_requests([entry] * 3))] == [2, 1]

@@ -11,8 +11,7 @@ from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, make, three, 
 from tests.harness.records import put_record
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Retire
-from tiercluster.memoize import catalog
-from tiercluster.memoize.claims import Claim
+from tiercluster.memoize import catalog, claims
 from tiercluster.memoize.records import Record
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.ledger import orphans
@@ -66,11 +65,14 @@ def lose_all(nodes: Nodes) -> None:
 
 def load(nodes: Nodes, meanwhile: Callable[[], object]) -> bool:
     """Whether the result of a function for "k" is stored."""
-    claim = Claim(nodes.api, "k")
-    assert nodes.run(claim.take())
+    claim = claims.Claim(nodes.api, "k")
+    nodes.run(claims.take(nodes.api, [claim]))
+    assert claim.is_taken
     meanwhile()
     record = Attachment(b"\0{k}record", b"", 0.0)
-    return bool(nodes.run(claim.store(*nodes.api.values.encode(SMALL), None, record)))
+    entry = claims.Entry(claim, *nodes.api.values.encode(SMALL), record)
+    nodes.run(claims.store(nodes.api, [entry], None))
+    return claim.state is claims.State.STORED
 
 
 @pytest.mark.slow
