@@ -185,7 +185,13 @@ def _check_json_depth(data: bytes) -> None:
 
 
 MAX_BIG_INT_BYTES: Final = 1024  # arithmetic on an integer takes the square of its length
-_LONG_INT_HEADS = (b"\xc2\x59", b"\xc3\x59", b"\xc2\x5a", b"\xc3\x5a")  # of 256 bytes or more
+# How an integer of 256 bytes or more begins, by its first byte.
+_LONG_INT_HEADS = {tag: re.compile(b"%c[\x59\x5a]" % tag) for tag in (0xC2, 0xC3)}
+
+
+def _may_hold_long_int(data: bytes) -> bool:
+    """Search for such a head. Ruling out its first byte, as in most text, is far quicker."""
+    return any(tag in data and head.search(data) for tag, head in _LONG_INT_HEADS.items())
 
 
 def _big_int(item: Any) -> int:
@@ -252,7 +258,7 @@ class _Cbor:
     def dumps(self, value: Any) -> bytes | _InSections:
         arrays: list[Section] = []
         data = shapes.dumps(value, arrays)
-        if len(data) > MAX_BIG_INT_BYTES and any(map(data.__contains__, _LONG_INT_HEADS)):
+        if len(data) > MAX_BIG_INT_BYTES and _may_hold_long_int(data):
             try:  # rare, and cheaper than a look at each integer of each value
                 _load_cbor(data, _WITHOUT_NAMED)
             except cbor2.CBORDecodeError as error:

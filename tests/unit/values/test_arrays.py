@@ -11,7 +11,7 @@ import pytest
 from tiercluster.contrib.signing import SignedCodec
 from tiercluster.errors import SerializationError
 from tiercluster.values import sections
-from tiercluster.values.arrays.of_numpy import MAX_DTYPE_CHARS
+from tiercluster.values.arrays.of_numpy import MAX_DTYPE_CHARS, MAX_INLINE_BYTES
 from tiercluster.values.serialization import Encoding, ValueCodec
 
 CBOR = ValueCodec("cbor")
@@ -202,6 +202,34 @@ def stored_arrays(count, *files):
 def test_a_hostile_array_is_refused(file, why):
     with pytest.raises(SerializationError, match=why):
         CBOR.decode(*stored_arrays(1, file))
+
+
+@pytest.mark.parametrize(("more", "flags"), [(0, Encoding.CBOR), (1, Encoding.CBOR_SECTIONS)])
+def test_only_a_small_array_is_inline(more, flags):
+    array = numpy.arange(MAX_INLINE_BYTES // 4 + more, dtype="f4")[None]
+    data, chosen = CBOR.encode(array)
+    found = CBOR.decode(data, chosen)
+    assert (chosen, found.flags.writeable, found.flags.aligned) == (flags, True, True)
+    numpy.testing.assert_array_equal(found, array, strict=True)
+
+
+@pytest.mark.parametrize(
+    ("components", "why"),
+    [
+        (["|O", bytes(8), 1], "not allowed"),
+        (["<M8[s/0]", bytes(8), 1], "not allowed"),
+        (["<U1", b"\0\0\x11\0", 1], "of numbers"),
+        (["<f8", b"", 0, 2**50], "of numbers"),
+        (["<f8", 2**40, 1], "expected bytes"),
+        (["<f8", bytes(8), True], "expected int"),
+        (["<f8", bytes(8), 2**40], "too small"),
+        (["<f8", bytes(8), -1], "size"),
+        (["<f8", bytes(16), 1], "size"),
+    ],
+)
+def test_a_hostile_inline_array_is_refused(components, why):
+    with pytest.raises(SerializationError, match=why):
+        CBOR.decode(cbor2.dumps(cbor2.CBORTag(27, ["numpy.ndarray", *components])), Encoding.CBOR)
 
 
 def test_fields_whose_sizes_add_up_to_more_than_32_bits_are_refused():

@@ -2,6 +2,9 @@
 
 The format: https://numpy.org/doc/stable/reference/generated/numpy.lib.format.html. Its header is
 read here, as numpy would parse any dtype that is named there, and some of them crash it.
+
+A small array of numbers, such as an embedding, is *inline*: its dtype, bytes and sizes stand in the
+CBOR, because a section and a header would take several times as long as copying it.
 """
 
 from __future__ import annotations
@@ -28,6 +31,9 @@ MAX_DTYPE_CHARS: Final = 32 * 1024  # about 1,500 fields
 MAX_DTYPES: Final = 64  # whose reading is remembered
 MAX_ITEM_BYTES: Final = 2**31 - 1  # numpy adds up the sizes of fields in 32 bits, unchecked
 MAX_STACKED_BYTES: Final = 16 * 1024  # smaller arrays are cheaper to copy than to take one by one
+MAX_INLINE_BYTES: Final = 8 * 1024
+# By identity, because dtypes are equal in spite of their metadata. numpy has one object for each.
+_INLINE_DTYPES = {id(dtype): dtype.str for dtype in map(numpy.dtype, "?bhilqBHILQefdFD")}
 _ASCII, _UTF8 = b"\x93NUMPY\x01\x00", b"\x93NUMPY\x03\x00"
 _HEADER_LENGTH = {_ASCII: struct.Struct("<H"), _UTF8: struct.Struct("<I")}
 _HEADER = re.compile(
@@ -82,15 +88,24 @@ def read_npy(section: Any, aligned: Any = ()) -> Any:
         raise ValueError("an array is not in the .npy format")
     start = len(_ASCII) + length.size
     end = start + min(length.unpack_from(section, len(_ASCII))[0], 8 * MAX_DTYPE_CHARS)
-    found = _HEADER.fullmatch(str(section[start:end], "utf-8"))
-    if found is None or end % ALIGNMENT:
+    if end % ALIGNMENT:
         raise ValueError("an array has an invalid header")
-    dtype = _own_dtype(found[1], aligned)
-    shape = [int(size) for size in found[3].replace(",", " ").split()]
+    descr, shape, order = _parsed_header(bytes(section[start:end]))
+    dtype = _own_dtype(descr, aligned)
     if math.prod(shape) * dtype.itemsize != len(section) - end:
         raise ValueError("an array does not have the size that its header says")
-    cells = _checked(numpy.frombuffer(section[end:], dtype))
-    return cells.reshape(shape, order=_order(found[2] == "True"))
+    return _checked(numpy.frombuffer(section[end:], dtype)).reshape(shape, order=order)
+
+
+@lru_cache(MAX_DTYPES)
+def _parsed_header(data: bytes) -> tuple[str, tuple[int, ...], str]:
+    """Return the text of the dtype, the shape and the order."""
+    found = _HEADER.fullmatch(data.decode())
+    if found is None:
+        raise ValueError("an array has an invalid header")
+    _dtype(found[1])  # so that no header with a refused dtype is kept
+    shape = tuple(map(int, found[3].replace(",", " ").split()))
+    return found[1], shape, _order(found[2] == "True")
 
 
 def _checked(array: Any) -> Any:
@@ -215,7 +230,29 @@ def _array_components(array: Any) -> list[Any]:
     return [array.shape, array.flags.fnc, array.ravel(_order(array.flags.fnc)).tolist()]
 
 
+def _stored_components(array: Any) -> list[Any]:
+    descr = _INLINE_DTYPES.get(id(array.dtype))
+    is_small = array.ndim > 0 and 0 < array.nbytes <= MAX_INLINE_BYTES
+    if descr is None or not is_small or array.flags.fnc:
+        return _array_components(array)
+    return [descr, array.tobytes(), *array.shape]
+
+
+def _of_inline(descr: str, data: Any, *sizes: Any) -> Any:
+    dtype = _dtype(descr)
+    if dtype.kind not in "biufc" or not 0 < len(exactly(bytes, data)) <= MAX_INLINE_BYTES:
+        raise ValueError("an inline array is not a small array of numbers")
+    for size in sizes:
+        exactly(int, size)
+    array = numpy.ndarray(sizes, dtype, bytearray(data))
+    if array.shape != sizes or array.nbytes != len(data):
+        raise ValueError("an inline array does not have the size that its shape says")
+    return array
+
+
 def _of_array(kind: type, *components: Any) -> Any:
+    if type(components[0]) is str:
+        return _of_inline(*components)
     if len(components) < 3:
         return read_npy(*components)
     shape, is_fortran, items = components
@@ -263,7 +300,11 @@ def _of_scalar(kind: type, descr: Any, data: Any, aligned: Any = ()) -> Any:
 _SCALARS = frozenset(numpy.dtype(code).type for code in "?bhilqBHILQefdFDmMSUV")
 SHAPES: Final[dict[type, Shape]] = {
     numpy.ndarray: Shape(
-        _array_components, _of_array, pickled=_pickled, columns=Columns(_stacked, _unstacked)
+        _stored_components,
+        _of_array,
+        key=_array_components,
+        pickled=_pickled,
+        columns=Columns(_stacked, _unstacked),
     ),
     **dict.fromkeys(_SCALARS, Shape(_scalar_components, _of_scalar)),
     # Not by way of an array, which drops the zeros at their end.
