@@ -18,7 +18,7 @@ from enum import Enum, auto
 from fractions import Fraction
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
-from itertools import chain
+from itertools import chain, filterfalse
 from pathlib import PurePath
 from time import thread_time
 from types import CodeType, FunctionType, MemberDescriptorType
@@ -70,6 +70,8 @@ def check_dtype_names(text: str) -> None:
 
 # --- Attributes -----------------------------------------------------------------------------------
 
+States = Sequence[dict[str, Any]]  # the attributes of each of some objects
+
 _TEXT: frozenset[type] = frozenset((str,))
 _FIELDS_SET, _EXTRA, _PRIVATE = (
     f"__pydantic_{one}__" for one in ("fields_set", "extra", "private")
@@ -80,8 +82,8 @@ def are_texts(items: Iterable[Any]) -> bool:
     return _TEXT.issuperset(map(type, items))
 
 
-def attribute_check(kind: type, fields: Collection[str]) -> Callable[[Mapping[str, Any]], None]:
-    """The check of the attributes of an object of this class. It allows:
+def attribute_check(kind: type, fields: Collection[str]) -> Callable[[States], None]:
+    """The check of the attributes of objects of this class. It allows:
 
     - the fields, slots and cached properties of the class, and a field's name after an underscore,
       where descriptors keep their values;
@@ -98,28 +100,30 @@ def attribute_check(kind: type, fields: Collection[str]) -> Callable[[Mapping[st
     known = {name for name in own if not _is_special(name)}
     known.update((_FIELDS_SET, _EXTRA, _PRIVATE) if is_model else ())
 
-    def check(values: Mapping[str, Any]) -> None:
-        for name in () if known.issuperset(values) else values.keys() - known:
+    def check(states: States) -> None:
+        for name in filterfalse(known.__contains__, chain.from_iterable(states)):
             if exactly(str, name).startswith("_") or name in defined:
                 raise _not_allowed(kind, name)
         if is_model:
-            _check_model(kind, values)
+            _check_models(kind, states)
 
     return check
 
 
-def _check_model(kind: Any, values: Mapping[str, Any]) -> None:
+def _check_models(kind: Any, states: States) -> None:
     """A model's ``__getattr__`` serves the items of its two dicts as attributes."""
-    if _FIELDS_SET in values and not are_texts(exactly(set, values[_FIELDS_SET])):
+    given = [exactly(set, values[_FIELDS_SET]) for values in states if _FIELDS_SET in values]
+    if not are_texts(chain.from_iterable(given)):
         raise _not_allowed(kind, _FIELDS_SET)
-    if (extra := values.get(_EXTRA)) is not None:
-        for name in exactly(dict, extra):
-            if _is_special(exactly(str, name)) or kind.model_config.get("extra") != "allow":
-                raise _not_allowed(kind, name)
-    if (private := values.get(_PRIVATE)) is not None:
-        for name in exactly(dict, private):
-            if exactly(str, name) not in kind.__private_attributes__:
-                raise _not_allowed(kind, name)
+    for values in states:
+        if (extra := values.get(_EXTRA)) is not None:
+            for name in exactly(dict, extra):
+                if _is_special(exactly(str, name)) or kind.model_config.get("extra") != "allow":
+                    raise _not_allowed(kind, name)
+        if (private := values.get(_PRIVATE)) is not None:
+            for name in exactly(dict, private):
+                if exactly(str, name) not in kind.__private_attributes__:
+                    raise _not_allowed(kind, name)
 
 
 def _not_allowed(kind: type, name: str) -> ValueError:

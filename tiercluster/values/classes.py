@@ -5,10 +5,11 @@ from __future__ import annotations
 import struct
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from functools import lru_cache
-from itertools import repeat
+from itertools import compress, repeat
 from operator import contains
 from types import BuiltinFunctionType, MemberDescriptorType, ModuleType
 from typing import Any, Final, NamedTuple
@@ -215,6 +216,18 @@ def with_attributes(kind: type, values: Mapping[str, Any]) -> Any:
     """The object that has these `attributes`. AttributeError if it has no room for one."""
     made: Any = object.__new__(kind)
     set_attributes(made, values)
+    return made
+
+
+def each_with_attributes(kind: type, states: list[dict[str, Any]]) -> list[Any]:
+    """Return `with_attributes` for each of these dicts, which are given away to the objects."""
+    made: list[Any] = list(map(object.__new__, repeat(kind, len(states))))
+    for name, slot in _slots(kind).items():
+        is_set = list(map(contains, states, repeat(name)))
+        values = map(dict.pop, compress(states, is_set), repeat(name))
+        deque(map(slot.__set__, compress(made, is_set), values), maxlen=0)
+    if any(states):
+        deque(map(object.__setattr__, made, repeat("__dict__"), states), maxlen=0)
     return made
 
 

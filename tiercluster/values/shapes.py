@@ -31,7 +31,7 @@ from ipaddress import (
     IPv6Interface,
     IPv6Network,
 )
-from itertools import chain, islice, repeat
+from itertools import chain, islice
 from pathlib import PosixPath, PurePosixPath
 from pickle import PicklingError
 from types import FunctionType, MethodType, UnionType
@@ -64,6 +64,7 @@ from .classes import (
     current_scope,
     definitions,
     derives_from,
+    each_with_attributes,
     module_of,
     name_of,
     native_base,
@@ -193,7 +194,8 @@ def _stored_class(name: str) -> type:
     known = _BY_NAME.get(name)
     if known is not None and not name.startswith(SCRIPT):  # each run of a script has its own
         return known
-    kind = class_named(checked_text(name)) or known or _library_class(name)
+    is_of_library = ":" not in checked_text(name)
+    kind = _library_class(name) if is_of_library else class_named(name) or known
     if kind is None:
         raise ValueError(f"{name} is not loaded here; import its module first")
     return kind
@@ -560,7 +562,7 @@ def _library_of(kind: type) -> str:
 
 def _library_class(name: str) -> type | None:
     library = name.rpartition(".")[0]
-    return _classes_in(library).get(name) if library in LIBRARIES and ":" not in name else None
+    return _classes_in(library).get(name) if library in LIBRARIES else None
 
 
 @cache
@@ -688,10 +690,9 @@ def _with_fields(kind: type, names: list[str]) -> Shape:
     declared, listed = set(names), " ".join(names)
     words = set(listed.split())  # a field of a pydantic model may have a space in its name
     check = attribute_check(kind, names)
-    is_model = derives_from(kind, MODEL)
 
     def components(item: Any) -> list[Any]:
-        check(values := attributes(item))
+        check([values := attributes(item)])
         return _flat(values) if values.keys() == declared else [*_flat(values), listed]
 
     def make(kind: type, *components: Any) -> Any:
@@ -705,23 +706,21 @@ def _with_fields(kind: type, names: list[str]) -> Shape:
         )
         if not is_same:
             raise _changed(kind)
-        check(values)
+        check([values])
         return with_attributes(kind, values)
 
     def checked(states: list[Any]) -> list[Any]:
         if set(map(type, states)) != {dict} or not are_texts(chain.from_iterable(states)):
             raise ValueError("the name of an attribute is not a string")
-        # Of any other class only the names are checked, so one check covers all objects.
-        for values in states if is_model else [dict.fromkeys(set().union(*states))]:
-            check(values)
+        check(states)
         return states
 
     def split(items: list[Any]) -> list[Any]:
         return [listed, checked(attributes_of_each(kind, items))]
 
-    def join(kind: type, written: Any, states: Any) -> Iterator[Any]:
+    def join(kind: type, written: Any, states: Any) -> list[Any]:
         if set(exactly(str, written).split()) != words:
             raise _changed(kind)
-        return map(with_attributes, repeat(kind), checked(exactly(list, states)))
+        return each_with_attributes(kind, checked(exactly(list, states)))
 
     return Shape(components, make, columns=Columns(split, join))
