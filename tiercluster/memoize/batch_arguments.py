@@ -59,8 +59,12 @@ class Given(NamedTuple):
 
     def each(self) -> Iterator[Arguments]:
         """The arguments for ``key`` and ``tags``, in which a name stands for one item's share."""
-        for at, item in enumerate(self.items):
-            yield self._with(item, [_element(one.value, at) for one in self.columns])
+        args, kwargs, slot, items, columns = self
+        for at, item in enumerate(items):
+            arguments = _replaced(args, kwargs, slot, item)
+            for column in columns:
+                arguments = _replaced(*arguments, column.slot, _element(column.value, at))
+            yield arguments
 
     def identities(self, ignored: Collection[str]) -> list[Any]:
         """Each item, with its rows of the columns."""
@@ -73,10 +77,16 @@ class Given(NamedTuple):
         ]
 
     def _with(self, items: Any, columns: Sequence[Any]) -> Arguments:
-        values = dict(zip((one.slot for one in self.columns), columns, strict=True))
-        values[self.slot] = items
-        args = tuple(values.get(at, one) for at, one in enumerate(self.args))
-        return args, {word: values.get(word, one) for word, one in self.kwargs.items()}
+        arguments = _replaced(self.args, self.kwargs, self.slot, items)
+        for at, column in enumerate(self.columns):
+            arguments = _replaced(*arguments, column.slot, columns[at])
+        return arguments
+
+
+def _replaced(args: tuple[Any, ...], kwargs: dict[str, Any], slot: Slot, value: Any) -> Arguments:
+    if isinstance(slot, str):
+        return args, {**kwargs, slot: value}
+    return (*args[:slot], value, *args[slot + 1 :]), kwargs
 
 
 class BatchParameters:

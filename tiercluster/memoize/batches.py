@@ -43,7 +43,7 @@ from .results import Computed, Load
 from .rows import Row, Unsplittable
 from .runs import Run
 from .single_flight import Fate, Outcome, Turn
-from .watching import note_files
+from .watching import is_watched, note_files
 
 MAX_BATCH_SIZE: Final = 10_000
 FIRST_READ: Final = 32  # items that are read within one timeout, while their sizes are unknown
@@ -228,8 +228,8 @@ class BatchedCalls(CachedCalls):
         if (derived := (yield from self._if_checkable(self._derived(given)))) is None:
             return None
         shared, calls = derived
-        for call in (shared, *calls):
-            note_files(call.keyed_paths)
+        if is_watched():
+            note_files(shared.including(calls).keyed_paths)
         keys = [call.key for call in calls]
         distinct = list(dict.fromkeys(keys))
         if len(distinct) < len(keys):

@@ -99,7 +99,7 @@ NOTE_NAME: Final = re.compile(r"[0-9a-f]{16}:[iv][0-9a-f]{0,64}")  # see `note_n
 
 _SPACE = Space(CATALOG)
 _MARK = b""
-_DEFAULT_KEY = re.compile(r"\{[0-9a-f]{32}\}:([0-9a-f]{16}):[0-9a-f]{32}$")
+_DEFAULT_KEY = re.compile(rb"[^{]*(\{[0-9a-f]{32}\}:[0-9a-f]{16}:[0-9a-f]{32})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -431,11 +431,11 @@ def _start(namespace: bytes, prefix: str) -> str:
 
 def _record_key(start: str, key: Key) -> bytes:
     """It is in the slot of the result. The record of a default key has the same ``{tag}``."""
-    namespace = bytes.fromhex(start.partition(":")[0])
-    slot = slot_of(namespaced_key(namespace, encode_key(key)))
-    found = _DEFAULT_KEY.search(text := decode_text(encode_key(key)))
-    if found and slot_of(own := _SPACE.encode_key(f"{start}r{found[0]}")) == slot:
-        return own
+    encoded = encode_key(key)
+    if found := _DEFAULT_KEY.fullmatch(encoded):
+        return b"%b%br%b" % (_SPACE.prefix, start.encode(), found[1])
+    slot = slot_of(namespaced_key(bytes.fromhex(start.partition(":")[0]), encoded))
+    text = decode_text(encoded)
     return _SPACE.encode_key(f"{start}r{{{tag_in_slot(_hashed(text), slot)}}}")
 
 

@@ -363,9 +363,8 @@ class DefaultKeys:
 
     def item_group(self, shared: str, name: str, item: Any) -> str:
         """The `group` of one item of the argument ``name``. ``shared``: that without any items."""
-        call = Call((), {})
-        self._add_item(call, shared, name, item, is_for_key=False)
-        return call.group
+        found = self._fingerprint(Argument(name, name, item), self._description(), None)
+        return self._group_of([shared, found.settled])
 
     def complete_items(
         self, shared: Call, name: str, items: Iterable[tuple[Call, Any]], mode: object
@@ -376,40 +375,47 @@ class DefaultKeys:
         shared = shared if shared.key else self.complete(shared)
         ending, walked = str(shared.key).removeprefix(shared.group), dict[int, Reach]()
         others = [one for one in shared.arguments if one.name != name]
+        label = f"argument {name}"
+        # Describing a string or a number leaves nothing behind, so all of them share a description.
+        primitives = LEAVES - self._tracking.hash_by.keys()
+        of_primitives = self._description()
+        forget = self.calls.discard
         for call, item in items:
-            inputs, definitions = self._add_item(call, shared.group, name, item)
-            call.version, call.key = shared.version, call.group + ending
-            if definitions or call.paths or call.has_tensors:
-                reaches = list(shared.reaches)
-                inputs |= self._add_definitions(definitions, reaches, walked)
-                call.reaches = reaches[len(shared.reaches) :]  # the files of the others are known
-                if call.reaches_tensors:
-                    inputs[_TORCH_MODE] = digest_of(mode)
-                inputs |= self._probed(call)
-                everything = digest_of([ending, self.complete(call).key])
-                call.key = f"{call.group}:{call.version}:{everything.hex()}"
-            call.arguments = [*call.arguments, *others]
-            call.reaches = [*shared.reaches, *call.reaches]
+            description = of_primitives if type(item) in primitives else self._description()
+            argument = Argument(name, name, item)
+            found = self._fingerprint(argument, description, None)
+            if found.refusal:
+                raise self._refusal(argument, found.refusal)
+            call.group = self._group_of([shared.group, found.settled])
+            call.version = shared.version
+            call.key = call.group + ending
+            call.arguments = (argument, *others)
+            call.reaches = shared.reaches
+            call.inputs = {label: found.digest}
+            if type(item) not in LEAVES:
+                call.hashed = [[(argument, found)]]
+            if description.definitions or description.paths or description.has_tensors:
+                self._add_item_inputs(call, description, walked, mode)
             call.inputs = {**shared.inputs, **call.inputs}
-            self.calls.add(ref(call, self.calls.discard))
+            self.calls.add(ref(call, forget))
 
-    def _add_item(
-        self, call: Call, shared: str, name: str, item: Any, *, is_for_key: bool = True
-    ) -> tuple[dict[str, bytes], Mapping[str, Any]]:
-        """Like `_add_arguments`."""
-        description = self._description()
-        argument = Argument(name, name, item)
-        found = self._fingerprint(argument, description, None)
-        if found.refusal and is_for_key:
-            raise self._refusal(argument, found.refusal)
-        inputs = {f"argument {name}": found.digest}
-        call.group = f"{self._prefix}{{{digest_of([shared, found.settled]).hex()}}}"
-        call.arguments = [argument]
-        call.hashed = () if type(item) in LEAVES else [[(argument, found)]]
-        call.inputs = inputs
+    def _add_item_inputs(
+        self, call: Call, description: Description, walked: dict[int, Reach], mode: object
+    ) -> None:
+        """Add the code, files and tensors in an item to its key. ``walked``: as for
+        `_add_definitions`."""
+        ending = str(call.key).removeprefix(call.group)
+        reaches = list(call.reaches)
+        inputs = {**call.inputs, **self._add_definitions(description.definitions, reaches, walked)}
         call.paths = description.paths
         call.has_tensors = description.has_tensors
-        return inputs, description.definitions
+        call.reaches = reaches[len(call.reaches) :]  # the files of the shared ones are known
+        if call.reaches_tensors:
+            inputs[_TORCH_MODE] = digest_of(mode)
+        call.inputs = inputs | self._probed(call)
+        everything = digest_of([ending, self.complete(call).key])
+        call.key = f"{call.group}:{call.version}:{everything.hex()}"
+        call.reaches = reaches
 
     # --- arguments ------------------------------------------------------------------------------
 
@@ -437,10 +443,13 @@ class DefaultKeys:
             if one.default is Parameter.empty or not self._is_default(one, found):
                 given.append((one.slot, found.settled))
         call.hashed = [hashed]
-        call.group = f"{self._prefix}{{{digest_of(given).hex()}}}"
+        call.group = self._group_of(given)
         call.inputs, call.paths = inputs, description.paths
         call.has_tensors = description.has_tensors
         return inputs, description.definitions
+
+    def _group_of(self, arguments: Sequence[object]) -> str:
+        return f"{self._prefix}{{{digest_of(arguments).hex()}}}"
 
     def _description(self) -> Description:
         return Description(Labels(), self._tracking.hash_by, self._checkout)

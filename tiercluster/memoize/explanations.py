@@ -7,7 +7,7 @@ import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import PurePath
 from types import FunctionType
 from typing import Any, Final
@@ -30,7 +30,7 @@ from .catalog import Catalog, shortened
 from .default_keys import Call, listed
 from .fingerprints import SCALARS
 from .function_keys import FunctionKeys
-from .records import Digests, Record
+from .records import MAX_SYMBOLS, Digests, Record
 from .reports import Explanation, Reason, visible
 from .result_codec import ResultCodec
 from .traces import unpacked
@@ -232,7 +232,12 @@ def preview(call: Call, hashed: tuple[type, ...]) -> str:
 
 
 def _may_be_secret(argument: Argument) -> bool:
-    return not argument.is_matched or bool(_SECRET_NAME.search(argument.name))
+    return not argument.is_matched or _is_secret_name(argument.name)
+
+
+@lru_cache(MAX_SYMBOLS)
+def _is_secret_name(name: str) -> bool:
+    return bool(_SECRET_NAME.search(name))
 
 
 def _names_secret(items: Sequence[Any]) -> bool:

@@ -92,8 +92,9 @@ def _held_by(value: Any) -> Iterable[Any]:
     """This runs no code of a subclass."""
     kind = type(value)
     if issubclass(kind, dict):
-        keys = [one for one in list(islice(dict.keys(value), MAX_SEARCHED)) if "." in _text_of(one)]
-        return chain(dict.values(value), keys)
+        keys = list(islice(dict.keys(value), MAX_SEARCHED))
+        names = [key for key in keys if "." in (key if type(key) is str else _text_of(key))]
+        return chain(dict.values(value), names)
     if issubclass(kind, list):
         return list.__iter__(value)
     if issubclass(kind, tuple):

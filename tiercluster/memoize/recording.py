@@ -74,7 +74,7 @@ class Recording:
         self._guesses = 0
         self._files: dict[str, File] = {}
 
-    def inputs(self, result: Any, items: Sequence[Any]) -> list[list[Input]]:
+    def inputs(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
         """Those of the result, or of each of the ``items`` of a batch. SerializationError if one
         has changed while the function ran, or cannot be checked."""
         try:
@@ -87,12 +87,12 @@ class Recording:
         unsearched = map(os.path.realpath, self._names.unsearched)
         return self._watch.is_incomplete or any(map(self._counts, unsearched))
 
-    def _inputs(self, result: Any, items: Sequence[Any]) -> list[list[Input]]:
+    def _inputs(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
         self._collect(result)
         others = list(self._other_inputs())
         inputs = {path: self._inputs_of_file(path) for path in sorted(self._files)}
         return [
-            [*chain.from_iterable(inputs[path] for path in paths), *others]
+            (*chain.from_iterable(map(inputs.__getitem__, paths)), *others)
             for paths in self._files_by_item(items)
         ]
 
@@ -121,7 +121,11 @@ class Recording:
             if not self._names.is_in_code(file.name):
                 for name in names_of_file(file.name):
                     by_name[name].add(path)
-        owned = [{path for name in names_of_item(one) for path in by_name[name]} for one in items]
+        owned = []
+        if by_name:
+            owned = [
+                {path for name in names_of_item(one) for path in by_name[name]} for one in items
+            ]
         if not (owned and all(owned)):
             return [sorted(self._files)] * max(len(items), 1)
         named = set[str]().union(*owned)

@@ -131,9 +131,9 @@ def is_row(value: Any) -> bool:
 def element(row: Row) -> Any:
     """What indexing the result would give; for a table or a sparse matrix, one with one row."""
     kind, share = row
-    if kind in SEQUENCES or library_of(share) == "scipy" or hasattr(type(share), "columns"):
+    if kind in SEQUENCES or kind.startswith("scipy.") or hasattr(type(share), "columns"):
         return share
-    return share.iloc[0] if library_of(share) == "pandas" else share[0]
+    return share.iloc[0] if kind.startswith("pandas.") else share[0]
 
 
 def join(rows: Sequence[Row]) -> Any:

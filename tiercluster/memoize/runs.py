@@ -123,7 +123,7 @@ class Run:
         keyed = after.keyed_paths
         names = default.names_of(after, (*items, *self._settings()))
         recording = Recording(self._watch, names, default.surroundings, keyed, self._began_ns)
-        inputs: list[list[Input]] = yield FileWork(partial(recording.inputs, result, items))
+        inputs: list[tuple[Input, ...]] = yield FileWork(partial(recording.inputs, result, items))
         self._caveats += default.check_memos(after, recording.guessed(), recording.seen())
         if recording.is_incomplete():
             self._caveats.append(_TOO_MANY)
@@ -132,11 +132,13 @@ class Run:
         options = [
             Input(Kind.UNTRACKED, Root.NONE, os.fsencode(one)) for one in sorted(self._untracked)
         ]
-        for one in inputs:
-            default.surroundings.pass_on(one)
-        place = default.surroundings.place()
-        traces = (Trace((*one, *options), caveats, place if one else b"") for one in inputs)
-        return [trace.packed() for trace in traces]
+        place = default.surroundings.place() if any(inputs) else b""
+        packed = {}
+        for distinct in dict.fromkeys(inputs):  # the items of a batch mostly have the same
+            default.surroundings.pass_on(distinct)
+            trace = Trace((*distinct, *options), caveats, place if distinct else b"")
+            packed[distinct] = trace.packed()
+        return [packed[of_item] for of_item in inputs]
 
     def _findings(self, default: DefaultKeys, after: Call) -> Iterator[Caveat]:
         """The caveats that only a run can show, so that a hit must repeat them."""
@@ -181,6 +183,14 @@ def _drawn_from(before: dict[str, Any]) -> Iterator[str]:
             yield name
 
 
+def _state_in_random(known: dict[str, Any]) -> object:
+    """Read the usual generator's memory, which is quicker than the 625 integers of `getstate`."""
+    owner: Any = getattr(known["getstate"], "__self__", None)
+    if type(owner) is not known["Random"]:
+        return known["getstate"]()
+    return _native_fields(owner, known["_random"].Random), owner.gauss_next
+
+
 def _state_in_numpy(known: dict[str, Any]) -> bytes:
     """`get_state` would take a sixth of a small miss. The usual generator has all of its state
     within two objects, so it is asked again only if a byte of those has changed."""
@@ -188,15 +198,15 @@ def _state_in_numpy(known: dict[str, Any]) -> bytes:
     owner = getattr(get_state, "__self__", None)
     if type(owner) is not known["RandomState"] or type(bits) is not known["MT19937"]:
         return pickle.dumps(get_state(legacy=False))
-    fields = _native_fields(owner) + _native_fields(bits)
+    fields = _native_fields(owner, type(owner)) + _native_fields(bits, type(bits))
     if (state := _numpy_states.get(fields)) is None:
         _numpy_states.put(fields, state := pickle.dumps(get_state(legacy=False)))
     return state
 
 
-def _native_fields(item: object) -> bytes:
-    """The memory of an object, without its reference count and its type."""
-    return ctypes.string_at(id(item), type(item).__basicsize__)[object.__basicsize__ :]
+def _native_fields(item: object, kind: type) -> bytes:
+    """Return the memory that an object has as a ``kind``, without its reference count and type."""
+    return ctypes.string_at(id(item), kind.__basicsize__)[object.__basicsize__ :]
 
 
 def _is_fresh_in_torch(known: dict[str, Any]) -> bool:
@@ -206,7 +216,7 @@ def _is_fresh_in_torch(known: dict[str, Any]) -> bool:
 
 # From a module's globals: the state of its generator, and whether that is unused since the import.
 _GENERATORS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], bool]]] = {
-    "random": (lambda known: known["getstate"](), lambda known: True),
+    "random": (_state_in_random, lambda known: True),
     "numpy.random": (
         _state_in_numpy,
         lambda known: known["get_state"](legacy=False)["state"].get("pos") == _FRESH_POSITION,

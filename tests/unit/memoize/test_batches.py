@@ -250,6 +250,17 @@ def test_items_persist_if_the_whole_call_is_costly(memory: Memory, count: int, f
     assert {flags & PERSISTENT for one in results for flags in one.flags} == {flag}
 
 
+def test_a_costly_batch_makes_the_tokens_of_its_items_persistent_together(memory: Memory) -> None:
+    f = Batched(memory, tags=["all", "item:{items}"])
+    f.meanwhile = lambda args: setattr(memory, "now", memory.now + 2)
+    f(range(3))
+    tokens, results = [write for write in f.sent(OnceStoreOp) if write.mode is Mode.CAS]
+    assert [flags & PERSISTENT for flags in tokens.flags] == [PERSISTENT] * 4
+    assert all(tokens.versions + results.versions)
+    memory.run(memory.api.tags.invalidate("item:1"))
+    assert (f(range(3)), f.batches) == ([0, 2, 4], [[1]])
+
+
 def test_results_are_returned_if_they_cannot_be_stored(memory: Memory) -> None:
     memory.fails[OnceStoreOp] = Unavailable("down")
     assert Batched(memory)([1, 2]) == [2, 4]
