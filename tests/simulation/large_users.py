@@ -17,6 +17,7 @@ from typing import Any
 from tests.harness.options import cluster_options
 from tests.harness.small_parts import small_parts
 from tiercluster.calls import api, files, scans
+from tiercluster.cluster import store as cluster_store
 from tiercluster.cluster.large import download, transfer, upload
 from tiercluster.cluster.protocol.messages import MovePart
 from tiercluster.errors import TierclusterError
@@ -72,7 +73,7 @@ def scaled_down(loop: Loop) -> AbstractContextManager[None]:
         *((module, "os", seeded) for module in (api, upload)),
         (upload, "LEASE_S", 1.0),
         (upload, "RENEW_S", 0.3),
-        (files, "MAX_PAUSE_S", 0.5),
+        (cluster_store, "MAX_PAUSE_S", 0.5),
         (part_files, "ABANDONED_S", 2.0),
         (part_files, "LISTING_AGAIN_S", 0.3),
         (table, "WRITER_S", 1.0),

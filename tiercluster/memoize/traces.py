@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import glob
 import os
-import socket
+import platform
 import zlib
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -139,7 +139,7 @@ class Surroundings(NamedTuple):
     def place(self) -> bytes:
         """Tells this host and these directories from those of a colleague."""
         directories = map(os.fsencode, (self.project, files.working_directory()))
-        return digest_of([socket.gethostname(), *directories])[:STATE_BYTES]
+        return digest_of([platform.node(), *directories])[:STATE_BYTES]
 
     def spellings(self) -> set[str]:
         """Return what the paths in the checkout may begin with; nothing without a checkout."""

@@ -20,11 +20,11 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tests.unit.memoize.test_pickled_results import LOADED, SECRET, Box, Canary
 from tiercluster import AsyncClient, Client, Imported, export_archive, import_archive
-from tiercluster.calls import scans
 from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.archives import container, exports, imports
 from tiercluster.client.archives.container import Batch, Entry, Note, Retention
 from tiercluster.client.setup import api_of, runner_of
+from tiercluster.cluster import scans
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.common import codec
 from tiercluster.errors import ArchiveError, TierclusterError, UnknownRef

@@ -19,6 +19,7 @@ from tests.harness.memory_cluster import failed
 from tests.harness.memory_node import calls
 from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_read, is_write, value
 from tiercluster.calls import files, scans
+from tiercluster.cluster import store as cluster_store
 from tiercluster.cluster.large import download
 from tiercluster.cluster.large.tickets import MAX_DETOURS, Detours
 from tiercluster.cluster.large.transfer import MAX_QUEUED_S, MAX_UPLOADS, SLICE_S
@@ -143,7 +144,7 @@ def test_the_child_of_a_fork_can_neither_change_nor_end_its_parents_file(make: M
 def test_a_file_may_pause_for_longer_than_a_lease_but_not_for_ever(
     make: Make, monkeypatch: pytest.MonkeyPatch, pause_s: float, is_kept: bool
 ) -> None:
-    monkeypatch.setattr(files, "MAX_PAUSE_S", 5.0)
+    monkeypatch.setattr(cluster_store, "MAX_PAUSE_S", 5.0)
     one = make(nodes=1, replicas=1)
     file = one.run(files.open_file(one.api, "k", "wb", None, (), 0))
     for seconds in (7, pause_s):  # after the lease was taken, and after it was renewed
