@@ -30,6 +30,7 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.scans import OnKeys, ignore_keys
 from tiercluster.common import codec
 from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import Size
@@ -211,26 +212,25 @@ class Catalog:
             if count := len(encoded_keys):
                 yield StoreOp(Mode.SET, encoded_keys, [_MARK] * count, RAW_FLAGS * count, KEPT_S)
 
-    def clear(self) -> Procedure[None]:
+    def clear(self, on_keys: OnKeys = ignore_keys) -> Procedure[None]:
         """Delete all records, and mark as many as can be found within one timeout."""
         found: list[bytes] = []
         with suppress(TierclusterError):
             scan = scans.all_keys(self._own, f"{self.start}r", MAX_MARKED)
             found = yield from with_deadline(self._api.end_of_call(), scan)
-        with suppress(TierclusterError):
-            yield from scans.delete_prefix(self._own, f"{self.start}r")
-            yield DeleteOp((_uncached_key(self.start),))
+        yield from scans.delete_all(self._own, f"{self.start}r", on_keys)
+        yield DeleteOp((_uncached_key(self.start),))
         yield from self._mark(found)
 
-    def clear_results(self) -> Procedure[int]:
+    def clear_results(self, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
         """`clear`, and delete the results too, without knowing the function: those with custom keys
         are found only by their records. Returns how many."""
         custom = [one.key for one in (yield from self.records()) if not one.version]
-        count = yield from scans.delete_prefix(self._api, self._prefix + "{")
+        count = yield from scans.delete_all(self._api, self._prefix + "{", on_keys)
         for start in range(0, len(custom), BATCH):
             yield (delete := DeleteOp(self._api.space.encode_keys(custom[start : start + BATCH])))
             count += sum(delete.found)
-        yield from self.clear()
+        yield from self.clear(on_keys)
         return count
 
     def prune(self, current: Collection[str]) -> Procedure[int]:
@@ -362,13 +362,10 @@ def namespaces(api: Api) -> Procedure[set[bytes]]:
     return {name for key in keys if (name := scope_of(key)) is not None}
 
 
-def delete_namespace(api: Api) -> Procedure[int]:
-    """Delete all keys of a namespace, then its entries here in the time that is left."""
-    until = api.end_of_call()
-    count = yield from scans.delete_prefix(api, "")
-    with suppress(TierclusterError):
-        start = _SPACE.starting_with(scope_prefix(api.space.name))
-        yield from api.store.in_time(until, api.store.delete_prefix(start, None))
+def delete_namespace(api: Api, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
+    """Delete all keys of a namespace, then its entries here. Return the number of the former."""
+    count = yield from scans.delete_all(api, "", on_keys)
+    yield from scans.delete_all(api_for(api, CATALOG), scope_prefix(api.space.name), on_keys)
     return count
 
 

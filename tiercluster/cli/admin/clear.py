@@ -8,6 +8,7 @@ import click
 from click.core import ParameterSource
 
 from tiercluster import Client
+from tiercluster.calls import scans
 from tiercluster.cli.connections import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
@@ -62,7 +63,8 @@ def clear(
     disk space is free.
 
     NAME is as for `tiercluster functions`. Of a function with a custom key, only the results that
-    are listed there are found. On a cluster, the command asks first.
+    are listed there are found. On a cluster, the command asks first. Locks and rate limits stay
+    until they expire, because running programs rely on them.
 
     \b
     Example:
@@ -99,7 +101,7 @@ def clear(
             count = _clear_all(client, timeout)
         else:
             confirm(f"the namespace {namespace!r}")
-            count = runner_of(client)(catalog.delete_namespace(api_of(client)))
+            count = _clear_namespace(client, api_of(client).space.name)
         if as_json:
             print_json({"deleted": count})
         print_note(f"entries deleted: {count:,}")
@@ -119,6 +121,15 @@ def _described(function: catalog.Listed) -> str:
     return f"{visible(function.stats.name)} in {visible(function.stats.namespace) or DEFAULT}"
 
 
+def _clear_namespace(client: Client, namespace: bytes) -> int:
+    """Delete its keys, its records, and the tokens of its tags, which never expire."""
+    run = runner_of(client)
+    api = catalog.api_for(api_of(client), namespace)
+    count: int = run(catalog.delete_namespace(api))
+    run(scans.delete_all(catalog.api_for(api, api.space.tags().name), ""))
+    return count
+
+
 def _clear_all(client: Client, timeout_s: float) -> int:
     """Nodes name only their largest namespaces, so others may appear once those are gone."""
     run, api = runner_of(client), api_of(client)
@@ -129,7 +140,7 @@ def _clear_all(client: Client, timeout_s: float) -> int:
             names |= {one for one in run(catalog.namespaces(api)) if not one.startswith(b"\0")}
         if not (names := names - cleared):
             return count
-        count += sum(run(catalog.delete_namespace(catalog.api_for(api, one))) for one in names)
+        count += sum(_clear_namespace(client, name) for name in names)
         cleared |= names
         if unnamed_entries:  # a large value counts until its files are gone
             _free_space(client, timeout_s)
