@@ -22,6 +22,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from tiercluster.client.local.node import BOOT, MAX_LINGER_S, MAX_STARTS, LocalNode
 
 import tiercluster
 from tests.chaos.crashes.sites import send, with_descendants
@@ -31,7 +32,6 @@ from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import cli
 from tiercluster.client.local import node as local_node
-from tiercluster.client.local.node import BOOT, MAX_LINGER_S, MAX_STARTS, LocalNode
 from tiercluster.client.setup import connection_of
 from tiercluster.cluster import local_directory
 from tiercluster.cluster.local_directory import TAGS, LocalDirectory, Serving

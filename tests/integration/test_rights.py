@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.codec import decode_reply, encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import KINDS, Reply, Request, Status
 from tiercluster.errors import AccessDenied
-from tiercluster.memoize import catalog
+from tiercluster.memoize.listings import Listing
 from tiercluster.node.cold.parts import PIECE_S
 from tiercluster.node.store.entries.key_hashes import KeyHashes
 from tiercluster.node.workers.saved_map import examine
@@ -220,8 +220,8 @@ def test_the_ids_of_another_client_do_not_fetch_its_answer(cluster: Cluster) -> 
 def test_a_record_in_the_catalog_cannot_speak_for_another_namespace(cluster: Cluster) -> None:
     with cluster.of("ci", "ci") as ci:
         run = runner_of(ci)
-        [listed], _ = run(catalog.functions(api_of(ci.namespaced("team"))))
-        forged = replace(listed.stored[0], version="0" * 16, stored_at=2.0**39)
+        [listed] = run(Listing(api_of(ci.namespaced("team"))).functions())
+        forged = replace(run(listed.catalog.records())[0], version="0" * 16, stored_at=2.0**39)
         run(put_record(api_of(ci), "f", forged))
     assert cluster.cli("functions", "--prune", "--json").json == {"deleted": 0}
 

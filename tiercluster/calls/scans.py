@@ -122,7 +122,9 @@ def delete_pattern(api: Api, glob: Key) -> Procedure[int]:
     )
 
 
-def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Procedure[int]:
+def delete_matching(
+    api: Api, prefix: Key, pattern: re.Pattern[str], on_keys: OnKeys = ignore_keys
+) -> Procedure[int]:
     """Delete the keys with this prefix that match as a whole. Each message has its own timeout."""
     began, start = monotonic(), api.space.starting_with(prefix)
     reached = KeyScan(api, prefix, None, None)  # all that it has listed is deleted
@@ -133,13 +135,15 @@ def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Procedur
             and pattern.fullmatch(api.space.text(encoded_key)) is not None
         )
 
-    def delete() -> Procedure[int]:
+    def delete(on_keys: OnKeys = ignore_keys) -> Procedure[int]:
         """Delete from ``reached`` on. A retry resumes there, even if an earlier run has only
         stalled and is still active."""
         nonlocal reached
         deleted, scan = 0, reached.branch()
         while not scan.is_done:
-            if found := tuple(filter(covers, (yield from scan.encoded_keys(to_delete=True)))):
+            page = yield from scan.encoded_keys(to_delete=True)
+            on_keys(len(page))
+            if found := tuple(filter(covers, page)):
                 operation = DeleteOp(found)
                 yield operation
                 deleted += sum(operation.found)
@@ -147,7 +151,7 @@ def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Procedur
         return deleted
 
     try:
-        return (yield from delete())
+        return (yield from delete(on_keys))
     except TierclusterError as error:
         api.unconfirmed.add_pending_sweep(error, (start, pattern), Sweep(covers, delete, began))
         raise

@@ -18,8 +18,8 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.public_names import shown_as
 from tiercluster.calls.results import Stats
 from tiercluster.common.credentials import credentials_in, hmac_key_in
-from tiercluster.memoize import catalog
 from tiercluster.memoize.fingerprints import StandsFor
+from tiercluster.memoize.listings import Listing
 from tiercluster.memoize.reports import FUNCTION_HEADINGS, FunctionStats, Table, summary_html
 from tiercluster.store.interface import AsyncConnection, Connection, NearCache, NearFigures
 from tiercluster.store.operations import Patience
@@ -293,8 +293,7 @@ class Handle(StandsFor, Generic[C]):
 
     def _functions(self) -> Procedure[list[FunctionStats]]:
         yield from self._hits.report_all(self._options.timeout)
-        found, _ = yield from catalog.functions(self._api)
-        return Table(FUNCTION_HEADINGS, (one.stats for one in found))
+        return Table(FUNCTION_HEADINGS, (yield from Listing(self._api).stats()))
 
     def _stats(self) -> Stats:
         counts = self._connection.counts()

@@ -170,6 +170,7 @@ def _peek(peek: PeekOp, database: Database) -> None:
             peek.ttls[index] = _left(head.expires, now)
             peek.flags[index] = head.flags & ENCODING
             peek.heads[index] = head.front
+            peek.sizes[index] = head.size_bytes
 
 
 def _left(expires: float, now: float) -> float | None:

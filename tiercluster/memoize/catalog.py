@@ -10,8 +10,8 @@ its name:
     NAMESPACE:FUNCTION:u                             why a call has run `Uncached`
     NAMESPACE:FUNCTION:hits, ...:saved               counters; the second is in microseconds
 
-Any writer can store any bytes here. So all entries are read by `_read`, and one counts as missing
-unless it is what this module could have written under its key.
+Any writer can store any bytes here. So all entries are read by `read_entries`, and one counts as
+missing unless it is what this module could have written under its key.
 
 See docs/decisions/0065-the-catalog.md.
 """
@@ -21,12 +21,12 @@ from __future__ import annotations
 import re
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import compress, islice
-from math import inf
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Final, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Swallowed
@@ -34,7 +34,7 @@ from tiercluster.calls.scans import OnKeys, ignore_keys
 from tiercluster.common import codec
 from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import Size
-from tiercluster.errors import DeadlineExceeded, TierclusterError
+from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.store.key_slots import slot_of, tag_in_slot
 from tiercluster.store.operations import (
     Attachment,
@@ -69,6 +69,7 @@ from tiercluster.values.serialization import (
     RAW,
     RAW_FLAGS,
     TOKEN_BYTES,
+    Tokens,
     cost_flags,
     is_claim,
     unseal,
@@ -85,18 +86,20 @@ from .records import (
     Record,
     unpacked,
 )
-from .reports import CachedResult, FunctionStats, visible
+from .reports import CachedResult, visible
 from .versions import current_versions, earlier_than
 
 T = TypeVar("T")
 
 MAX_MARKED: Final = 10_000  # results that `Catalog.clear` marks as invalidated
-MAX_CHECKED: Final = 50  # functions in a limited listing; each takes a few round trips
 MAX_WRITE_S: Final = 2.0  # that a caller waits for a write here, however long its timeout is
 REWRITE_S: Final = 60.0  # between two tries to add the same version
 BATCH: Final = 1000  # keys that are asked for at once
 
 NOTE_NAME: Final = re.compile(r"[0-9a-f]{16}:[iv][0-9a-f]{0,64}")  # see `note_names`
+# A default key and the key of its record both end with {ARGUMENTS}:VERSION:INPUTS.
+ENDING_BYTES: Final = 84
+VERSION_IN_KEY: Final = slice(-49, -33)
 
 _SPACE = Space(CATALOG)
 _MARK = b""
@@ -196,7 +199,7 @@ class Catalog:
 
     def imports(self, call: str) -> Procedure[Sequence[str]]:
         with suppress(TierclusterError):
-            (found,) = (yield from _read([self._imports_key(call)], _imports)).values()
+            (found,) = (yield from read_entries([self._imports_key(call)], _imports)).values()
             return found.modules if found else ()
         return ()
 
@@ -225,29 +228,36 @@ class Catalog:
     def clear_results(self, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
         """`clear`, and delete the results too, without knowing the function: those with custom keys
         are found only by their records. Returns how many."""
-        custom = [one.key for one in (yield from self.records()) if not one.version]
         count = yield from scans.delete_all(self._api, self._prefix + "{", on_keys)
-        for start in range(0, len(custom), BATCH):
-            yield (delete := DeleteOp(self._api.space.encode_keys(custom[start : start + BATCH])))
-            count += sum(delete.found)
+        default_versions = set[bytes]()  # whose other records need not be read
+        scan = scans.KeyScan(self._own, f"{self.start}r", None, None)
+        while not scan.is_done:
+            page = yield from scan.encoded_keys()
+            unknown = [key for key in page if key[VERSION_IN_KEY] not in default_versions]
+            records = yield from read_records(unknown)
+            default_versions.update(record.version.encode() for record in records if record.version)
+            if custom := [record.key for record in records if not record.version]:
+                yield (delete := DeleteOp(self._api.space.encode_keys(custom)))
+                count += sum(delete.found)
+                on_keys(len(custom))
         yield from self.clear(on_keys)
         return count
 
-    def prune(self, current: Collection[str]) -> Procedure[int]:
+    def prune(self, current: Collection[str], on_keys: OnKeys = ignore_keys) -> Procedure[int]:
         """Delete the results of the versions `earlier_than` these, with their entries here. Returns
         how many."""
         earlier = earlier_than(current)
         result = rf"\{{\w{{32}}\}}:{earlier}:\w{{32}}"
         results = re.compile(re.escape(self._prefix) + result)
-        count = yield from scans.delete_matching(self._api, self._prefix + "{", results)
+        count = yield from scans.delete_matching(self._api, self._prefix + "{", results, on_keys)
         entries = re.compile(rf"{self.start}(r{result}|v{earlier})")
-        yield from scans.delete_matching(self._own, self.start, entries)
+        yield from scans.delete_matching(self._own, self.start, entries, on_keys)
         self._added = "", 0.0
         return count
 
     def record(self, key: Key) -> Procedure[Record | None]:
         own = _record_key(self.start, key)
-        return (yield from _read([own], _record))[own]
+        return (yield from read_entries([own], _record))[own]
 
     def group(self, key: Key, most: int) -> Procedure[tuple[list[Record], bool]]:
         """The records for the same arguments as this key, and whether it was invalidated: by its
@@ -256,23 +266,45 @@ class Catalog:
         others = yield from scans.all_keys(
             self._own, _SPACE.text(own).partition("}")[0] + "}", most
         )
-        entries = yield from _read([own, *({*others} - {own})], _record_or_mark)
+        entries = yield from read_entries([own, *({*others} - {own})], _record_or_mark)
         found = [one for one in entries.values() if isinstance(one, Record)]
         return found, entries[own] == _MARK or (_MARK in entries.values() and not found)
 
     def records(self, most: int | None = None) -> Procedure[list[Record]]:
         keys = yield from scans.all_keys(self._own, f"{self.start}r", most)
-        return [*filter(None, (yield from _read(keys, _record)).values())]
+        return (yield from read_records(keys))
 
     def symbols(self, version: str) -> Procedure[Digests | None]:
-        (symbols,) = (yield from _read([self._version_key(version)], _symbols)).values()
+        (symbols,) = (yield from read_entries([self._version_key(version)], _symbols)).values()
         return symbols.digests if symbols else None
 
-    def results(self, version: str) -> Procedure[list[CachedResult]]:
-        """The stored results, newest first. ``version``: the current one."""
-        records = yield from self.records()
-        stored = yield from _stored(self._api, records)
-        return results_of(stored, current_versions(records, version))
+    def results(self, *known: str, on_keys: OnKeys = ignore_keys) -> Procedure[list[CachedResult]]:
+        """Return the stored results, newest first. ``known``: as for `current_versions`."""
+        records: list[Record] = []
+        found: list[Record] = []
+        for keys in in_batches((yield from scans.all_keys(self._own, f"{self.start}r"))):
+            batch = yield from read_records(keys)
+            records += batch
+            found += yield from stored(self._api, batch)
+            on_keys(len(keys))
+        current = current_versions(records, *known)
+        return [
+            CachedResult(
+                decode_text(record.key),
+                record.arguments,
+                record.size_bytes,
+                record.age_s,
+                record.cost_s,
+                record.version in current,
+            )
+            for record in sorted(found, key=lambda record: -record.stored_at)
+        ]
+
+    def hits(self) -> Procedure[tuple[int, float]]:
+        """Return the number of hits, and the seconds that they have saved."""
+        hits_key, saved_key = _counter_keys(self.start)
+        counts = yield from read_entries([hits_key, saved_key], _count)
+        return counts[hits_key], counts[saved_key] / 1e6
 
     def _version_key(self, version: str) -> bytes:
         return _SPACE.encode_key(f"{self.start}v{version:.16}")
@@ -281,85 +313,14 @@ class Catalog:
 # --- all functions ------------------------------------------------------------------------------
 
 
-class Listed(NamedTuple):
-    """A function in the catalog. ``current``: see `current_versions`."""
-
-    stats: FunctionStats
-    current: frozenset[str]
-    stored: list[Record]
-    catalog: Catalog
-
-
-def functions(
-    api: Api, *, everywhere: bool = False, most: int | None = None
-) -> Procedure[tuple[list[Listed], bool]]:
-    """The functions of this namespace or of all, largest first, and whether the figures are partial
-    because the catalog has ``most`` entries or more. ``most`` also limits the listing to the
-    `MAX_CHECKED` functions with the largest recorded results, and to what is read in time."""
-    start = "" if everywhere else scope_prefix(api.space.name)
-    until = inf if most is None else monotonic() + api.options.timeout / 2
-    keys = yield from scans.all_keys(api_for(api, CATALOG), start, most)
-    record_keys = {key for key in keys if b":r{" in key}
-    entries = yield from _read([*record_keys], _record, until)
-    by_function = defaultdict[tuple[bytes, str], list[Record]](list)
-    for record in filter(None, entries.values()):
-        by_function[record.namespace, record.function].append(record)
-    notes = yield from _read([key for key in keys if key.endswith(b":u")], _uncached, until)
-    uncached = {(one.namespace, one.function): one for one in filter(None, notes.values())}
-    for function in uncached:
-        by_function.setdefault(function, [])
-    found = []
-    ranked = sorted(by_function.items(), key=lambda one: -sum(r.size_bytes for r in one[1]))
-    try:
-        for (namespace, name), records in ranked if most is None else ranked[:MAX_CHECKED]:
-            note = uncached.get((namespace, name))
-            found.append((yield from _listed(api_for(api, namespace), name, records, note)))
-    except DeadlineExceeded:
-        if most is None:
-            raise
-    is_partial = len(keys) == most or len(entries) < len(record_keys) or len(found) < len(ranked)
-    return sorted(found, key=lambda one: (-one.stats.size_bytes, one.stats.name)), is_partial
-
-
-def _listed(api: Api, name: str, records: list[Record], note: Uncached | None) -> Procedure[Listed]:
-    """The ``note`` is shown until a result is stored after it."""
-    catalog, stored = Catalog(api, f"{name}:"), (yield from _stored(api, records))
-    counts = yield from _read(counters := _counter_keys(catalog.start), _count)
-    hits, saved_us = (counts[key] for key in counters)
-    newest = max(records, key=lambda one: one.stored_at, default=None)
-    current = current_versions(records)
-    is_outdated = note and newest and newest.stored_at > note.noted_at
-    stats = FunctionStats(
-        namespace=decode_text(api.space.name),
-        name=name,
-        results=len(stored),
-        size_bytes=sum(one.size_bytes for one in stored),
-        earlier_bytes=sum(one.size_bytes for one in stored if one.version not in current),
-        hits=hits,
-        saved_s=saved_us / 1e6,
-        uncached=note.why if note and not is_outdated else "",
-    )
-    return Listed(stats, current, stored, catalog)
-
-
-def is_named(full: str, name: str) -> bool:
-    """Whether a function has this name, which may lack its module and its place."""
-    return name == full or f".{full.partition('@')[0]}".endswith(f".{name}")
-
-
-def results_of(records: Sequence[Record], current: Collection[str]) -> list[CachedResult]:
-    return [
-        CachedResult(
-            decode_text(r.key), r.arguments, r.size_bytes, r.age_s, r.cost_s, r.version in current
-        )
-        for r in sorted(records, key=lambda one: -one.stored_at)
-    ]
-
-
 def namespaces(api: Api) -> Procedure[set[bytes]]:
     """Those that have any entry here."""
-    keys = yield from scans.all_keys(api_for(api, CATALOG), "")
-    return {name for key in keys if (name := scope_of(key)) is not None}
+    scan = scans.KeyScan(api_for(api, CATALOG), "", None, None)
+    scopes = set[bytes]()
+    while not scan.is_done:
+        page = yield from scan.encoded_keys()
+        scopes.update(key.partition(b":")[0] for key in page)
+    return {name for scope in scopes if (name := scope_of(scope + b":")) is not None}
 
 
 def delete_namespace(api: Api, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
@@ -373,7 +334,7 @@ def add_hits(start: str, hits: Mapping[Key, int], more: int) -> Procedure[None]:
     """Count the hits on these keys, and ``more`` on others, for the function with this
     `Catalog.start`. A hit whose cost is unknown has saved the average of the others."""
     keys = [_record_key(start, key) for key in hits]
-    entries = yield from _read(keys, _record)
+    entries = yield from read_entries(keys, _record)
     records = zip(hits.values(), map(entries.get, keys), strict=True)
     known = [(count, record.cost_s) for count, record in records if record]
     total, priced = sum(hits.values()) + more, sum(count for count, _ in known)
@@ -385,16 +346,23 @@ def add_hits(start: str, hits: Mapping[Key, int], more: int) -> Procedure[None]:
 # --- archives -----------------------------------------------------------------------------------
 
 
-def note_names(api: Api, names: Collection[str] | None) -> Procedure[list[str]]:
-    """The keys of the `Symbols` and `Imports` of the functions with these names, or of all in the
-    namespace, without their NAMESPACE."""
-    scope = scope_prefix(api.space.name)
-    starts = [scope] if names is None else [_start(api.space.name, f"{one}:") for one in names]
-    found: list[str] = []
-    for start in starts:
-        keys = yield from scans.all_keys(api_for(api, CATALOG), start)
-        found += filter(NOTE_NAME.fullmatch, (_SPACE.text(key)[len(scope) :] for key in keys))
-    return found
+def note_names(encoded_keys: Iterable[bytes]) -> list[str]:
+    """Return the keys of the `Symbols` and `Imports` among these, without their NAMESPACE."""
+    names = (_SPACE.text(key).partition(":")[2] for key in encoded_keys if b"{" not in key)
+    return [*filter(NOTE_NAME.fullmatch, names)]
+
+
+def packed_records(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[dict[bytes, bytes]]:
+    """Return the valid records under these keys as they are stored, by their results' keys."""
+
+    def parse(encoded_key: bytes, data: bytes | None) -> tuple[Record, bytes] | None:
+        record = _record(encoded_key, data)
+        return (record, data) if record and data else None
+
+    found = [*filter(None, (yield from read_entries(encoded_keys, parse)).values())]
+    invalid = yield from invalidated(api, (record.tokens for record, _ in found))
+    prefix = api.space.prefix
+    return {prefix + record.key: data for record, data in found if record.tokens not in invalid}
 
 
 def note_key(namespace: bytes, name: str) -> bytes:
@@ -422,6 +390,7 @@ def _hashed(name: str | bytes) -> str:
     return digest_of(name).hex()[:16]
 
 
+@lru_cache
 def _start(namespace: bytes, prefix: str) -> str:
     return f"{scope_prefix(namespace)}{_hashed(prefix)}:"
 
@@ -474,7 +443,7 @@ def _imports(encoded_key: bytes, data: bytes | None) -> Imports | None:
     return unpacked(Imports, data)
 
 
-def _uncached(encoded_key: bytes, data: bytes | None) -> Uncached | None:
+def parse_uncached(encoded_key: bytes, data: bytes | None) -> Uncached | None:
     """As with a record, it must name the function that its key does."""
     note = unpacked(Uncached, data)
     if note is None or note.namespace.startswith(b"\0"):
@@ -497,10 +466,10 @@ class ShortGetOp(GetOp):
     is_short = True
 
 
-def _read(
-    encoded_keys: Sequence[bytes], parse: Callable[[bytes, bytes | None], T], until: float = inf
+def read_entries(
+    encoded_keys: Sequence[bytes], parse: Callable[[bytes, bytes | None], T]
 ) -> Procedure[dict[bytes, T]]:
-    """What ``parse`` makes of each entry, by key; without those that are not reached ``until``.
+    """What ``parse`` makes of each entry, by key.
 
     Each reply has a timeout of its own, and is dropped once it is parsed. Otherwise a batch of the
     largest values would take gigabytes, and fail."""
@@ -508,8 +477,6 @@ def _read(
     while left:
         yield (read := ShortGetOp([left.popleft() for _ in range(min(BATCH, len(left)))]))
         for key, data in zip(read.keys, read.datas, strict=True):
-            if monotonic() > until:
-                return found
             if key in read.left_out:
                 left.append(key)
             else:
@@ -517,16 +484,42 @@ def _read(
     return found
 
 
-def _stored(api: Api, records: Sequence[Record]) -> Procedure[list[Record]]:
-    """Those whose results are there, and whose tags are valid. No value is read."""
-    there: list[Record] = []
-    for start in range(0, len(records), BATCH):
-        some = records[start : start + BATCH]
-        _, are_there = yield from peek_results(api, [api.space.encode_key(one.key) for one in some])
-        there += compress(some, are_there)
-    needed = [_tokens_of(api, one) for one in there]
-    tokens = yield from _read([*{key for one in needed for key in one}], _token)
-    return [*compress(there, (one.items() <= tokens.items() for one in needed))]
+def read_records(encoded_keys: Sequence[bytes]) -> Procedure[list[Record]]:
+    """Return the valid records under these keys."""
+    return [*filter(None, (yield from read_entries(encoded_keys, _record)).values())]
+
+
+def in_batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    return (items[start : start + BATCH] for start in range(0, len(items), BATCH))
+
+
+def stored(api: Api, records: Sequence[Record]) -> Procedure[list[Record]]:
+    """Return those of a batch whose results are there, with valid tags. No value is read."""
+    if not records:
+        return []
+    keys = [api.space.encode_key(record.key) for record in records]
+    _, are_there = yield from peek_results(api, keys)
+    there = [*compress(records, are_there)]
+    invalid = yield from invalidated(api, (record.tokens for record in there))
+    return [record for record in there if record.tokens not in invalid]
+
+
+def invalidated(api: Api, heads: Iterable[bytes]) -> Procedure[set[bytes]]:
+    """Return those heads of entries that are damaged, or have a tag that was invalidated."""
+    by_tokens = defaultdict[Tokens, list[bytes]](list)
+    invalid = set()
+    for head in set(heads) - {b""}:
+        try:
+            by_tokens[unseal(head).metadata.tokens].append(head)
+        except SerializationError:
+            invalid.add(head)
+    tags = [*{tag for tokens in by_tokens for tag, _ in tokens}]
+    keys = dict(zip(tags, api.tags.encode_keys(tags), strict=True))
+    current = yield from read_entries([*keys.values()], _token)
+    for tokens, their_heads in by_tokens.items():
+        if any(current[keys[tag]] != token for tag, token in tokens):
+            invalid.update(their_heads)
+    return invalid
 
 
 def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[PeekOp, list[bool]]]:
@@ -541,9 +534,3 @@ def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[Pee
         version > 0 and key not in broken and not is_claim(head, flags)
         for key, version, head, flags in entries
     ]
-
-
-def _tokens_of(api: Api, record: Record) -> dict[bytes, bytes]:
-    """The token that each of its tags must have, by the tag's key."""
-    tokens = dict(unseal(record.tokens).metadata.tokens)
-    return dict(zip(api.tags.encode_keys(tokens), tokens.values(), strict=True))

@@ -6,8 +6,8 @@ A node reads records too, to find those whose results have gone (`node/store/led
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
-from typing import Annotated, Final, TypeVar
+from dataclasses import dataclass, fields
+from typing import Annotated, Any, Final, TypeVar
 
 from tiercluster.common import codec
 from tiercluster.common.codec import Range, Size, Unsigned
@@ -56,8 +56,26 @@ class Record:
         return KEPT_S if self.cost_s >= COSTLY_S else BRIEFLY_KEPT_S
 
 
+_STORED_AT = [field.name for field in fields(Record)].index("stored_at")
+
+
+def claimed_time(data: bytes | None) -> float:
+    """Return the ``stored_at`` of a packed record without checking the rest; 0 if it has none."""
+    try:
+        stored_at = _plain(data)[_STORED_AT]
+    except (ValueError, TypeError, IndexError):
+        return 0.0
+    return stored_at if type(stored_at) is float and stored_at > 0 else 0.0
+
+
+def _plain(data: bytes | None) -> Any:
+    if data and len(data) <= MAX_ENTRY_ITEMS:  # too short to have too many items
+        return codec.parse(data)
+    return codec.loads(data or b"", MAX_ENTRY_BYTES, MAX_ENTRY_ITEMS)
+
+
 def unpacked(kind: type[T], data: bytes | None) -> T | None:
     try:
-        return codec.from_plain(kind, codec.loads(data or b"", MAX_ENTRY_BYTES, MAX_ENTRY_ITEMS))
+        return codec.from_plain(kind, _plain(data))
     except ValueError:  # a mark, from another release, or forged
         return None

@@ -345,7 +345,8 @@ class IncrOp(Operation):
 
 class PeekOp(Operation):
     """``versions``: 0 if absent; ``ttls``: seconds left, or with ``is_at`` Unix times; None: never
-    expires. ``heads``: with ``with_heads``, the `head_of` each value."""
+    expires. ``heads``: with ``with_heads``, the `head_of` each value; ``sizes`` then has the bytes
+    of each entry as it was written, or 0 if the store would have to read it to tell."""
 
     name = "PEEK"
 
@@ -355,6 +356,7 @@ class PeekOp(Operation):
         self.keys, self.is_at = keys, is_at
         self.with_heads = with_heads
         self.heads = [b""] * len(keys)
+        self.sizes = [0] * len(keys)
         self.versions = [0] * len(keys)
         self.ttls: list[float | None] = [None] * len(keys)
         self.flags = bytearray(len(keys))

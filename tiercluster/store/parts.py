@@ -25,7 +25,7 @@ from tiercluster.values.keys import (
     scope_prefix,
 )
 from tiercluster.values.limits import MAX_KEY_BYTES
-from tiercluster.values.serialization import is_manifest, unseal
+from tiercluster.values.serialization import ENVELOPE, inner_size, is_manifest, unseal
 
 PIECE_BYTES = 2**20  # the unit in which a part is checksummed, read and written
 PART_PIECES = 32  # the most in one part, except in a local cache
@@ -103,6 +103,14 @@ def manifest_in(data: bytes, flags: int) -> Manifest | None:
         return read_manifest(unseal(data).data) if is_manifest(data, flags) else None
     except SerializationError:
         return None
+
+
+def value_size(head: bytes, entry_bytes: int) -> int:
+    """Return the size of a value from what a `PeekOp` tells of its entry; 0 if that is unknown."""
+    if not head:
+        return entry_bytes
+    manifest = manifest_in(head, ENVELOPE)
+    return manifest.size_bytes if manifest else inner_size(head, entry_bytes)
 
 
 def read_part(data: bytes) -> Part:

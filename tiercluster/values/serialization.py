@@ -628,6 +628,13 @@ def head_of(data: bytes, flags: int) -> bytes:
     return data[: min(end + _SIZE.size + size_bytes, MAX_HEAD_BYTES)]
 
 
+def inner_size(head: bytes, entry_bytes: int) -> int:
+    """Return the size of an entry without its envelope, given its valid head."""
+    if head and head[1] & _TRACED:
+        return int.from_bytes(head[-_SIZE.size :])
+    return max(entry_bytes - len(head), 0)
+
+
 def claim_placeholder(token: int) -> bytes:
     """The envelope with which a cached function claims an absent key. ``token``: of 64 bits."""
     return _CLAIM_HEAD + token.to_bytes(TOKEN_BYTES, signed=True)

@@ -23,7 +23,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, cached_off
 from tiercluster.client import background
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.memoize import cached_calls, catalog, hits, reports
+from tiercluster.memoize import cached_calls, catalog, hits, listings, reports
 from tiercluster.node.workers import functions_page
 from tiercluster.store import steps
 from tiercluster.values.keys import CATALOG, Space
@@ -258,11 +258,11 @@ def test_arguments_that_a_wrapper_shifts_are_neither_ignored_nor_shown(cache: Cl
 def test_a_limited_listing_checks_only_the_largest_functions(
     cache: Client, monkeypatch: Patch
 ) -> None:
-    monkeypatch.setattr(catalog, "MAX_CHECKED", 1)
+    monkeypatch.setattr(listings, "MAX_CHECKED", 1)
     cache.cached(lambda: b"x")()
     cache.cached(lambda: b"x" * 99)()
-    found, is_partial = runner_of(cache)(catalog.functions(api_of(cache), most=100))
-    assert ([one.stats.size_bytes for one in found], is_partial) == ([99], True)
+    found, is_partial = runner_of(cache)(listings.Listing(api_of(cache)).limited_stats(100))
+    assert ([one.size_bytes for one in found], is_partial) == ([99], True)
     assert len(cache.functions()) == 2
 
 
@@ -309,8 +309,8 @@ def test_an_unsupported_result_is_explained_with_its_remedy(cache: Client, make:
 def forge(cache: Client, **changes: Any) -> None:
     """Store a changed copy of a record, under the key that the changed one would have."""
     run, api = runner_of(cache), api_of(cache)
-    (listed,), _ = run(catalog.functions(api))
-    forged = replace(listed.stored[0], **changes)
+    (listed,) = run(listings.Listing(api).functions())
+    forged = replace(run(listed.catalog.records())[0], **changes)
     run(put_record(api, forged.function, forged))
 
 
@@ -347,16 +347,16 @@ def test_large_entries_of_the_catalog_are_read_one_reply_at_a_time(cache: Client
     cache.cached(lambda: 1)()
     raw, start = raw_catalog(cache), f"{api_of(cache).space.name.hex()}:"
     for number in range(3):
-        raw.set(f"{start}:r{{0}}{number}", bytes(MAX_VALUE_BYTES))
-    listing, read_bytes = catalog.functions(api_of(cache)), [0]
+        raw.set(f"{start}{0:016}:r{{0}}{number}", bytes(MAX_VALUE_BYTES))
+    listing, read_bytes = listings.Listing(api_of(cache)).stats(), [0]
 
     def carry_out(step: Any) -> None:
         runner_of(cache)(one for one in [step])
         read_bytes.append(sum(len(data or b"") for data in getattr(step, "datas", ())))
 
-    (listed,), _ = steps.run(listing, carry_out)
+    (listed,) = steps.run(listing, carry_out)
     raw.delete_prefix(start)
-    assert listed.stats.results == 1
+    assert listed.results == 1
     assert MAX_VALUE_BYTES <= max(read_bytes) < 3 * MAX_VALUE_BYTES
 
 
@@ -364,5 +364,5 @@ def test_a_limited_listing_that_runs_out_of_time_is_partial(
     cache: Client, monkeypatch: Patch
 ) -> None:
     cache.cached(lambda: 1)()
-    monkeypatch.setattr(catalog, "monotonic", itertools.count(step=1000).__next__)
-    assert runner_of(cache)(catalog.functions(api_of(cache), most=100)) == ([], True)
+    monkeypatch.setattr(listings, "monotonic", itertools.count(step=1000).__next__)
+    assert runner_of(cache)(listings.Listing(api_of(cache)).limited_stats(100)) == ([], True)

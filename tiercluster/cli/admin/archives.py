@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 
 import click
-import rich.progress
-from rich.console import Console
 
 from tiercluster import Client
 from tiercluster.cli.connections import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location, deadline_flag, json_flag, not_empty, reach_cluster
+from tiercluster.cli.progress import progress_bar
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.archives import container
 from tiercluster.client.archives.exports import export_archive
@@ -80,7 +78,10 @@ def export(
     Example:
       tiercluster export results.zip
     """
-    with open_client(invocation_of(ctx), _own_namespace(), timeout) as client, _bar() as progress:
+    with (
+        open_client(invocation_of(ctx), _own_namespace(), timeout) as client,
+        progress_bar() as bar,
+    ):
         assert isinstance(client, Client)
         with _as_usage_error():
             done = export_archive(
@@ -89,7 +90,7 @@ def export(
                 functions=functions,
                 namespaces=namespaces,
                 keys=keys,
-                progress=progress,
+                progress=bar.show_fraction,
             )
     if as_json:
         print_json(asdict(done))
@@ -140,13 +141,13 @@ def import_(
       tiercluster import results.zip
     """
     with (
-        _bar() as progress,
-        container.opened(file, progress) as archive,
+        progress_bar() as bar,
+        container.opened(file, bar.show_fraction) as archive,
         open_client(invocation_of(ctx, creates=True), "", timeout) as client,
     ):
         assert isinstance(client, Client)
         with _as_usage_error():
-            work = Import(client, archive, into, trust_pickles, progress)
+            work = Import(client, archive, into, trust_pickles, bar.show_fraction)
         done = work.all()
     if as_json:
         print_json({**asdict(done), "refused": done.refused})
@@ -179,23 +180,3 @@ def _as_usage_error() -> Iterator[None]:
         yield
     except ValueError as error:
         raise Stop(Code.USAGE, str(error)) from error
-
-
-@contextmanager
-def _bar() -> Iterator[container.Progress]:
-    """A progress bar on a terminal, which is erased at the end."""
-    if not sys.stderr.isatty():
-        yield container.ignore_progress
-        return
-    with rich.progress.Progress(console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task("", total=1.0)
-        shown = ""
-
-        def show(stage: str, fraction: float) -> None:
-            nonlocal shown
-            if stage != shown:
-                shown = stage
-                bar.reset(task, description=stage)
-            bar.update(task, completed=fraction)
-
-        yield show

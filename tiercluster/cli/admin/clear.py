@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 
 import click
 from click.core import ParameterSource
@@ -13,15 +14,17 @@ from tiercluster.cli.connections import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
+from tiercluster.cli.progress import progress_bar
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.scans import free_space
 from tiercluster.common.clock import monotonic
 from tiercluster.memoize import catalog
+from tiercluster.memoize.listings import Function
 from tiercluster.memoize.reports import visible
 from tiercluster.values.labels import DEFAULT
 
-from .functions import named
+from .functions import listing_of, named
 
 CALL_S = 10.0
 
@@ -95,42 +98,49 @@ def clear(
         if name is not None:
             function = _function(client, name, everywhere=namespace is None)
             confirm(f"the results of {_described(function)}")
-            count = runner_of(client)(function.catalog.clear_results())
+            delete = partial(_clear_function, client, function)
         elif everything:
             confirm("all namespaces")
-            count = _clear_all(client, timeout)
+            delete = partial(_clear_all, client, timeout)
         else:
             confirm(f"the namespace {namespace!r}")
-            count = _clear_namespace(client, api_of(client).space.name)
+            delete = partial(_clear_namespace, client, api_of(client).space.name)
+        with progress_bar() as bar:
+            count = delete(bar.counter("deleting"))
         if as_json:
             print_json({"deleted": count})
         print_note(f"entries deleted: {count:,}")
         _free_space(client, timeout)
 
 
-def _function(client: Client, name: str, *, everywhere: bool) -> catalog.Listed:
+def _function(client: Client, name: str, *, everywhere: bool) -> Function:
     run = runner_of(client)
-    found = named(name, run(catalog.functions(api_of(client), everywhere=everywhere))[0])
+    with progress_bar() as bar:
+        found = named(name, run(listing_of(client, bar, everywhere=everywhere).functions()))
     if len(found) > 1:
         choices = ", ".join(map(_described, found))
         raise Stop(Code.USAGE, f"{name} may mean {choices}: give the full name or --namespace")
     return found[0]
 
 
-def _described(function: catalog.Listed) -> str:
-    return f"{visible(function.stats.name)} in {visible(function.stats.namespace) or DEFAULT}"
+def _described(function: Function) -> str:
+    return f"{visible(function.name)} in {visible(function.namespace) or DEFAULT}"
 
 
-def _clear_namespace(client: Client, namespace: bytes) -> int:
+def _clear_function(client: Client, function: Function, on_keys: scans.OnKeys) -> int:
+    return int(runner_of(client)(function.catalog.clear_results(on_keys)))
+
+
+def _clear_namespace(client: Client, namespace: bytes, on_keys: scans.OnKeys) -> int:
     """Delete its keys, its records, and the tokens of its tags, which never expire."""
     run = runner_of(client)
     api = catalog.api_for(api_of(client), namespace)
-    count: int = run(catalog.delete_namespace(api))
-    run(scans.delete_all(catalog.api_for(api, api.space.tags().name), ""))
+    count: int = run(catalog.delete_namespace(api, on_keys))
+    run(scans.delete_all(catalog.api_for(api, api.space.tags().name), "", on_keys))
     return count
 
 
-def _clear_all(client: Client, timeout_s: float) -> int:
+def _clear_all(client: Client, timeout_s: float, on_keys: scans.OnKeys) -> int:
     """Nodes name only their largest namespaces, so others may appear once those are gone."""
     run, api = runner_of(client), api_of(client)
     cleared, count = set[bytes](), 0
@@ -140,7 +150,7 @@ def _clear_all(client: Client, timeout_s: float) -> int:
             names |= {one for one in run(catalog.namespaces(api)) if not one.startswith(b"\0")}
         if not (names := names - cleared):
             return count
-        count += sum(_clear_namespace(client, name) for name in names)
+        count += sum(_clear_namespace(client, name, on_keys) for name in names)
         cleared |= names
         if unnamed_entries:  # a large value counts until its files are gone
             _free_space(client, timeout_s)

@@ -11,10 +11,17 @@ from tiercluster.cli.connections import not_found, open_client
 from tiercluster.cli.exit_codes import print_note
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import deadline_flag, json_flag, reach_cluster
+from tiercluster.cli.progress import Bar, progress_bar
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.memoize import catalog
-from tiercluster.memoize.reports import FUNCTION_HEADINGS, RESULT_HEADINGS, cells, visible
+from tiercluster.memoize.listings import Function, Listing, is_named
+from tiercluster.memoize.reports import (
+    FUNCTION_HEADINGS,
+    RESULT_HEADINGS,
+    CachedResult,
+    cells,
+    visible,
+)
 from tiercluster.values.labels import DEFAULT
 
 
@@ -56,42 +63,56 @@ def functions(
     """
     with open_client(invocation_of(ctx), namespace or "", timeout) as client:
         assert isinstance(client, Client)
-        run = runner_of(client)
-        found, _ = run(catalog.functions(api_of(client), everywhere=namespace is None))
-        found = found if name is None else named(name, found)
         if prune:
-            count = sum(
-                run(one.catalog.prune(one.current))
-                for one in found
-                if one.stored or not one.stats.uncached
-            )
-            if as_json:
-                print_json({"deleted": count})
-            print_note(f"results of earlier code deleted: {count}")
+            _prune(client, name, everywhere=namespace is None, as_json=as_json)
         elif name is None:
-            _print_functions(found, as_json)
+            _print_functions(client, everywhere=namespace is None, as_json=as_json)
         else:
-            _print_results(found, as_json)
+            _print_results(client, name, everywhere=namespace is None, as_json=as_json)
 
 
-def named(name: str, listed: list[catalog.Listed]) -> list[catalog.Listed]:
-    if found := [one for one in listed if catalog.is_named(one.stats.name, name)]:
+def named(name: str, listed: list[Function]) -> list[Function]:
+    if found := [function for function in listed if is_named(function.name, name)]:
         return found
-    raise not_found("function", name, (visible(one.stats.name) for one in listed))
+    raise not_found("function", name, (visible(function.name) for function in listed))
 
 
-def _print_functions(found: list[catalog.Listed], as_json: bool) -> None:
+def listing_of(client: Client, bar: Bar, *, everywhere: bool) -> Listing:
+    return Listing(api_of(client), everywhere=everywhere, on_keys=bar.counter("listing"))
+
+
+def _prune(client: Client, name: str | None, *, everywhere: bool, as_json: bool) -> None:
+    run = runner_of(client)
+    with progress_bar() as bar:
+        listing = listing_of(client, bar, everywhere=everywhere)
+        found = run(listing.functions())
+        found = found if name is None else named(name, found)
+        run(listing.find_current(found))
+        on_keys = bar.counter("pruning")
+        count = sum(run(function.catalog.prune(function.current, on_keys)) for function in found)
     if as_json:
-        print_json({"functions": [asdict(one.stats) for one in found]})
+        print_json({"deleted": count})
+    print_note(f"results of earlier code deleted: {count}")
+
+
+def _print_functions(client: Client, *, everywhere: bool, as_json: bool) -> None:
+    with progress_bar() as bar:
+        found = runner_of(client)(listing_of(client, bar, everywhere=everywhere).stats())
+    if as_json:
+        print_json({"functions": [asdict(stats) for stats in found]})
         return
-    rows = [(visible(one.stats.namespace) or DEFAULT, *cells(one.stats)) for one in found]
+    rows = [(visible(stats.namespace) or DEFAULT, *cells(stats)) for stats in found]
     print_table(("namespace", *FUNCTION_HEADINGS), rows)
 
 
-def _print_results(found: list[catalog.Listed], as_json: bool) -> None:
-    rows = [
-        (one.stats, row) for one in found for row in catalog.results_of(one.stored, one.current)
-    ]
+def _print_results(client: Client, name: str, *, everywhere: bool, as_json: bool) -> None:
+    run = runner_of(client)
+    rows: list[tuple[Function, CachedResult]] = []
+    with progress_bar() as bar:
+        found = named(name, run(listing_of(client, bar, everywhere=everywhere).functions()))
+        on_keys = bar.counter("reading")
+        for function in found:
+            rows += [(function, row) for row in run(function.catalog.results(on_keys=on_keys))]
     if as_json:
         listed = [{"namespace": of.namespace, "function": of.name, **asdict(r)} for of, r in rows]
         print_json({"results": listed})

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import os
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from itertools import chain
 from math import inf
 from typing import NamedTuple
 
@@ -22,7 +23,8 @@ from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import SerializationError, UnknownRef
 from tiercluster.memoize import catalog
-from tiercluster.memoize.records import MAX_ENTRY_BYTES, Record
+from tiercluster.memoize.listings import Function, Listing, is_named
+from tiercluster.memoize.records import MAX_ENTRY_BYTES
 from tiercluster.memoize.traces import MAX_TRACE_BYTES
 from tiercluster.store.interface import Download, PartGone
 from tiercluster.store.operations import Use
@@ -122,27 +124,44 @@ class _Choice(NamedTuple):
 
 
 class _Contents(NamedTuple):
-    """What to export of one namespace. ``keys``: encoded ones, each with its record if any."""
+    """What to export of one namespace. ``keys``: encoded ones, each with its packed record."""
 
     api: Api
     functions: list[str]
-    keys: dict[bytes, Record | None]
+    keys: dict[bytes, bytes]
     notes: list[str]
 
 
 def _contents(api: Api, choice: _Choice) -> Procedure[_Contents]:
-    listed, _ = yield from catalog.functions(api)
-    records = {api.space.encode_key(r.key): r for one in listed for r in one.stored}
-    names = [one.stats.name for one in listed]
-    chosen = {name for name in names if any(catalog.is_named(name, n) for n in choice.functions)}
-    keys = [key for key, record in records.items() if record.function in chosen]
+    def is_chosen(function: Function) -> bool:
+        return any(is_named(function.name, name) for name in choice.functions)
+
+    def collect(function: Function, keys: Sequence[bytes]) -> Procedure[None]:
+        by_version = yield from function.identify(keys)
+        notes[function] += catalog.note_names(keys)
+        takes_all = is_chosen(function) or not any(choice)
+        if not (takes_all or choice.keys):
+            return
+        for batch in catalog.in_batches([*chain(*by_version.values())]):
+            for key, packed in (yield from catalog.packed_records(api, batch)).items():
+                if takes_all or key in found:
+                    found[key] = packed
+                    with_results.add(function)
+
+    found = dict.fromkeys(api.space.encode_keys(choice.keys), b"")
+    notes = defaultdict[Function, list[str]](list)
+    with_results = set[Function]()
+    functions = yield from Listing(api).functions(collect)
+    prefixes = [f"{function.name}:{{" for function in functions if is_chosen(function)]
+    if not any(choice):
+        prefixes = [""]
+        with_results.update(notes)
     # A result whose record was evicted still hits, and so is worth a scan.
-    for prefix in [f"{name}:{{" for name in chosen] if any(choice) else [""]:
-        keys += yield from scans.all_keys(api, prefix)
-    found = {key: records.get(key) for key in (*keys, *api.space.encode_keys(choice.keys))}
-    with_results = {record.function for record in found.values() if record}
-    notes = yield from catalog.note_names(api, with_results if any(choice) else None)
-    return _Contents(api, names, found, notes)
+    for prefix in prefixes:
+        for key in (yield from scans.all_keys(api, prefix)):
+            found.setdefault(key, b"")
+    needed_notes = sorted(name for function in with_results for name in notes[function])
+    return _Contents(api, [function.name for function in functions], found, needed_notes)
 
 
 # --- reading it -----------------------------------------------------------------------------------
@@ -228,7 +247,7 @@ class _Export:
             for at, envelope in valid.items():
                 self._copy_latest(contents, read, at, envelope)
                 self._keys_done += 1
-                self._note_progress(0.0)
+            self._note_progress(0.0)
 
     def _copy_latest(self, contents: _Contents, read: _Read, at: int, envelope: Envelope) -> None:
         """If a part of a large value is gone, the key may have a newer value, as in `Api.head`."""
@@ -257,9 +276,16 @@ class _Export:
             return
         key, retention = encoded_key[len(space.prefix) :], read.retention(at, metadata.cost_s)
         tags = tuple(tag for tag, _ in metadata.tokens)
-        entry = Entry(key, encoding, value, retention, bool(metadata.cost_s), tags, metadata.trace)
-        if record := contents.keys[encoded_key]:
-            entry = replace(entry, record=catalog.packed(record))
+        entry = Entry(
+            key,
+            encoding,
+            value,
+            retention,
+            keeps_cost=bool(metadata.cost_s),
+            tags=tags,
+            trace=metadata.trace,
+            record=contents.keys[encoded_key],
+        )
         self._writer.add_entry(space.name, entry)
         self._unfound.discard(key)
         self._values += 1
@@ -294,5 +320,5 @@ class _Export:
 
 def _require_functions(wanted: Iterable[str], known: Collection[str]) -> None:
     for name in wanted:
-        if not any(catalog.is_named(full, name) for full in known):
+        if not any(is_named(full, name) for full in known):
             raise UnknownRef(f"no function {name}: `tiercluster functions` lists the known ones")

@@ -327,12 +327,14 @@ class Counter(Result):
 @message
 class Peeked(Result):
     """The version of each key (0: absent), its seconds left (None: never expires), and the flags of
-    its value. ``heads``: empty unless they were asked for."""
+    its value. ``heads`` and ``sizes``: empty unless heads were asked for. A size is 0 if the node
+    has read only the head."""
 
     versions: Int64s
     ttls: Ttls
     flags: bytes
     heads: Annotated[tuple[bytes, ...], Size(MAX_KEYS)] = ()
+    sizes: Int64s = ()
 
 
 @message

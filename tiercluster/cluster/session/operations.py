@@ -241,6 +241,8 @@ def _read_peek(operation: PeekOp, subset: KeyIndices, reply: Reply) -> KeyIndice
         check(len(fields.heads) == len(subset), "heads")
         for i, head in zip(subset, fields.heads, strict=True):
             operation.heads[i] = head
+        for i, size_bytes in zip(subset, fields.sizes, strict=False):
+            operation.sizes[i] = size_bytes
     return ()
 
 

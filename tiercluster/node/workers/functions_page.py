@@ -14,7 +14,7 @@ from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.store import ClusterStore
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize import catalog
+from tiercluster.memoize.listings import Listing
 from tiercluster.store.operations import Operation
 from tiercluster.store.options import make_options
 from tiercluster.store.steps import Step, run, with_deadline
@@ -36,13 +36,13 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> bytes | 
     api = Api(
         make_options(store, "", None, "bytes", TIMEOUT_S, "raise", 0), Space(b""), Swallowed()
     )
-    listing = catalog.functions(api, everywhere=True, most=MAX_ENTRIES)
+    listing = Listing(api, everywhere=True).limited_stats(MAX_ENTRIES)
     try:
         with closing(store.connect()) as pool:
             found, is_partial = run(with_deadline(monotonic() + TIMEOUT_S, listing), carry_out)
     except (TierclusterError, OSError, zmq.ZMQError):
         return None
-    shown = [asdict(one.stats) for one in found[:MAX_FUNCTIONS]]
+    shown = [asdict(stats) for stats in found[:MAX_FUNCTIONS]]
     return json.dumps(
         {"functions": shown, "partial": is_partial or len(found) > len(shown)}
     ).encode()

@@ -273,7 +273,11 @@ class Verbs:
             if args.is_at:
                 ttls = self._wall.unix_times(ttls, now)
             heads = tuple(head_of(one.value, one.flags) for one in found) if args.with_heads else ()
-            return OK, Peeked(versions, ttls, flags.translate(TO_ENCODINGS), heads), b""
+            sizes = tuple(
+                0 if entry.value == head else len(entry.value)
+                for entry, head in zip(found, heads, strict=False)
+            )
+            return OK, Peeked(versions, ttls, flags.translate(TO_ENCODINGS), heads, sizes), b""
 
         keys = list(zip(args.keys, slots, strict=True))
         return self._lookup.run(Query(keys, answer, origin, until_of(origin, now), True), now)
