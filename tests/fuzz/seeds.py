@@ -33,7 +33,6 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Status,
     Store,
-    Sync,
     Ttl,
 )
 from tiercluster.common import codec
@@ -127,7 +126,6 @@ def requests() -> list[list[bytes]]:
         (Kind.MOVE_PART, MovePart(_PART, 0, 3, 0), b""),
         (Kind.FIND_PARTS, FindParts((_PART,), 2, (1,)), b""),
         (Kind.RECLAIM, Reclaim(0), b""),
-        (Kind.SYNC, Sync(), b""),
     ):
         made.append(Request(kind, 1, 2, 3, client, False, fields, body))
     return [encode_request(r) for r in made] + [_store(), _replicate()]

@@ -254,7 +254,6 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.HELLO: lambda: plain(wire.Hello()),
     Kind.STATUS: lambda: plain(wire.StatusQuery()),
     Kind.RECLAIM: lambda: plain(wire.Reclaim(0)),
-    Kind.SYNC: lambda: plain(wire.Sync()),
     Kind.USAGE: lambda: plain(wire.UsageQuery(True)),
     Kind.TOP_KEYS: lambda: plain(wire.TopKeysQuery(True)),
     Kind.EVENTS: lambda: plain(wire.EventsQuery(0)),

@@ -1,4 +1,4 @@
-"""Free loopback ports for the nodes of `local`, `dev`, `demo` and `tiercluster.testing`."""
+"""Free loopback ports for the nodes of `dev`, `demo` and `tiercluster.testing`."""
 
 from __future__ import annotations
 

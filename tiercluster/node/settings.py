@@ -19,7 +19,7 @@ from tiercluster.tiermap import (
 MiB = 2**20
 COLD_TIMEOUT_S = 3.0  # how long a join waits for a cold store that has reported no marker
 COLD_DEADLINES = 12  # or this many times the cold store's deadline, if that is longer
-NOT_CONFIGURABLE = {"is_derived": True}  # `start --shards` or a local node fills it in
+NOT_CONFIGURABLE = {"is_derived": True}  # `start --shards` fills it in
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,12 +135,6 @@ class NodeSettings:
     zone: str = ""  # the rack or availability zone of that machine; empty: not known
     weight: float = 1.0
     allow_faults: bool = False
-    # Clients write the files of parts themselves; only for the node of `tiercluster.local`.
-    shares_files: bool = field(default=False, metadata=NOT_CONFIGURABLE)
-    # Changes of persistent keys wait for a failing disk, instead of voiding the ledger; likewise.
-    waits_for_ledger: bool = field(default=False, metadata=NOT_CONFIGURABLE)
-    # Entries in the Raft log above which a snapshot replaces them; None: as in `RaftSettings`.
-    compact_entries: int | None = field(default=None, metadata=NOT_CONFIGURABLE)
     # For how long a member must serve before the autopilot gives it a vote.
     stable_s: float = field(default=5.0, metadata=NOT_CONFIGURABLE)
     scripts: bool = True  # run the Lua scripts of Redis clients

@@ -174,17 +174,6 @@ def test_the_parts_of_a_file_are_looked_for_once(make: Make) -> None:
     assert one.statuses()[0].tier("cold").hits == 1
 
 
-def test_a_node_that_shares_its_files_counts_a_hit_with_the_read_of_the_manifest(
-    make: Make,
-) -> None:
-    (one := make(1, 1, shares_files=True)).set("k", value(1))
-    (held,) = one.table().values.values()
-    for hits, meta in enumerate((False, True), 1):
-        one.send(GetOp((held.key,), meta))
-        assert (held.hits, held.read_at) == (hits, one.now)
-    assert (one.get("k"), held.hits, one.statuses()[0].tier("cold").hits) == (value(1), 3, 3)
-
-
 def test_a_manifest_is_not_stored_after_the_lease_may_have_ended(three: Nodes) -> None:
     three.once_before(lambda step: kind_of(step) is Kind.STORE, lambda: three.wait(5.1), skip=1)
     with pytest.raises(DeadlineExceeded):

@@ -81,7 +81,6 @@ KINDS = {
     "MovePart": Kind.MOVE_PART,
     "DropValues": Kind.DROP_VALUES,
     "Fault": Kind.FAULT,
-    "Sync": Kind.SYNC,
     "Reclaim": Kind.RECLAIM,
     "ReplicaGet": Kind.REPLICA_GET,
     "ReplicaKeys": Kind.REPLICA_KEYS,

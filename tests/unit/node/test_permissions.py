@@ -23,7 +23,6 @@ EVERYBODY = {
     Kind.STATUS,
     Kind.EVENTS,
     Kind.USAGE,
-    Kind.SYNC,
     Kind.RECLAIM,
     Kind.NEAR_LEASE,
 }

@@ -139,7 +139,6 @@ class Via(IntEnum):
 
     CHANNEL = 0
     RELAY = 1
-    FILE = 2
 
 
 class RowState(IntEnum):
@@ -674,8 +673,8 @@ class FindParts(Fields):
 @message
 class MovePart(Fields):
     """Read or write the pieces between ``start`` and ``end`` in a part. The first write reserves
-    the room for the whole part. By RELAY the pieces are in the body. By FILE the client has written
-    the pieces already. ``cost``: the seconds that each byte of the value took to compute.
+    the room for the whole part. By RELAY the pieces are in the body.
+    ``cost``: the seconds that each byte of the value took to compute.
     ``value_bytes``: the size of the value, as far as its writer knows it. ``hits``, from a holder:
     how often the value was read."""
 
@@ -700,11 +699,6 @@ class DropValues(Fields):
     is_final: bool = True
     limit_bytes: Unsigned = 0
     is_short: bool = False
-
-
-@message
-class Sync(Fields):
-    """Answered once all that the node has accepted for its ledger is durable."""
 
 
 @message
@@ -1119,7 +1113,6 @@ class Kind(IntEnum):
     TRANSACT_READ = 12, Transact, Transacted, Role.NODE, Route.READ
     FIND_PARTS = 13, FindParts, PartStates, Role.CLIENT, Route.ENGINE
     MOVE_PART = 14, MovePart, PartMoved, Role.CLIENT, Route.ENGINE
-    SYNC = 15, Sync, Ack, Role.CLIENT, Route.ENGINE
     RETIRE = 16, Retire, Flags, Role.NODE, Route.WRITE
     RECLAIM = 17, Reclaim, Count, Role.CLIENT, Route.ENGINE
     HELLO = 20, Hello, Welcome, Role.CLIENT, Route.REPORTS

@@ -85,7 +85,6 @@ NEEDS: dict[Kind, Callable[[Any], Need]] = {
             Kind.STATUS,
             Kind.EVENTS,
             Kind.USAGE,
-            Kind.SYNC,
             Kind.RECLAIM,
             Kind.NEAR_LEASE,
         ),

@@ -37,7 +37,6 @@ from tiercluster.node.store.ledger.batches import (
     SlotRows,
 )
 from tiercluster.platforms.files import drop_cached, sync_file
-from tiercluster.platforms.proc import OWN_PROCESS
 from tiercluster.store.part_files import DamagedFile, PartFile
 from tiercluster.store.parts import bytes_of, pieces, read_part
 from tiercluster.store.ranking import LAST, TOKEN_PRIORITY, Rank
@@ -390,7 +389,6 @@ class LedgerFile:
         # After a failed sync, the page cache may show commits that the disk lacks.
         self._writing.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
         self._inodes = self._inodes_now()
-        self._check_descriptors()
 
     def _connection(self) -> sqlite3.Connection:
         connection = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
@@ -410,17 +408,6 @@ class LedgerFile:
             with suppress(FileNotFoundError):  # no other error says that the file has gone
                 inodes.add(_inode(self._path + suffix))
         return inodes
-
-    def _check_descriptors(self) -> None:
-        """A local node reaches its directory through /proc, as another user may replace one of its
-        parents (decision 0039). SQLite resolves that link, so it may have opened other files."""
-        if not self._path.startswith(f"{OWN_PROCESS}/"):
-            return
-        for name in os.listdir(OWN_PROCESS / "fd"):
-            with suppress(FileNotFoundError):
-                target = os.path.basename(os.readlink(link := f"{OWN_PROCESS}/fd/{name}"))
-                if target.startswith(LEDGER) and _inode(link) not in self._inodes:
-                    raise PermissionError(errno.EACCES, "the cache's directory was replaced")
 
     def open(self, process: str) -> FoundLedger:
         with self._translated():

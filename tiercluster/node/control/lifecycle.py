@@ -75,10 +75,6 @@ NO_DISK = (
     "{disk} is drained, so this node may hold the only replicas: run `tiercluster tier restore "
     "{disk}`, or send a second signal to stop now and lose them"
 )
-NOT_OPENED = (
-    "its disk cannot be opened ({why}). The cache is kept: try again once the disk works and has "
-    "free space, or remove {data} to begin empty"
-)
 REPLACED = (
     "{node} was abandoned when the voters were recovered, and another {node} is now running at "
     "{address}: empty {data} and start this node with --join and another --id"
@@ -279,25 +275,12 @@ class Lifecycle:
             proposal = self._stop_proposal(self._me)
         elif is_caught_up and may_join and self._may_join(now):
             actions += self._hold_down(state.events, now, wall)
-            if why := self._why_ledger_is_missing:
-                remedy = NOT_OPENED.format(why=why, data=self._settings.data)
-                actions += self.end(remedy, now, "disk_not_opened")
-            elif self._waits_for_missing_disk(now):
+            if self._waits_for_missing_disk(now):
                 actions += self._log_wait_for_disk(now)
             elif now >= max(self._rejoin_at, self._held_down_until):
                 proposal = self._join_proposal(state.map)
                 actions += self._log_missing_disk(now)
         return [proposal] if proposal is not None else [], actions
-
-    @property
-    def _why_ledger_is_missing(self) -> str:
-        """Why a local node must not join, which would void its ledger; empty if it may."""
-        if not (self._settings.waits_for_ledger and self._map.has_ledgers):
-            return ""
-        if self.cold is None:
-            return "it does not respond"
-        failure = self.cold.failure
-        return failure.detail or failure.kind if failure else ""
 
     def _waits_for_missing_disk(self, now: float) -> bool:
         """Whether to hold the join back for a disk that did not open, as for a late member."""

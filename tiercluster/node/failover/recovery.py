@@ -75,7 +75,7 @@ class Recovery:
         limits = (settings.hot, settings.warm, settings.cold)
         self._full = tuple(limit.capacity_bytes for limit in limits)
         self._windows_s = tuple(limit.window_s for limit in limits)
-        self._tier_health, self._is_local = tier_health, settings.waits_for_ledger
+        self._tier_health = tier_health
         self._outbox = outbox
         self._remedies = tuple(_Remedies() for _ in TIERS)
         self._sized: tuple[Sized, ...] = ()
@@ -115,10 +115,6 @@ class Recovery:
             operation.breaker_epoch is None or operation.breaker_epoch == local.breaker.epoch
         )
         if not is_of_now or not local.is_readable:
-            return Strategy.TIER_FAILOVER
-        # A damaged entry fails its own checksum. A trip would cost a local node all the others.
-        is_damaged_entry = failure.kind is FailureKind.CORRUPT and not operation.is_write
-        if is_damaged_entry and tier is Tier.COLD and self._is_local:
             return Strategy.TIER_FAILOVER
         if failure.counts:
             self._last = tier, str(failure.kind)

@@ -35,7 +35,6 @@ from tiercluster.cluster.protocol.messages import (
     RowsEvicted,
     StartBackfill,
     Status,
-    Sync,
     TopKeysQuery,
     UsageQuery,
     WantRows,
@@ -204,14 +203,7 @@ class ShardEngine:
             settings,
             view,
             store,
-            PartFiles(
-                view,
-                store,
-                queue,
-                recovery,
-                lambda: self.startup.is_undecided,
-                settings.shares_files,
-            ),
+            PartFiles(view, store, queue, recovery, lambda: self.startup.is_undecided),
             peers,
             outbox,
             self.replica_state.owner_of,
@@ -345,8 +337,6 @@ class ShardEngine:
                 return self.reconciler.handle(args, now)
             case FindParts() | MovePart() | DropValues():
                 return self.parts.handle(args, request.body, request.sender, origin, now)
-            case Sync():
-                return self.ledger.sync(origin, now)
             case Reclaim():
                 return Status.OK, self._reclaimer.poll(args.cursor, now), b""
             case LocksQuery():

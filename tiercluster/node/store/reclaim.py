@@ -88,7 +88,7 @@ class Reclaimer:
         yield from self._until(lambda: not store.is_loading and marks.isdisjoint(store.clears))
         yield from self._parts.collector.check_all()
         ended = set(store.parts.ended)
-        yield from self._until(lambda: self._parts.remove_ended(ended))
+        yield from self._until(lambda: self._parts.are_removed(ended))
         yield from self._until(lambda: not store.packed.unreleased)
         yield from self._compact_log()
         self._ledger.shrink()

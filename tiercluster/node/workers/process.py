@@ -88,8 +88,7 @@ class WrongSettings(StartError):
 
 
 class Dismissed(StartError):
-    """The node must not join: it was removed, its history was given up, or it would lose its
-    ledger."""
+    """The node must not join: it was removed, or its history was given up."""
 
 
 def run_node(
@@ -108,7 +107,6 @@ def run_node(
     log_to_stderr(settings.id if settings.shard_of else "")
     node = Node(settings, lambda: ready())
     gc.freeze()  # with the node's tables, which may be long by the first young collections
-    gc.enable()  # a local node loads without it
     supervisor = Supervisor(os.environ, node.control.life)
 
     def ready() -> None:
@@ -184,8 +182,7 @@ class Node:
         self._settings = settings
         keys = _load_keys(settings)
         _check_keys(settings, keys)
-        if not settings.shares_files:  # the copy of a local cache is a cache of its own
-            _refuse_namesake(settings, saved.map, keys.for_links if keys else None)
+        _refuse_namesake(settings, saved.map, keys.for_links if keys else None)
         if found.damage:
             log.warning("damage_found", what=found.damage)
         if not saved.map.members:
@@ -208,7 +205,7 @@ class Node:
         self.renew_redis_secrets(is_first=True)
         self._http = None
         if settings.http:
-            from .http import HttpServer  # noqa: PLC0415 - slow to import, and a local node has none
+            from .http import HttpServer  # noqa: PLC0415 - slow to import, and few members have one
 
             control = self.control
             self._http = HttpServer(
@@ -313,11 +310,11 @@ def _lock(data: Path) -> int:
         text = f"another node is using --data {data}: give this node a separate directory"
         raise StartError(text) from error
     except OSError as error:
-        raise unusable_directory(data, error) from error
+        raise _unusable_directory(data, error) from error
     return lock
 
 
-def unusable_directory(data: Path, error: OSError) -> StartError:
+def _unusable_directory(data: Path, error: OSError) -> StartError:
     return StartError(f"cannot use --data {data}: {error.strerror or error}")
 
 
@@ -360,7 +357,7 @@ def _examine(data: Path) -> DataFound:
     try:
         forget_unfounded(data)
     except OSError as error:
-        raise unusable_directory(data, error) from error
+        raise _unusable_directory(data, error) from error
     return examine(data)
 
 
@@ -404,7 +401,7 @@ def start_errors(settings: NodeSettings) -> Iterator[tuple[str, StartError]]:
     except StartError as error:
         yield "data", error
     except OSError as error:
-        yield "data", unusable_directory(settings.data, error)
+        yield "data", _unusable_directory(settings.data, error)
     try:
         _check_keys(settings, _read_keys(settings))
     except StartError as error:

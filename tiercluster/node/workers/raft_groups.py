@@ -32,7 +32,6 @@ from tiercluster.tiermap.raft import (
     RaftSettings,
     groups,
 )
-from tiercluster.tiermap.raft.settings import COMPACT_ENTRIES
 
 from .raft_learner import Learner
 from .raft_worker import RaftWorker
@@ -237,7 +236,6 @@ class RaftWorkers:
             cluster=settings.cluster,
             group=self._participation.group,
             keys=raft_keys_of(self.keys, self._participation.peers),
-            compact_entries=settings.compact_entries or COMPACT_ENTRIES,
         )
 
     def use_keys(self, keys: NodeKeys) -> None:

@@ -36,7 +36,6 @@ REQUESTS: dict[str, dict[wire.Fields, Right]] = {
     "FIND_PARTS": {wire.FindParts((OWN_PART, PART)): READ, wire.FindParts((PART,), 0, (9,)): WRITE},
     "MOVE_PART": {wire.MovePart(PART, 0, 1, 0): READ, wire.MovePart(PART, 0, 1, 0, True): WRITE},
     "RECLAIM": {wire.Reclaim(0): NONE},
-    "SYNC": {wire.Sync(): NONE},
     "HELLO": {wire.Hello(): NONE},
     "SUBSCRIBE": {wire.Subscribe(0): NONE},
     "STATUS": {wire.StatusQuery(): NONE},

@@ -111,9 +111,6 @@ class EntryStore:
         self.ledger, self.hashes = self.packed.ledger, self.packed.hashes
         self.directory = Directory(self.hot, self.ledger)
         self.parts = PartTable(self.packed.disk)
-        # Clients then map a part without asking, so the read of its manifest counts as the hit.
-        self.shares_files = settings.shares_files
-        self.waits_for_ledger = settings.waits_for_ledger
         # The rows of a cleared namespace are found by 39 bits of its hash, unless a restricted
         # client could clear names until one has the hash of another: then their keys are compared.
         self.trusts_hashes = True
@@ -215,8 +212,8 @@ class EntryStore:
 
     def refuses_changes(self, slots: Iterable[int]) -> bool:
         """Whether clients must wait for these slots to be read back, because many more deferred
-        changes would cost the rows. Only a local node waits for a disk that is out."""
-        is_waiting = self.ledger.defers_many and (self.is_loading or self.waits_for_ledger)
+        changes would cost the rows."""
+        is_waiting = self.ledger.defers_many and self.is_loading
         return is_waiting and not self.ledger.unloaded.isdisjoint(slots)
 
     def hot_entry(self, key: bytes, slot: int, now: float) -> Entry | None:
@@ -499,13 +496,6 @@ class EntryStore:
         was_short, self._is_short = self._is_short, self.packed.disk.is_short
         if was_short and not self._is_short and self.completeness.thinned:
             self.completeness.lose(self.completeness.thinned.keys() & self.directory.kept)
-
-    @property
-    def gives_way(self) -> bool:
-        """Whether the disk evicts as soon as others fill its file system. A local node has the only
-        copies, and the space may come back, so it waits until it has something to write."""
-        is_writing = bool(self.ledger.pending) or self.packed.disk.has_grown
-        return not self.waits_for_ledger or is_writing or COLD not in self.tier_health.writable
 
     def drop(self, slot: int, now: float) -> None:
         """No tier took an entry of this slot. A backfill would only bring it here to be dropped."""

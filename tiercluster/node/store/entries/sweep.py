@@ -11,7 +11,7 @@ from functools import partial
 
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.store.tiers.entry import COLD, HOT
+from tiercluster.node.store.tiers.entry import HOT
 from tiercluster.node.store.tiers.hot import tidy_crowded
 
 from .clears import MAX_MARKS, Mark
@@ -153,10 +153,8 @@ class Purge:
 
     @property
     def _is_scarce(self) -> bool:
-        """If so, unreadable entries are given up. A local node waits for its disk instead."""
-        store = self._store
-        is_waiting = store.waits_for_ledger and not store.tier_health.tiers[COLD].is_readable
-        return store.clears.count >= MAX_MARKS // 2 and not is_waiting
+        """If so, unreadable entries are given up."""
+        return self._store.clears.count >= MAX_MARKS // 2
 
     def _begin(self, now: float) -> None:
         due: dict[bytes, list[Mark]] = {}

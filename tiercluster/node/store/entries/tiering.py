@@ -458,7 +458,7 @@ class SecondChance:
         disk = self._disk
         is_calm = self._writer.is_idle and not (self._is_reading or self._store.packed.unreleased)
         disk.fit(is_calm)
-        if disk.excess_bytes > 0 and self._store.gives_way and not self._store.is_sealed:
+        if disk.excess_bytes > 0 and not self._store.is_sealed:
             self._writer.give_way(now)
         if is_calm and disk.is_shared and not self._store.is_sealed:
             self._writer.make_way_for_files(now)

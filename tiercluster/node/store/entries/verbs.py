@@ -186,14 +186,11 @@ class Verbs:
             sizes, flags, values = self._store.read_hot(args.keys, slots, now)
             misses = sizes.count(MISS)
             self.hits[HOT] += count - misses
-            encodings = bytes(flags).translate(TO_ENCODINGS)
-            if ENVELOPE in encodings and self._store.shares_files:
-                for entry in zip(args.keys, flags, values, strict=True):
-                    self._store.parts.note_entry_read(*entry, now)
             # A miss counts as -1 in the sum.
             if (not misses or self._store.is_all_in_hot) and sum(sizes) + misses <= MAX_READ_BYTES:
                 self.misses += misses
                 self.reads.note(args.keys, sizes)
+                encodings = bytes(flags).translate(TO_ENCODINGS)
                 return OK, Values(tuple(sizes), encodings), b"".join(values)
             # Keys of one slot are read at one moment, so all are looked up again after a wait:
             # 1. We find {t}x = 1 in hot, and wait for the disk because of {t}y.
@@ -240,8 +237,6 @@ class Verbs:
             retention.note_miss(key)
             return
         self.hits[one.place] += 1
-        if self._store.shares_files:
-            self._store.parts.note_entry_read(key, one.flags, one.value, now)
         if one.place == COLD:
             self._cold_bytes += len(one.value)
         if one.place >= COLD:
@@ -509,12 +504,7 @@ class Verbs:
 
         if self._store.ledger.deferred and self._store.refuses_changes(slot for _, slot in keys):
             return DISK_BEHIND
-        # For a local node, an entry on a disk that is out must not count as absent:
-        # 1. A client stores a value with a tag. It finds no token, and adds a new one.
-        # 2. The disk returns, and all other values with that tag have become invalid.
-        query = Query(keys, act, origin, until_of(origin, now), heads)
-        query.shows_out = self._store.waits_for_ledger and self._store.ledger.is_used
-        return self._lookup.run(query, now)
+        return self._lookup.run(Query(keys, act, origin, until_of(origin, now), heads), now)
 
     def _remove(
         self,
@@ -742,7 +732,6 @@ class Verbs:
         listing = Listing(
             args.prefix, self._owned(args.prefix), first, enough=min(max(args.limit, 1), PAGE)
         )
-        listing.gives_up = not (args.to_delete and self._store.waits_for_ledger)
         # A replica may still have what was evicted, here or by an earlier process or owner, and
         # would serve it after a failover.
         self._walk.keys(listing, listed, now, everywhere=args.to_delete)

@@ -67,8 +67,8 @@ class Orphans:
         self._collector, self._peers = collector, peers
         self._task = Task()
         self._is_reading = False
-        # The slot and word at which the next page begins. A local node often runs only for seconds,
-        # so if each process began at the first slot, the later ones would never have their turn.
+        # The slot and word at which the next page begins. If each process began at the first slot,
+        # the later ones would never have their turn on a node that is restarted often.
         self._position = xxh32_intdigest(token.encode()) % SLOTS, 0
         self._commit, self._changed_at = 0, -inf
         self._retired = 0

@@ -284,7 +284,6 @@ class LedgerTable:
             disk.ranking.newest = priority
         self.pending[id] = Put(*row, worth, stamp, priority, *record)
         disk.pending_bytes += size_bytes + PUT_BYTES
-        disk.has_grown = True
         if len(value) >= CHECKED_BYTES:
             self.versions[id] = version
         return id

@@ -29,7 +29,7 @@ from typing import NamedTuple
 import cbor2
 from xxhash import xxh32_intdigest
 
-from tiercluster.cluster.protocol.messages import OK, Ack, Kind, Refusal, Status
+from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdCommit, ColdLedgerDone, ColdLoad
 from tiercluster.node.common.effects import Answer, Origin, Outbox
@@ -71,7 +71,6 @@ LAST_ROW = ROW_MASK - 2**32  # 68 billion writes; then the ledger is replaced by
 _ABOUT_ALL_KEYS = Kind.SCAN, Kind.DELETE_PREFIX
 _HAVE_REMEDY = FailureKind.NO_SPACE, FailureKind.READ_ONLY
 _LATE = Refusal("the disk has not recorded a change of a persistent key in time")
-_NOT_SYNCED: Answer = Status.REFUSED, Refusal("the disk takes no writes"), b""
 
 
 class LedgerState(Enum):
@@ -89,7 +88,7 @@ class Rules(NamedTuple):
 
     Attributes:
         is_trusted: An answer that shows a change waits for the commit of that change (I8).
-        takes_rows: New entries get rows, and their writers and SYNC may wait for the disk.
+        takes_rows: New entries get rows, and their writers may wait for the disk.
         writes_header: A commit has a header. Answers wait from the moment that one may be on the
             disk. If each attempt on a sick disk had one, they would wait for each to fail, and for
             the map to void it again.
@@ -161,7 +160,6 @@ class LedgerWriter:
         self._claim: TierMap | None = None  # of the newest header that the disk may have
         self._result = Committed((), (), (), inf, 0, LAST, 0.0)
         self._held: list[_Held] = []
-        self._syncs: list[tuple[Origin, int, float]] = []  # with their commits, and since when
         self._held_bytes = 0
         self.commits = 0
         self._failures = 0  # of commands, since the last commit
@@ -243,7 +241,7 @@ class LedgerWriter:
         """That of the map in the header, if `VoidLedger` must be proposed; otherwise 0."""
         if self._claim is None or self.state is not LedgerState.FAILING:
             return 0
-        is_awaited = not self._store.waits_for_ledger and any(held.is_needed for held in self._held)
+        is_awaited = any(held.is_needed for held in self._held)
         return self._claim.version if is_awaited or self._table.former else 0
 
     @property
@@ -263,7 +261,7 @@ class LedgerWriter:
         if not self._table.is_used:
             return True
         is_out = COLD not in self._store.tier_health.writable
-        return not (self._held or self._syncs) and (is_out or self.is_flushed)
+        return not self._held and (is_out or self.is_flushed)
 
     # --- answers ----------------------------------------------------------------------------------
 
@@ -312,15 +310,6 @@ class LedgerWriter:
             return False
         return any(key in table.displaced or table.find(key, slot_of(key)) for key in origin.keys)
 
-    def sync(self, origin: Origin, now: float) -> Answer | None:
-        """Answer a SYNC once all that was accepted before it would survive a power cut."""
-        if not self._table.is_used:
-            return OK, Ack(), b""
-        if len(self._syncs) >= MAX_HELD:
-            return Status.SHED, _LATE, b""
-        self._syncs.append((origin, 0, now))
-        return None
-
     def shrink(self) -> None:
         """Have the next commit give the room of all deleted rows back to the file system."""
         self._shrinks_in = self._table.commit
@@ -350,21 +339,6 @@ class LedgerWriter:
         status = Status.UNKNOWN_OUTCOME if held.origin.client else Status.RETRY
         self._outbox.answer(held.origin, (status, _LATE, b"") if held.is_needed else held.answer)
 
-    def _release_syncs(self, now: float) -> None:
-        table, rules = self._table, self._rules
-        waiting, self._syncs = self._syncs, []
-        gives_up = not (rules.takes_rows or self._store.waits_for_ledger)
-        is_valid = self._view.map.has_ledgers and rules.is_trusted
-        for origin, commit, since in waiting:
-            if 0 < commit <= self._durable and is_valid and self._store.parts.synced_until > since:
-                self._outbox.answer(origin, (OK, Ack(), b""))
-            elif gives_up or now > (origin.deadline or since + HELD_S):
-                self._outbox.answer(origin, _NOT_SYNCED)
-            elif commit or table.displaced or self._is_fetching:
-                self._syncs.append((origin, commit, since))
-            else:  # the next commit has all that was accepted
-                self._syncs.append((origin, table.commit, since))
-
     # --- commands ---------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
@@ -383,9 +357,8 @@ class LedgerWriter:
             self._fetch_displaced(now)
         elif table.displaced and not self._is_fetching and now >= self._fetch_at:
             self._prune_displaced(now)
-        if self._held or self._syncs:
+        if self._held:
             self._release(now)
-            self._release_syncs(now)
         if self._is_busy or now < self._pause_until or not is_ours or table.former:
             return
         # No commit leaves while a change is deferred, as its header would vouch for the old row.
@@ -413,12 +386,11 @@ class LedgerWriter:
 
     def _is_commit_due(self, now: float) -> bool:
         table, result = self._table, self._result
-        is_awaited = self._held or any(commit > self._durable for _, commit, _ in self._syncs)
         most_bytes = min(MAX_LAG_BYTES, self._max_put_bytes)
         has_many = len(table.pending) > table.max_rows or len(table.expiries) > PORTION
         is_behind = has_many or table.pending_bytes > most_bytes
         is_new_map = self._map_version != self._view.version and self._holds_slots
-        if is_awaited or is_behind or is_new_map or self._failures or self._is_too_large(now):
+        if self._held or is_behind or is_new_map or self._failures or self._is_too_large(now):
             return True
         if self.is_shrinking:
             return True
@@ -450,7 +422,7 @@ class LedgerWriter:
         if is_growing or disk.wanted_bytes:
             room_bytes = disk.ranked_room() - disk.wanted_bytes
         else:
-            room_bytes = disk.kept_room(self._store.gives_way)
+            room_bytes = disk.kept_room()
         return max(room_bytes - disk.file_bytes, disk.least_bytes)
 
     def _is_too_large(self, now: float) -> bool:
@@ -473,11 +445,6 @@ class LedgerWriter:
         if not self._exists:
             parts.begin_records(())
         ranking, puts = self._disk.ranking, table.next_puts(self._max_put_bytes, table.max_rows)
-        if len(puts) < len(table.pending):  # a SYNC must wait for a commit that has them all
-            self._syncs = [
-                (origin, 0 if commit == table.commit else commit, since)
-                for origin, commit, since in self._syncs
-            ]
         commit = Commit(
             number=table.commit,
             is_new=not self._exists,
@@ -552,8 +519,6 @@ class LedgerWriter:
     def _failed(self, failure: Failure, operation: FailedOperation, now: float) -> None:
         self._failures += 1
         self._pause_until = now + PAUSE_S
-        if failure.kind is FailureKind.TIMEOUT and self._store.waits_for_ledger:
-            return  # taking the tier out would release no answer, and make all reads miss
         is_hopeless = self._failures >= TRIP_FAILURES or failure.kind is FailureKind.CORRUPT
         is_in_use = self._store.tier_health.tiers[COLD].is_readable
         if is_hopeless and is_in_use and failure.counts and failure.kind not in _HAVE_REMEDY:

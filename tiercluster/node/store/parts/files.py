@@ -10,7 +10,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from math import inf
 from typing import NamedTuple
 
 from tiercluster.cluster.large.placement import Placement, takes_parts
@@ -42,7 +41,6 @@ from .tasks import Done
 DIRECTORY_S, TRANSFER_S = 30.0, 3600.0
 LISTING_AGAIN_S = 5.0
 SYNCED_PARTS = 16  # by one command
-SYNC_LAG_S = 0.7  # a local client begins no file while one has been unsynced for longer
 ABANDONED_S = 10.0  # without a write; then the reservation of a part ends
 
 
@@ -58,7 +56,7 @@ class PartFiles:
     """Keeps the table of parts and the files on the disk in step.
 
     ``is_starting``: whether it is still open what the disk holds. ``moving``: the transfers
-    under way, by token. ``are_shared``: clients write and map the files themselves."""
+    under way, by token."""
 
     def __init__(
         self,
@@ -67,11 +65,10 @@ class PartFiles:
         queue: ColdQueue,
         recovery: Recovery,
         is_starting: Callable[[], bool],
-        are_shared: bool,
     ) -> None:
         self._view, self._store, self._queue, self._recovery = view, store, queue, recovery
         self._table, self._tier = store.parts, store.tier_health.tiers[COLD]
-        self.is_starting, self._are_shared = is_starting, are_shared
+        self.is_starting = is_starting
         self._placement: Placement | None = None
         self._list_at, self._is_syncing = 0.0, False
         self.moving: dict[int, Moving] = {}
@@ -188,10 +185,7 @@ class PartFiles:
         if not held.is_stored or failure.kind is FailureKind.CORRUPT:
             self._table.counts["parts_lost"] += held.is_stored
             self._table.remove(held)
-        # We use a shared file only after a client has failed to, so the breaker would see no
-        # successes. A few files that the user has deleted would trip it, and empty the whole disk.
-        if not (self._are_shared and failure.kind is FailureKind.CORRUPT):
-            self._recovery.failed(COLD, failure, now, operation)
+        self._recovery.failed(COLD, failure, now, operation)
 
     # --- the directory ----------------------------------------------------------------------------
 
@@ -200,7 +194,7 @@ class PartFiles:
         for held in [one for one in table.arriving if not one.is_active(now, ABANDONED_S)]:
             table.remove(held)
         self.unlink(now)
-        self.sync(now)
+        self._sync(now)
         if not self.is_readable:  # anything may happen to the files meanwhile
             table.needs_listing = True
         elif table.needs_listing and now >= self._list_at and not self.is_starting():
@@ -221,12 +215,7 @@ class PartFiles:
             self.unlinking += 1
             self._queue.submit(lambda token: ColdRemoveParts(token, names), finish, now, TRANSFER_S)
 
-    def is_behind(self, now: float) -> bool:
-        """Whether clients write their files so much faster than the disk that a power cut would
-        take values from before the last two seconds. The cold process paces its own writes."""
-        return self._are_shared and -inf < self._table.synced_until < now - SYNC_LAG_S
-
-    def sync(self, now: float) -> None:
+    def _sync(self, now: float) -> None:
         """Make the next files durable. One whose sync has failed is left to its checksums."""
         table = self._table
         if self._is_syncing or not table.unsynced or not self.is_readable:
@@ -241,7 +230,7 @@ class PartFiles:
                 return
             for held in some:
                 table.note_synced(held)
-            self.sync(now)
+            self._sync(now)
 
         names = " ".join([held.part.name for held in some])
         self._queue.submit(lambda token: ColdSyncParts(token, names), finish, now, TRANSFER_S)

@@ -108,7 +108,7 @@ class Room:
         self._seen_bytes = disk.used_bytes
         if now >= self._wanted_until:
             disk.want(0, 0)
-        max_bytes = disk.kept_room(self._store.gives_way) - disk.ledger_bytes
+        max_bytes = disk.kept_room() - disk.ledger_bytes
         is_urgent = disk.is_short or self._store.is_sealed
         if self._remove_ended(max_bytes) or not self._table.values:
             self._waiting.pop(None, None)

@@ -3,8 +3,7 @@
     MovePart --a write of a new part--> room is made --> its file is created --.
         |<---------------------------------------------------------------------'
         |--by CHANNEL--> a ticket --its connection arrives--> the cold process takes that over
-        |--by RELAY--> the cold process reads or writes a few pieces --> the answer
-        '--by FILE--> the client of a local node has written the pieces itself
+        '--by RELAY--> the cold process reads or writes a few pieces --> the answer
 
 These requests need no lease and no ownership: a part never changes, so any copy of it is right.
 """
@@ -169,12 +168,9 @@ class PartService:
         """See `Room.trim`."""
         return self._room.trim(account, now)
 
-    def remove_ended(self, values: Iterable[LargeValue]) -> bool:
-        """Whether the files of these ended values are gone. Those of a local node need not wait for
-        their last readers, which have opened or mapped them."""
+    def are_removed(self, values: Iterable[LargeValue]) -> bool:
+        """Whether the files of these ended values are gone."""
         left = [value for value in values if value in self._table.ended]
-        for value in left if self._store.shares_files else ():
-            self._table.remove_value(value)
         return not (left or self._table.unlinked or self._files.unlinking)
 
     def _are_moving(self) -> bool:
@@ -222,7 +218,7 @@ class PartService:
         ids = dict.fromkeys(part.id for part in parts if args.use and part in table.held)
         for value in map(table.values.__getitem__, ids):
             value.read_at = now
-            if args.use == Use.HIT and not self._store.shares_files:
+            if args.use == Use.HIT:
                 table.note_read(value, now)
                 self.replicator.recheck(value)
         states = bytes(map(self._files.state_of, parts))
@@ -231,16 +227,14 @@ class PartService:
     def _checked(self, args: MovePart, body: bytes) -> Part:
         """The request's part; SerializationError if no client of ours would send this."""
         part, size_bytes = read_part(args.part), args.end - args.start
-        is_relayed, is_shared = args.via == Via.RELAY, self._settings.shares_files
+        is_relayed = args.via == Via.RELAY
         if not part.has_range(args.start, args.end) or (
             is_relayed and size_bytes > bytes_of(RELAYED_PIECES)
         ):
             raise SerializationError("not a range of whole pieces, or too many for one message")
         if len(body) != (size_bytes if is_relayed and args.is_write else 0):
             raise SerializationError("the body does not match the range of the part")
-        if args.via == Via.FILE and not (is_shared and args.is_write):
-            raise SerializationError("this node does not share its files")
-        if args.is_write and part.size_bytes > bytes_of(PART_PIECES) and not is_shared:
+        if args.is_write and part.size_bytes > bytes_of(PART_PIECES):
             raise SerializationError(f"a part has at most {bytes_of(PART_PIECES)} bytes")
         value = self._table.values.get(part.id)
         is_new = args.is_write and part not in self._table.held
@@ -256,8 +250,7 @@ class PartService:
             state = self._state_for_writer(args, state, held, now)
         if state not in ((PartState.ABSENT, PartState.ARRIVING) if args.is_write else _STORED):
             return _moved(state, held)
-        needs_disk = held is None or args.via != Via.FILE
-        if needs_disk and not self._has_place(sender, now):
+        if not self._has_place(sender, now):
             self._table.counts["transfers_deferred"] += 1
             return _moved(PartState.BUSY)
         if held is None:
@@ -269,10 +262,6 @@ class PartService:
     ) -> PartState:
         if state is PartState.OUT or (state is PartState.ABSENT and not self._files.takes_parts):
             return PartState.NO_DISK
-        # Its local writer then stores an entry, which memory keeps even if the disk cannot.
-        is_small = args.via == Via.FILE and 0 < args.value_bytes < bytes_of(1)
-        if state is PartState.ABSENT and is_small and self._store.packed.disk.is_short:
-            return PartState.NO_ROOM
         if held is None or state is not PartState.ARRIVING:
             return state
         # Writers of one part do no harm to each other, but a second copy need not race the first.
@@ -283,10 +272,6 @@ class PartService:
     def _reserve(
         self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
     ) -> Answer | None:
-        if args.via == Via.FILE and args.end:  # they were written to a file that is gone
-            return _moved(PartState.ABSENT)
-        if self._files.is_behind(now):
-            return _moved(PartState.BUSY)
         value, counts = self._table.value_for(part, args.cost, args.hits), self._table.counts
         _note_writer(value, sender)
         if self._room.exceeds_limit(value, args.value_bytes):
@@ -329,10 +314,6 @@ class PartService:
         else:
             self._table.values[held.part.id].read_at = now
         if args.start == args.end or args.start > held.written:  # tell the writer where to go on
-            return answer()
-        if args.via == Via.FILE:
-            self._table.note_written(held, args.end)
-            self._files.sync(now)
             return answer()
         order = ColdMovePart(0, args.part, args.start, args.end, args.is_write, body)
         if args.via == Via.CHANNEL:

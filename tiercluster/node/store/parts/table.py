@@ -25,10 +25,9 @@ from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.node.store.ledger.batches import PartRow
 from tiercluster.node.store.tiers.cold import ColdTier
 from tiercluster.store.part_files import file_bytes
-from tiercluster.store.parts import ID_BYTES, Part, bytes_of, read_part
+from tiercluster.store.parts import Part, bytes_of, read_part
 from tiercluster.store.ranking import LAST, Rank, Tally, band_of, gain_of, is_valuable
 from tiercluster.values.keys import scope_of
-from tiercluster.values.serialization import head_of, is_manifest
 
 ROW_BYTES = 1200  # of memory for a part and its value
 # A part counts as at least this share of a piece, so that the disk's size limits the table's.
@@ -237,14 +236,6 @@ class PartTable:
         self.counts["hits"] += 1
         self.note_hits(value, value.hits + 1)
 
-    def note_entry_read(self, key: bytes, flags: int, data: bytes, now: float) -> None:
-        """`note_read` if this entry is the manifest of a value that is here."""
-        if not is_manifest(data, flags):
-            return
-        value = self.values.get(head_of(data, flags)[-ID_BYTES:])
-        if value is not None and value.key == key:
-            self.note_read(value, now)
-
     def note_hits(self, value: LargeValue, hits: int) -> None:
         """The value has been read this often, here or elsewhere."""
         if hits > value.hits:
@@ -394,11 +385,6 @@ class PartTable:
         if held in self.unsynced:
             del self.unsynced[held]
             self.unrecorded[held.part] = 0
-
-    @property
-    def synced_until(self) -> float:
-        """All parts that were stored before this time are durable."""
-        return next((held.written_at for held in self.unsynced), inf)
 
     def row_of(self, held: HeldPart) -> PartRow:
         """What the next process needs to know of a part: `Part.pack`, and its value's figures."""

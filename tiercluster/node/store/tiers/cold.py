@@ -59,7 +59,6 @@ class ColdTier:
         self._own = capacity_bytes
         self._space_bytes = sys.maxsize  # that the file system leaves the tier
         self.headroom_bytes = MAX_HEADROOM_BYTES
-        self.has_grown = False  # by a row or a block, since that was measured
         self.ranking = Ranking()
         self._lent = self._max_lent = self._fitted = 0
         self.largest = capacity_bytes // LARGEST_SHARE
@@ -111,7 +110,6 @@ class ColdTier:
         log, for other programs, and for the Raft journal, which is often on the same disk."""
         self.headroom_bytes = min(size_bytes // HEADROOM_SHARE, MAX_HEADROOM_BYTES)
         self._space_bytes = size_bytes - self.headroom_bytes
-        self.has_grown = False
 
     @property
     def table_bytes(self) -> int:
@@ -134,7 +132,6 @@ class ColdTier:
 
     def reserve(self, count: int) -> int:
         """The first of ``count`` new serials. They stay unused if their write fails."""
-        self.has_grown = True
         for column in self._rows:
             column.extend([0] * count)
         size_bytes = min(self._segment_bytes, self._margin)
@@ -326,12 +323,10 @@ class ColdTier:
         """What rows and parts may take together after a write."""
         return self.limit - self.log_share(value_bytes)
 
-    def kept_room(self, gives_way: bool) -> int:
+    def kept_room(self) -> int:
         """What they may keep while nothing is written. A failed write is no reason to evict by
-        itself. ``gives_way``: a file system that others have filled is one."""
-        limit = max(self.capacity, self._own)
-        if gives_way:
-            limit = min(limit, self._space_bytes)
+        itself, but a file system that others have filled is one."""
+        limit = min(max(self.capacity, self._own), self._space_bytes)
         return limit - min(self.size_bytes, self.log_share())
 
     @property

@@ -173,50 +173,6 @@ def test_changes_share_a_commit() -> None:
     assert node.count("ledger_commits") == before + 2
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "change",
-    [store("k", b"6"), (Scan(prefix=K, cursor=0, limit=9, to_delete=True),)],
-    ids=["set", "scan"],
-)
-@pytest.mark.parametrize("recovers", [False, True])
-def test_a_local_node_fails_a_change_rather_than_lose_its_other_entries(
-    change: tuple, recovers: bool
-) -> None:
-    node = Node(waits_for_ledger=True)
-    node.set("k", b"5")
-    node.set("other", b"5")
-    node.wait(0.5)
-    node.start()
-    node.fail(Tier.COLD)
-    rid = node.send(*change)
-    node.wait(6)
-    assert node.status(rid) in (Status.UNKNOWN_OUTCOME, Status.RETRY)
-    if recovers:
-        node.recover(Tier.COLD)
-    node.stop()
-    node.start()
-    assert node.get("other") == b"5"
-
-
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize(
-    "change",
-    [store("k", b"6", mode=int(Mode.ADD)), (Touch((K,), 60.0),), (Incr(K, 1, 0, None),)],
-    ids=["add", "touch", "incr"],
-)
-def test_a_local_node_does_not_take_an_entry_on_a_failed_disk_for_absent(change: tuple) -> None:
-    node = Node(waits_for_ledger=True)
-    node.set("k", b"5")
-    node.wait(0.5)
-    node.start()
-    node.fail(Tier.COLD)
-    assert node.status(node.send(*change)) is Status.RETRY
-    node.set("new", b"1", mode=int(Mode.ADD))
-    node.recover(Tier.COLD)
-    assert node.get("k") == b"5"
-
-
 def test_an_outage_with_a_change_takes_the_ledger_through_its_states(node: Node) -> None:
     writer = node.core.engine.ledger
     states = [writer.state]

@@ -9,12 +9,10 @@ import pytest
 from tests.unit.node.shard_world import key, noise
 from tiercluster.cluster.protocol.messages import (
     Delete,
-    DeletePrefix,
     Get,
     Mode,
     Status,
     Store,
-    Sync,
 )
 from tiercluster.node.cold import ledger
 from tiercluster.node.common.blocks import Record
@@ -22,7 +20,6 @@ from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad, ColdSpac
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.common.messages import StopServing, StoreClosed, TierTripped
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.entries import sweep
 from tiercluster.node.store.ledger import table, writer
 from tiercluster.tiermap import NodeStopping, Tier
 from tiercluster.values.keys import Space
@@ -187,20 +184,18 @@ def test_the_ledger_follows_its_file_system_in_small_commits() -> None:
     before = node.count("ledger_commits")
     for number in range(20, 60):
         node.set(number, noise(number))
-    rid = node.send(Sync())
     node.wait(0.5)
-    assert (node.status(rid), node.count("persistent_entries_waiting")) == (Status.OK, 0)
+    assert node.count("persistent_entries_waiting") == 0
     assert node.count("ledger_commits") >= before + 20
     assert 0.8 * MiB < node.count("ledger_bytes") < 15 / 16 * MiB
 
 
-@pytest.mark.parametrize("is_local", [False, True])
-def test_a_local_node_gives_way_to_other_programs_only_when_it_writes(is_local: bool) -> None:
-    node = filled(30, waits_for_ledger=is_local)
+def test_the_ledger_gives_way_to_other_programs() -> None:
+    node = filled(30)
     node.start()
     node.step(ColdSpace(node.count("ledger_bytes")))
     node.wait(0.5)
-    assert (node.count("entries") == 30) == is_local
+    assert node.count("entries") < 30
 
 
 def test_writers_of_new_keys_wait_for_a_ledger_that_is_behind() -> None:
@@ -246,10 +241,9 @@ def test_an_answer_that_cannot_wait_is_never_a_success(
     node.hangs, node.has_quorum = (ColdCommit,), False
     if limit != "deadline":
         monkeypatch.setattr(writer, limit, 0)
-    sent = [*map(node.send, (Delete((key(0),)), Get((key(0),), False), Sync()))]
+    sent = [*map(node.send, (Delete((key(0),)), Get((key(0),), False)))]
     node.wait(5.2)
-    of_sync = Status.SHED if limit == "MAX_HELD" else Status.REFUSED
-    assert [*map(node.status, sent)] == [Status.UNKNOWN_OUTCOME, Status.RETRY, of_sync]
+    assert [*map(node.status, sent)] == [Status.UNKNOWN_OUTCOME, Status.RETRY]
 
 
 def test_a_set_whose_answer_could_not_wait_is_not_stored_again_by_its_retry(
@@ -349,15 +343,6 @@ def test_keys_that_have_gone_do_not_wait_for_a_disk_that_is_out() -> None:
     assert node.get("stays") == b"1"
 
 
-def test_a_local_node_goes_on_reading_while_a_commit_is_slow() -> None:
-    node = filled(1, waits_for_ledger=True)
-    node.start()
-    node.hangs = (ColdCommit,)
-    node.set("new", b"1")
-    node.wait(9.0)
-    assert node.get(0) == noise(0)
-
-
 @pytest.mark.slow
 def test_a_commit_takes_more_rows_than_a_statement() -> None:
     node, names = filled(1), range(1, 2 * ledger.BULK_ROWS + 2)
@@ -391,41 +376,15 @@ def test_the_log_makes_way_for_the_last_commit_of_a_stop() -> None:
     assert (closed.entries, closed.lost) == (kept, held - kept)
 
 
-@pytest.mark.parametrize("is_out", [False, True], ids=["loading", "local-and-out"])
 def test_clients_wait_before_their_deferred_changes_cost_a_slot(
-    monkeypatch: pytest.MonkeyPatch, is_out: bool
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(table, "MAX_DEFERRED", 1)
-    node = filled(3, waits_for_ledger=is_out)
+    node = filled(3)
     node.start(hangs=(ColdLoad,))
-    if is_out:
-        node.fail(Tier.COLD)
     sent = node.send(*store(0, b"")), node.send(*store(1, b"")), node.send(Delete((key(2),)))
     assert [*map(node.status, sent)] == [None, Status.RETRY, Status.RETRY]
     assert not node.count("unreadable")
-
-
-def test_many_prefix_deletes_in_an_outage_cost_a_local_node_no_other_entries(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(sweep, "MAX_MARKS", 2)
-    node = filled(1, waits_for_ledger=True)
-    node.start()
-    node.fail(Tier.COLD)
-    node.send(DeletePrefix(key("other"), 0))
-    node.wait(0.5)
-    node.recover(Tier.COLD)
-    assert node.get(0) == noise(0)
-
-
-def test_damaged_entries_do_not_cost_a_local_node_its_disk() -> None:
-    node = filled(21, waits_for_ledger=True)
-    node.start()
-    node.disk.failing = FailureKind.CORRUPT
-    assert not any(map(node.get, range(20)))
-    node.disk.failing = None
-
-    assert node.get(20) == noise(20)
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import key, noise
-from tiercluster.cluster.protocol.messages import Delete, DeletePrefix, Get, Scan, Status, Sync
+from tiercluster.cluster.protocol.messages import Delete, DeletePrefix, Get, Scan, Status
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
@@ -85,19 +85,13 @@ def test_a_time_to_live_runs_on_through_a_power_cut(away_s: int, left: bytes | N
     assert (node.get("k"), node.count("persistent_entries")) == (None, 0)
 
 
-def test_a_new_key_does_not_wait_for_the_disk_but_a_sync_does(node: Node) -> None:
+def test_a_new_key_does_not_wait_for_the_disk(node: Node) -> None:
     node.hangs = (ColdCommit,)
     assert node.status(node.send(*store("new", b"6"))) is Status.OK
-    assert node.status(rid := node.send(Sync())) is None
     node.resume()
-    assert node.status(rid) is Status.OK
+    node.wait(0.5)
     node.start()
     assert node.get("new") == b"6"
-
-
-def test_a_sync_says_so_if_the_disk_is_out(node: Node) -> None:
-    node.fail(Tier.COLD)
-    assert node.status(node.send(Sync())) is Status.REFUSED
 
 
 def test_the_death_of_the_cold_process_costs_only_its_log(node: Node) -> None:

@@ -259,17 +259,14 @@ def test_a_disk_that_is_full_for_three_seconds_costs_few_values_and_none_with_re
         assert node.core.engine.tier_health.tiers[COLD].is_barred
 
 
-@pytest.mark.parametrize("is_local", [False, True])
-def test_a_full_file_system_costs_files_but_a_local_node_only_once_its_disk_is_out(
-    make: Make, is_local: bool
-) -> None:
-    one = make(nodes=1, replicas=1, waits_for_ledger=is_local)
+def test_a_full_file_system_costs_files(make: Make) -> None:
+    one = make(nodes=1, replicas=1)
     fill(one, "k", 5)
     one.wait(0.5)  # until nothing is left to write
     node = one.cluster["n1"]
     node.step(ColdSpace(used_bytes(one)))
     one.wait(0.5)
-    assert one.count("large_values_evicted") == (0 if is_local else 1)
+    assert one.count("large_values_evicted") == 1
     node.step(ColdFailed(UNASKED, Failure(FailureKind.NO_SPACE, "full"), 0.0))
     one.wait(0.5)
     assert one.count("large_values_evicted") == 1
@@ -277,11 +274,9 @@ def test_a_full_file_system_costs_files_but_a_local_node_only_once_its_disk_is_o
 
 @pytest.mark.slow
 @pytest.mark.parametrize("persist", [True, False])
-def test_files_of_a_local_node_make_way_for_small_values_on_a_small_file_system(
-    make: Make, persist: bool
-) -> None:
+def test_files_make_way_for_small_values_on_a_small_file_system(make: Make, persist: bool) -> None:
     memory = TierSettings(MiB, 15)
-    one = make(nodes=1, replicas=1, waits_for_ledger=True, hot=memory, warm=memory)
+    one = make(nodes=1, replicas=1, hot=memory, warm=memory)
     one.cluster["n1"].step(ColdSpace(2 * MiB))
     fill(one, "k", 4, size=45 * PIECE)
     one.wait(SOON_S)

@@ -230,12 +230,6 @@ def test_a_second_copy_waits_while_the_writer_is_at_work() -> None:
     assert (shard.ask(copy).written, shard.ask(copy).state) == (PIECE, PartState.BUSY)
 
 
-def test_a_local_client_writes_only_into_a_file_that_was_reserved() -> None:
-    shard = Shard(shares_files=True)
-    assert shard.ask(*write(ABSENT, 0, Via.FILE)).state == PartState.ABSENT
-    assert shard.ask(*write(ARRIVING, PIECE, Via.FILE)).state == PartState.STORED
-
-
 # --- tickets --------------------------------------------------------------------------------------
 
 
@@ -266,14 +260,6 @@ def test_transfers_and_tickets_share_a_limit_and_give_their_places_back() -> Non
     assert counter(shard, "transfers_deferred") == 4
 
 
-def test_a_local_client_needs_no_place_to_report_what_it_has_written() -> None:
-    shard = Shard(shares_files=True)
-    for _ in range(MAX_TRANSFERS):
-        shard.ticket()
-    assert shard.ask(MovePart(ABSENT.pack(), 0, 0, Via.FILE, True)).state == PartState.BUSY
-    assert shard.ask(*write(ARRIVING, PIECE, Via.FILE)).state == PartState.STORED
-
-
 # --- hostile requests -----------------------------------------------------------------------------
 
 INVALID = [
@@ -297,7 +283,6 @@ def test_what_no_client_would_send_is_refused_and_changes_nothing() -> None:
         (replace(valid, part=longer.pack(), end=longer.size_bytes), bytes(longer.size_bytes)),
         (valid, DATA[1:]),
         (read(STORED), DATA),
-        write(ARRIVING, PIECE, Via.FILE),
         write(ABSENT._replace(size_bytes=PART_PIECES * PIECE + 1)),
         write(STORED._replace(size_bytes=PIECE)),
         write(STORED._replace(number=1, key=key("another"))),
@@ -330,7 +315,7 @@ def hostile(random: Random) -> tuple[FindParts | MovePart | DropValues, bytes]:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_any_requests_are_answered_and_leave_no_stray_file(seed: int) -> None:
-    shard, random = Shard(shares_files=bool(seed % 2)), Random(seed)
+    shard, random = Shard(), Random(seed)
     disk, shard.hold_cold = shard.shard.store.packed.disk, True
     for _ in range(3000):
         _, result, _ = shard.answers.get(shard.send(*hostile(random)), (0, None, b""))
