@@ -1,27 +1,20 @@
-"""Opens a command's connections, and reads the state of the cluster through them."""
+"""Opens a command's admin connections, and reads the state of the cluster through them."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
-from pathlib import Path
 
-from tiercluster import Client
 from tiercluster.client.admin import Admin
-from tiercluster.client.local import local
 from tiercluster.cluster.protocol.node_status import NodeStatus
-from tiercluster.embedded.store import EmbeddedStore
 from tiercluster.errors import TierclusterError
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.workers.resources import raise_limit
 from tiercluster.tiermap import Member, NodeState, TierMap
 
 from .exit_codes import Code, Stop
-from .invocation import AdminLike, ClientLike, Invocation
-from .suggestions import correction
+from .invocation import AdminLike, Invocation
 
 CALL_S = 1.5  # per request: "no quorum" must be reported within two seconds
 MAX_CONCURRENT = 32  # STATUS requests: the members of a silent machine take one timeout
@@ -42,46 +35,6 @@ def _admin(invocation: Invocation) -> Iterator[AdminLike]:
         yield admin
     finally:
         admin.close()
-
-
-def open_client(
-    invocation: Invocation, namespace: str, timeout_s: float
-) -> AbstractContextManager[ClientLike]:
-    """Open a client of the cluster; it closes at the end of the block."""
-    if invocation.make_client is not None:
-        return invocation.make_client(invocation, namespace, timeout_s)
-    return _client(invocation, namespace, timeout_s)
-
-
-@contextmanager
-def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterator[ClientLike]:
-    connect = (
-        partial(
-            Client, invocation.addresses, credentials=invocation.credentials, proxy=invocation.proxy
-        )
-        if invocation.local is None
-        else partial(local, invocation.local, on_error="raise")
-    )
-    try:
-        client = connect(namespace=namespace, timeout=timeout_s)
-    except ValueError as error:  # invalid namespace or unreadable keys
-        raise Stop(Code.USAGE, str(error)) from error
-    try:
-        yield client
-    finally:
-        client.close()
-
-
-@contextmanager
-def join_local(directory: Path | None, creates: bool) -> Iterator[tuple[Path, str, Path]]:
-    """The directory of a local cache, which has neither an address nor keys."""
-    found = EmbeddedStore.of(directory).directory
-    parent = found.parent
-    if not creates and not os.path.lexists(found.path):
-        advice = "pass the directory that was given to tiercluster.local(), as in --local DIR"
-        why = found.foreign_cache() or advice
-        raise Stop(Code.NOT_FOUND, f"no local cache found in {parent}: {why}")
-    yield parent, "", parent
 
 
 def fetch_view(invocation: Invocation) -> View:
@@ -115,12 +68,3 @@ def read_statuses(admin: AdminLike, members: Iterable[Member]) -> dict[str, Node
     with ThreadPoolExecutor(min(MAX_CONCURRENT, len(members))) as pool:
         statuses = list(pool.map(status_of, members))
     return {m.id: status for m, status in zip(members, statuses, strict=True) if status is not None}
-
-
-def not_found(what: str, name: str, known: Iterable[str]) -> Stop:
-    """The error for a node or tier that is not in the map."""
-    names = list(known)
-    close = correction(name, names)
-    hint = f"did you mean {close}? " if close else ""
-    listed = ", ".join(names[:30]) + (", ..." if names[30:] else "") or "none"
-    return Stop(Code.NOT_FOUND, f"no {what} {name}: {hint}known: {listed}")

@@ -24,10 +24,18 @@ from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import ValueCodec
 from tiercluster.values.shapes import library_name
 
-from .connections import open_client
+from .clients import open_client
 from .exit_codes import Code, Stop, print_note
 from .invocation import ClientLike, ItemLike, invocation_of
-from .options import deadline_flag, integer, json_flag, lifetime, namespace_flag, reach_cluster
+from .options import (
+    deadline_flag,
+    integer,
+    json_flag,
+    lifetime,
+    namespace_flag,
+    reach_cache,
+    reach_cluster,
+)
 
 MAX_KEYS = 10**9  # the highest --limit
 PIECE_BYTES = 2**20  # of a value that is streamed
@@ -40,7 +48,7 @@ NO_KEYS = "no keys found; `tiercluster namespaces` lists the choices for --names
 @click.argument("to", required=False, metavar="[-]")
 @namespace_flag
 @deadline_flag
-@reach_cluster
+@reach_cache
 @json_flag
 @click.pass_context
 def get(
@@ -181,11 +189,11 @@ def _item_document(key: str, item: ItemLike) -> dict[str, Any]:
     "--persist/--no-persist",
     default=None,
     help="Whether the value survives a crash of all its nodes. "
-    "[default: only above 8 MiB, or with --local]",
+    "[default: only above 8 MiB on a cluster]",
 )
 @namespace_flag
 @deadline_flag
-@reach_cluster
+@reach_cache
 @click.pass_context
 def set_(
     ctx: click.Context,
@@ -243,7 +251,7 @@ def _text_or_bytes(content: bytes) -> str | bytes:
 @click.option("--prefix", is_flag=True, help="Delete all keys that start with KEY.")
 @namespace_flag
 @deadline_flag
-@reach_cluster
+@reach_cache
 @click.pass_context
 def delete(ctx: click.Context, key: str, prefix: bool, namespace: str, timeout: float) -> None:
     """Delete KEY, or exit with 4 if it does not exist.
@@ -271,7 +279,7 @@ def delete(ctx: click.Context, key: str, prefix: bool, namespace: str, timeout: 
 @click.argument("key")
 @namespace_flag
 @deadline_flag
-@reach_cluster
+@reach_cache
 @json_flag
 @click.pass_context
 def ttl(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: bool) -> None:
@@ -312,7 +320,7 @@ def ttl(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: b
 )
 @namespace_flag
 @deadline_flag
-@reach_cluster
+@reach_cache
 @click.pass_context
 def incr(
     ctx: click.Context, key: str, by: int, ttl: float | None, namespace: str, timeout: float
@@ -337,7 +345,7 @@ def incr(
 )
 @namespace_flag
 @deadline_flag
-@reach_cluster
+@reach_cache
 @json_flag
 @click.pass_context
 def scan(

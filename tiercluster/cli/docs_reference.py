@@ -36,7 +36,8 @@ Where a command lists one of these without a description, it means:
 ### Connection options
 
 Commands that connect to a cluster accept these options. They may also come before the name of the
-command. For `--local`, see [Running without a cluster](local.md#use-the-command-line).
+command. For commands that list `--local`, see
+[Running without a cluster](local.md#use-the-command-line).
 
 {connection}
 
@@ -58,7 +59,7 @@ command. For `--local`, see [Running without a cluster](local.md#use-the-command
 
 | Command | Purpose |
 | --- | --- |"""
-_CONNECTION = ("cluster", "credentials", "proxy", "local")
+_CONNECTION = ("cluster", "credentials", "proxy")
 _EXAMPLE = re.compile(r"^Examples?:\n", re.MULTILINE)
 _CODE = re.compile(
     r"""`[^`]*`                  # marked already

@@ -163,9 +163,8 @@ def invocation_of(ctx: click.Context, *, creates: bool = False) -> Invocation:
             raise click.UsageError(
                 "--local cannot be combined with --cluster or --credentials", ctx
             )
-        join_local = import_module("tiercluster.cli.connections").join_local  # not for --help
-        directory, address, keys = ctx.with_resource(join_local(ctx.meta.pop(LOCAL_META), creates))
-        ctx.meta[CLUSTER_META], ctx.meta[CREDENTIALS_META] = address, keys
+        find_local = import_module("tiercluster.cli.clients").find_local  # not for --help
+        directory = find_local(ctx.meta.pop(LOCAL_META), creates=creates)
         ctx.obj = invocation = replace(invocation, local=directory, proxy=None)
     return invocation.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(CREDENTIALS_META))
 

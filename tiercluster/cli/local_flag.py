@@ -20,16 +20,26 @@ _PATH_STARTS = ("/", "./", "../", "~")
 
 def with_local_last(ctx: click.Context, words: list[str]) -> list[str]:
     """The command line with ``--local`` as its last option, where no word can follow it."""
-    end = words.index("--") if "--" in words else len(words)
-    at = next((at for at in range(end) if words[at].partition("=")[0] == FLAG), None)
+    at = position_of_local(words)
     if at is None:
         return words
+    end = _end_of_options(words)
     flag, before, after, rest = words[at], words[:at], words[at + 1 : end], words[end:]
     if flag == FLAG and after and _is_directory(ctx, before, after[0], after[1:] + rest):
         flag += f"={after.pop(0)}"
     others = before + after
     has_command = not all(one.startswith("-") for one in others)
     return [*others, flag, *rest] if has_command else others + rest
+
+
+def position_of_local(words: list[str]) -> int | None:
+    """Return the index of ``--local`` in a command line; None if it is not among the options."""
+    names = [word.partition("=")[0] for word in words[: _end_of_options(words)]]
+    return names.index(FLAG) if FLAG in names else None
+
+
+def _end_of_options(words: list[str]) -> int:
+    return words.index("--") if "--" in words else len(words)
 
 
 def _is_directory(ctx: click.Context, before: list[str], word: str, after: list[str]) -> bool:

@@ -31,7 +31,7 @@ from .exit_codes import (
     print_note,
 )
 from .invocation import CREDENTIALS_META, PROXY_META, Invocation
-from .local_flag import with_local_last
+from .local_flag import FLAG, position_of_local, with_local_last
 from .options import credentials_flag, members, proxy_flag
 from .suggestions import correction
 
@@ -106,6 +106,11 @@ COMMANDS: dict[str, LazyCommand] = {
     for section in SECTIONS.values()
     for name, path, short_help in section
 }
+# With --local, these take the place of the commands that examine a cluster.
+LOCAL_COMMANDS = {
+    name: COMMANDS[name]._replace(path=f"tiercluster.cli.admin.local:{name}")
+    for name in ("status", "doctor")
+}
 # Names that other caches and tools use for our commands.
 OTHER_NAMES = {
     "del": "delete",
@@ -155,6 +160,8 @@ class RootGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0]
+        if name in COMMANDS and position_of_local(args) is not None:
+            return name, _for_local_cache(name), args[1:]
         if not name.startswith("-") and self.get_command(ctx, name) is None:
             ctx.fail(f"No such command {name!r}." + self._suggestion(name))
         return super().resolve_command(ctx, args)
@@ -202,6 +209,17 @@ class RootGroup(click.Group):
         finally:
             _discard_unwritten_output()
         return result if isinstance(result, int) else 0
+
+
+def _for_local_cache(name: str) -> click.Command:
+    command = load(LOCAL_COMMANDS.get(name, COMMANDS[name]))
+    if not any(FLAG in param.opts for param in command.params):
+        raise Stop(
+            Code.USAGE,
+            f"`tiercluster {name}` needs a cluster, so it does not take --local: a local cache is "
+            "only a directory, with no server. To look at one, run `tiercluster status --local`",
+        )
+    return command
 
 
 def _click_code(error: click.ClickException) -> int:

@@ -161,9 +161,8 @@ proxy_flag = click.option(
 )
 
 
-def reach_cluster(function: F) -> F:
-    """Add --cluster, --credentials and --proxy, also accepted before the command's name, and
-    --local, which stands for all; see `invocation_of` and `local_flag`."""
+def reach_cache(function: F) -> F:
+    """Add the flags of `reach_cluster`, and --local, which stands for all; see `local_flag`."""
     function = click.option(
         "--local",
         is_flag=False,
@@ -173,6 +172,12 @@ def reach_cluster(function: F) -> F:
         callback=_keep_local,
         help="Use the cache of tiercluster.local(), or of local(DIR), instead of a cluster.",
     )(function)
+    return reach_cluster(function)
+
+
+def reach_cluster(function: F) -> F:
+    """Add --cluster, --credentials and --proxy, which are also accepted before the command's name;
+    see `invocation_of`."""
     function = credentials_flag(proxy_flag(function))
     return click.option(
         "--cluster",

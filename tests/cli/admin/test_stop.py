@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from pathlib import Path
-
 import pytest
-from click.testing import CliRunner
 
 from tests.cli.conftest import Run
-from tests.cli.staged import StagedCluster, session
+from tests.cli.staged import StagedCluster
 from tiercluster.cli.admin import stop
-from tiercluster.cli.main import cli
 from tiercluster.tiermap import NodeSaved, NodeStopped
 
 
@@ -63,9 +58,3 @@ def test_a_stop_that_takes_too_long_names_the_nodes_that_still_save(run: Run) ->
     ran = run("stop", "--timeout", "0")
     assert ran.code == 5
     assert "still saving: n1, n2, n3" in ran.err
-
-
-def test_a_local_cache_is_not_called_a_cluster() -> None:
-    local = replace(session(), local=Path("cache"))
-    said = CliRunner().invoke(cli, ["stop", "--no-wait"], obj=local).stderr
-    assert said == "the local cache in cache is stopping\n"

@@ -11,10 +11,10 @@ from pathlib import Path
 import click
 
 from tiercluster import Client
-from tiercluster.cli.connections import open_client
+from tiercluster.cli.clients import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import Location, deadline_flag, json_flag, not_empty, reach_cluster
+from tiercluster.cli.options import Location, deadline_flag, json_flag, not_empty, reach_cache
 from tiercluster.cli.progress import progress_bar
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.archives import container
@@ -56,7 +56,7 @@ file_argument = click.argument("file", type=Location(readable=False), callback=_
     help="Only this namespace, instead of all. Repeatable. [env: TIERCLUSTER_NAMESPACE]",
 )
 @deadline_flag
-@reach_cluster
+@reach_cache
 @json_flag
 @click.pass_context
 def export(
@@ -116,7 +116,7 @@ def export(
     "archive, or to the cache that it came from, can then run code in their readers.",
 )
 @deadline_flag
-@reach_cluster
+@reach_cache
 @json_flag
 @click.pass_context
 def import_(

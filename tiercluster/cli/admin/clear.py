@@ -9,11 +9,10 @@ import click
 from click.core import ParameterSource
 
 from tiercluster import Client
-from tiercluster.calls import scans
-from tiercluster.cli.connections import open_client
+from tiercluster.cli.clients import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import Seconds, json_flag, reach_cluster
+from tiercluster.cli.options import Seconds, json_flag, reach_cache
 from tiercluster.cli.progress import progress_bar
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.setup import api_of, runner_of
@@ -50,7 +49,7 @@ CALL_S = 10.0
     metavar="S",
     help="Seconds to wait for the disk space before exiting with 5.",
 )
-@reach_cluster
+@reach_cache
 @json_flag
 @click.pass_context
 def clear(

@@ -8,19 +8,16 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import click
 
 from tiercluster.cli.connections import open_admin, read_view
-from tiercluster.cli.exit_codes import START_OR_NAME, Code, advice_on
+from tiercluster.cli.exit_codes import START_OR_NAME, advice_on
 from tiercluster.cli.invocation import AdminLike, Invocation, invocation_of
-from tiercluster.cli.options import Location, json_flag, reach_cluster
-from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cli.options import Location, json_flag, reach_cache
 from tiercluster.cli.run import preflight
 from tiercluster.cli.run.config import ConfigError, load
-from tiercluster.cluster.local_directory import NODE_ID as LOCAL_CLUSTER
 from tiercluster.common.addresses import port_problem
 from tiercluster.common.credentials import VARIABLE, is_line
 from tiercluster.errors import TierclusterError
@@ -34,23 +31,11 @@ from tiercluster.node.workers.resources import raise_limit
 from tiercluster.tiermap import Event
 from tiercluster.tiermap.etcd import EtcdError
 
-OK, WARN, FAIL = "ok", "warn", "fail"
-LEVELS = (FAIL, WARN, OK)  # as they are printed
+from .diagnoses import FAIL, OK, WARN, Diagnosis, report
+
 CLOCK_AHEAD_S = 2.0  # an event from further in the future means that clocks differ
 FEW_FILES, ENOUGH_FILES = 1024, 4096
 ASIDE = (FindingKind.DRAINING, FindingKind.NODE_DRAINED)  # these may be about all tiers of a node
-
-
-@dataclass(frozen=True, slots=True)
-class Diagnosis:
-    """One line of the diagnosis; ``advice`` is empty if the level is ok. ``see``: the heading of
-    docs/operations.md that says more."""
-
-    level: str
-    check: str
-    text: str
-    advice: str = ""
-    see: str = ""
 
 
 @click.command()
@@ -62,7 +47,7 @@ class Diagnosis:
     metavar="FILE",
     help="Configuration file of the node on this machine.",
 )
-@reach_cluster
+@reach_cache
 @json_flag
 @click.pass_context
 def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
@@ -75,21 +60,15 @@ def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
     this on its machine with --config, or with its environment variables. If no cluster responds,
     the default settings are checked.
 
+    With --local, it checks the local cache instead: its directory, its whole database and the free
+    space. A damaged database is set aside, and the cache begins anew.
+
     \b
     Example:
       tiercluster doctor
       tiercluster doctor --config node.toml --cluster 10.0.0.1:7701
     """
-    found = sorted(_diagnose(invocation_of(ctx), file), key=lambda one: LEVELS.index(one.level))
-    if as_json:
-        print_json([asdict(one) for one in found])
-    else:
-        rows = [(one.level, one.check, one.text, one.advice) for one in found]
-        print_table(("result", "check", "found", "what to do"), rows)
-        for page in dict.fromkeys(one.see for one in found if one.see):
-            heading = page.replace("-", " ").capitalize()
-            click.echo(f'see "{heading}" in the Troubleshooting guide: docs/operations.md#{page}')
-    ctx.exit(Code.FAILED if any(one.level == FAIL for one in found) else Code.DONE)
+    ctx.exit(report(_diagnose(invocation_of(ctx), file), as_json=as_json))
 
 
 def _diagnose(invocation: Invocation, file: Path | None) -> Iterator[Diagnosis]:
@@ -242,8 +221,6 @@ def diagnose_cluster(view: View, events: Iterable[Event], now: float) -> Iterato
     """All lines about a cluster that answered."""
     well = _texts_if_well(view)
     for one in findings(view):
-        if one.kind is FindingKind.FEW_VOTERS and view.map.cluster == LOCAL_CLUSTER:
-            continue  # `local()` is meant for one machine
         check = RULES[one.kind].topic.format(one.subject)
         well.pop(check, None)
         level = FAIL if one.level >= Level.FAILURE else WARN

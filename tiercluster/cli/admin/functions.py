@@ -7,12 +7,13 @@ from dataclasses import asdict
 import click
 
 from tiercluster import Client
-from tiercluster.cli.connections import not_found, open_client
+from tiercluster.cli.clients import open_client
 from tiercluster.cli.exit_codes import print_note
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import deadline_flag, json_flag, reach_cluster
+from tiercluster.cli.options import deadline_flag, json_flag, reach_cache
 from tiercluster.cli.progress import Bar, progress_bar
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cli.suggestions import not_found
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.listings import Function, Listing, is_named
 from tiercluster.memoize.reports import (
@@ -40,7 +41,7 @@ from tiercluster.values.labels import DEFAULT
     help="Only this namespace, instead of all.",
 )
 @deadline_flag
-@reach_cluster
+@reach_cache
 @json_flag
 @click.pass_context
 def functions(

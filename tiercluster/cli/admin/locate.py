@@ -7,7 +7,7 @@ from typing import Any, cast
 import click
 
 from tiercluster.calls.api import Description
-from tiercluster.cli.connections import open_client
+from tiercluster.cli.clients import open_client
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import deadline_flag, json_flag, namespace_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table

@@ -16,10 +16,11 @@ from typing import Any, TypedDict
 
 import click
 
-from tiercluster.cli.connections import not_found, open_admin, read_view
+from tiercluster.cli.connections import open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import AdminLike, Invocation
 from tiercluster.cli.rendering import print_json
+from tiercluster.cli.suggestions import not_found
 from tiercluster.cluster.protocol.last_copies import loss_by
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.common.clock import monotonic

@@ -11,7 +11,7 @@ import click
 from tiercluster.cli.connections import fetch_view, open_admin
 from tiercluster.cli.exit_codes import Code, print_note
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
+from tiercluster.cli.options import json_flag, reach_cache, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.common.units import short_size
 from tiercluster.node.monitoring.health.findings import (
@@ -64,7 +64,7 @@ class Tables(NamedTuple):
 @click.option(
     "--redundant", is_flag=True, help="Like --wait, and also until any one host or zone may fail."
 )
-@reach_cluster
+@reach_cache
 @json_flag
 @click.pass_context
 def status(
@@ -84,6 +84,8 @@ def status(
     copies, and every tier is working, DRAINED, or a failed disk whose copies other nodes have
     taken. Until then, it prints what it is waiting for. A machine may still be a single point of
     failure, which is printed as a note; --redundant waits until there is none.
+
+    With --local, it shows the number of entries in the local cache, its size and its limit.
 
     \b
     Example:

@@ -64,17 +64,13 @@ def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: boo
       tiercluster stop
       tiercluster stop --yes --json
     """
-    invocation = invocation_of(ctx)
-    with open_admin(invocation) as admin:
+    with open_admin(invocation_of(ctx)) as admin:
         before = admin.hello()
         if not yes and sys.stdin.isatty():
             names = f"all {len(before.up)} running nodes of cluster {before.cluster}"
             click.confirm(f"Stop {names}?", abort=True, err=True)
         decided = proposals.propose(admin, StopCluster(**proposals.envelope()), "stop")
-        if invocation.local:
-            print_note(f"the local cache in {invocation.local} is stopping")
-        else:
-            print_note(f"the cluster is stopping (map version {decided.version})")
+        print_note(f"the cluster is stopping (map version {decided.version})")
         if not wait:
             if as_json:
                 print_json({"version": decided.version, "nodes": []})

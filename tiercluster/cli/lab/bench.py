@@ -19,7 +19,7 @@ from typing import Any
 
 import click
 
-from tiercluster.cli.connections import open_client
+from tiercluster.cli.clients import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import ClientLike, invocation_of
 from tiercluster.cli.options import (

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from tiercluster.cli.connections import open_client
+from tiercluster.cli.clients import open_client
 from tiercluster.cli.invocation import Invocation
 from tiercluster.cli.lab.load import LoadClient, Tally, running
 from tiercluster.common.clock import monotonic

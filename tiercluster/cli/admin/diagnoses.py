@@ -1,0 +1,42 @@
+"""The lines that `tiercluster doctor` prints, about a cluster or about a local cache."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass
+
+import click
+
+from tiercluster.cli.exit_codes import Code
+from tiercluster.cli.rendering import print_json, print_table
+
+OK = "ok"
+WARN = "warn"
+FAIL = "fail"
+LEVELS = (FAIL, WARN, OK)  # as they are printed
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """One line of the diagnosis; ``advice`` is empty if the level is ok. ``see``: the heading of
+    docs/operations.md that says more."""
+
+    level: str
+    check: str
+    text: str
+    advice: str = ""
+    see: str = ""
+
+
+def report(diagnoses: Iterable[Diagnosis], *, as_json: bool) -> Code:
+    """Print the lines, the worst first, and return the command's exit code."""
+    found = sorted(diagnoses, key=lambda line: LEVELS.index(line.level))
+    if as_json:
+        print_json([asdict(line) for line in found])
+    else:
+        rows = [(line.level, line.check, line.text, line.advice) for line in found]
+        print_table(("result", "check", "found", "what to do"), rows)
+        for page in dict.fromkeys(line.see for line in found if line.see):
+            heading = page.replace("-", " ").capitalize()
+            click.echo(f'see "{heading}" in the Troubleshooting guide: docs/operations.md#{page}')
+    return Code.FAILED if any(line.level == FAIL for line in found) else Code.DONE

@@ -1,0 +1,103 @@
+"""`tiercluster status --local` and `tiercluster doctor --local`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import click
+
+from tiercluster import Client
+from tiercluster.cli.clients import open_client
+from tiercluster.cli.exit_codes import print_note
+from tiercluster.cli.invocation import invocation_of
+from tiercluster.cli.options import deadline_flag, json_flag, reach_cache
+from tiercluster.cli.rendering import print_json
+from tiercluster.client.setup import api_of, runner_of
+from tiercluster.common.units import short_size
+from tiercluster.embedded.store import EmbeddedStore, Usage
+from tiercluster.errors import TierclusterError
+from tiercluster.store.steps import Procedure
+
+from .diagnoses import FAIL, OK, WARN, Diagnosis, report
+
+Run = Callable[[Procedure[Any]], Any]
+
+
+@click.command()
+@deadline_flag
+@reach_cache
+@json_flag
+@click.pass_context
+def status(ctx: click.Context, timeout: float, as_json: bool) -> None:
+    """Show the number of entries in a local cache, its size and its limit.
+
+    \b
+    Example:
+      tiercluster status --local
+    """
+    with _open_store(ctx, timeout) as (store, run):
+        usage: Usage = run(store.usage())
+    if as_json:
+        print_json({"directory": store.location, **usage._asdict()})
+    else:
+        click.echo(f"local cache in {store.location}")
+        click.echo(f"size: {_space(usage)}")
+        click.echo(f"entries: {usage.entries:,}")
+        click.echo(f"files of large values: {usage.files:,}")
+        click.echo(f"processes, including this one: {usage.processes}")
+    for text in store.leftovers():
+        print_note(f"note: {text}")
+
+
+@click.command()
+@deadline_flag
+@reach_cache
+@json_flag
+@click.pass_context
+def doctor(ctx: click.Context, timeout: float, as_json: bool) -> None:
+    """Check a local cache: its directory, its whole database and the free space.
+
+    A damaged database is set aside, and the cache begins anew. Exits with 1 if the cache cannot be
+    used.
+
+    \b
+    Example:
+      tiercluster doctor --local
+    """
+    ctx.exit(report(_diagnose(ctx, timeout), as_json=as_json))
+
+
+def _diagnose(ctx: click.Context, timeout_s: float) -> Iterator[Diagnosis]:
+    try:
+        with _open_store(ctx, timeout_s) as (store, run):
+            run(store.verify())
+            usage: Usage = run(store.usage())
+    except TierclusterError as error:
+        yield Diagnosis(FAIL, "cache", str(error), "fix this, or nothing is cached")
+        return
+    yield Diagnosis(OK, "directory", f"{store.location} is usable")
+    yield Diagnosis(OK, "database", f"intact; entries: {usage.entries:,}")
+    if usage.used_bytes + usage.free_disk_bytes < usage.limit_bytes:
+        advice = "free some space, or the cache will evict before it reaches its size"
+        yield Diagnosis(WARN, "space", _space(usage), advice)
+    else:
+        yield Diagnosis(OK, "space", _space(usage))
+    for text in store.leftovers():
+        found, _, advice = text.partition("; ")
+        yield Diagnosis(WARN, "leftovers", found, advice)
+
+
+def _space(usage: Usage) -> str:
+    used = f"{short_size(usage.used_bytes)} of {short_size(usage.limit_bytes)}"
+    return f"{used}, with {short_size(usage.free_disk_bytes)} free on the disk"
+
+
+@contextmanager
+def _open_store(ctx: click.Context, timeout_s: float) -> Iterator[tuple[EmbeddedStore, Run]]:
+    with open_client(invocation_of(ctx), "", timeout_s) as client:
+        assert isinstance(client, Client)
+        store = api_of(client).store
+        assert isinstance(store, EmbeddedStore)
+        yield store, runner_of(client)
