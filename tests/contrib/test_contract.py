@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ import pytest
 
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
+from tiercluster.contrib.settings import is_directory
 from tiercluster.errors import SerializationError
 
 KEY, OTHER_KEY = "a secret of the application", "a secret of somebody else"
@@ -85,7 +87,10 @@ def _cashews(url: str, **options: Any) -> Cache:
     import tiercluster.contrib.cashews  # noqa: F401 - registers the scheme
 
     cache = cashews.Cache()
-    cache.setup(url, **options)
+    if "://" in str(url):
+        cache.setup(url, **options)
+    else:  # cashews chooses its backend by the scheme
+        cache.setup("tier://", nodes=url, **options)
     return Cache(lambda key: cache.set(key, VALUE), cache.get, cache.close)
 
 
@@ -132,7 +137,10 @@ class Adapter:
         self._make, self._url, self._runner = make, url, runner
 
     def __call__(self, url: str = "", **options: Any) -> Cache:
-        cache = self._make(f"{url or self._url}?timeout={WAIT_TIMEOUT_S}", **options)
+        return self.at(f"{url or self._url}?timeout={WAIT_TIMEOUT_S}", **options)
+
+    def at(self, location: str | Path, **options: Any) -> Cache:
+        cache = self._make(location, **options)
         return Cache(*map(self._blocking, (cache.write, cache.read, cache.close)))
 
     def _blocking(self, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -206,6 +214,34 @@ def test_a_cache_works_after_it_was_closed(adapter: Adapter) -> None:
         cache.write(key)
         cache.close()
         assert cache.read(key)
+
+
+# --- a local cache --------------------------------------------------------------------------------
+
+
+def test_only_what_is_clearly_a_path_is_a_directory() -> None:
+    paths = [Path("cache"), "/var/cache", "./cache", "../cache", ".cache", "~/cache"]
+    others = ["cache", "cache:7701/shop", "[::1]:7701", "tier://a/b", "", None, ["a", "b"]]
+    assert list(filter(is_directory, paths + others)) == paths
+
+
+def test_a_directory_takes_the_place_of_the_url(adapter: Adapter, tmp_path: Path) -> None:
+    cache = adapter.at(tmp_path, **adapter.usual_options)
+    cache.write("k")
+    cache.close()
+    assert cache.read("k")
+    assert adapter.at(str(tmp_path), **adapter.usual_options).read("k")
+    assert not adapter.at(tmp_path / "other", **adapter.usual_options).read("k")
+
+
+def test_a_directory_that_somebody_else_has_filled_is_not_trusted(
+    adapter: Adapter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    adapter.at(tmp_path / "theirs").write("k")
+    shutil.copytree(tmp_path / "theirs", tmp_path / "ours")
+    assert adapter.at(tmp_path / "ours").read("k")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state of another user"))
+    assert _is_refused(adapter.at(str(tmp_path / "ours")), "k")
 
 
 # --- hmac_key -------------------------------------------------------------------------------------

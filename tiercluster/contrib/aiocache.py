@@ -14,7 +14,7 @@ from tiercluster.client.async_client import disconnect
 from tiercluster.errors import SerializationError
 
 from .keys import fit
-from .settings import client_arguments, split
+from .settings import Location, client_arguments, connect, split
 
 _DECIMAL = re.compile(r"0|-?[1-9][0-9]{0,17}")  # strings that incr accepts as integers
 
@@ -25,7 +25,7 @@ class TierclusterCache(BaseCache):
     A TTL of 0 never expires, and a missing counter starts at 0.
 
     Args:
-        nodes: Node addresses, or a ``tier://`` URL.
+        nodes: Node addresses, a ``tier://`` URL, or the path of a local cache.
         client: Arguments for `AsyncClient`. Use it for ``namespace``, ``timeout`` and
             ``serializer``, which have a different meaning in aiocache.
         serializer: An aiocache serializer. The default is JSON.
@@ -37,7 +37,7 @@ class TierclusterCache(BaseCache):
 
     def __init__(
         self,
-        nodes: str | None = None,
+        nodes: Location | None = None,
         *,
         client: dict[str, Any] | None = None,
         serializer: BaseSerializer | None = None,
@@ -48,7 +48,7 @@ class TierclusterCache(BaseCache):
         build: Callable[..., str] = theirs.get("key_builder") or self._build_key
         self.build_key = lambda *args, **kwargs: fit(build(*args, **kwargs))
         given = {"nodes": nodes, **ours, **(client or {})}
-        self._client = AsyncClient(**client_arguments(given, "aiocache", "bytes"))
+        self._client = connect(AsyncClient, client_arguments(given, "aiocache", "bytes"))
 
     def _build_key(self, key: Any, namespace: str | None = None) -> str:
         space = self.namespace if namespace is None else namespace

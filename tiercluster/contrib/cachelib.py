@@ -15,7 +15,7 @@ from tiercluster.values.serialization import MAX_INT, MIN_INT
 
 from .keys import fit
 from .procedures import add, has, run
-from .settings import client_arguments
+from .settings import Location, client_arguments, connect
 
 
 class TierclusterCache(BaseCache):
@@ -24,7 +24,7 @@ class TierclusterCache(BaseCache):
     A timeout of 0 never expires, and a missing counter starts at 0.
 
     Args:
-        nodes: Node addresses, or a ``tier://`` URL.
+        nodes: Node addresses, a ``tier://`` URL, or the path of a local cache.
         default_timeout: The default time to live, in seconds or as a timedelta.
         key_prefix: A prefix for every key, or a function that returns one.
         ignore_delete_many_errors: As in cachelib.
@@ -42,7 +42,7 @@ class TierclusterCache(BaseCache):
 
     def __init__(
         self,
-        nodes: str | None = None,
+        nodes: Location | None = None,
         default_timeout: int | timedelta = 300,
         key_prefix: str | Callable[[], str] | None = None,
         ignore_delete_many_errors: bool = True,
@@ -54,7 +54,7 @@ class TierclusterCache(BaseCache):
         super().__init__(default_timeout, ignore_delete_many_errors)
         self.key_prefix = key_prefix or ""
         arguments = client_arguments({"nodes": nodes, **options}, self.NAMESPACE, "bytes")
-        self._client = Client(**arguments)
+        self._client = connect(Client, arguments)
         if check_connection:
             try:
                 self._client.ping()

@@ -33,7 +33,7 @@ from tiercluster.store.steps import Procedure
 
 from .keys import KeyGlob, fit
 from .procedures import Draft, draft_and_version, run_async
-from .settings import client_arguments, without
+from .settings import Location, client_arguments, connect, without
 from .updates import Updates
 
 T = TypeVar("T")
@@ -52,7 +52,7 @@ class TierclusterBackend(Backend):
     """A cashews backend. Importing its module registers the ``tier://`` scheme with cashews.
 
     Args:
-        address: A ``tier://`` URL.
+        address: A ``tier://`` URL, or the path of a local cache.
         suppress: Whether a failing cluster behaves like an empty cache, as in cashews' Redis
             backend. If False, failures raise ``CacheBackendInteractionError``. That error is always
             raised if an invalidation would otherwise be lost.
@@ -61,13 +61,13 @@ class TierclusterBackend(Backend):
     """
 
     def __init__(
-        self, address: str, suppress: bool = True, serializer: Any = None, **options: Any
+        self, address: Location, suppress: bool = True, serializer: Any = None, **options: Any
     ) -> None:
         super().__init__(serializer=serializer or DEFAULT_SERIALIZER)
         given = {"url": address, **without(options, *NO_EFFECT)}
         arguments = client_arguments(given, "cashews", "cbor")
         on_error = arguments.setdefault("on_error", "miss" if suppress else "raise")
-        self._client = AsyncClient(**arguments)
+        self._client = connect(AsyncClient, arguments)
         self._suppresses, self._swallowed = on_error == "miss", Swallowed()
         self._updates = Updates()
         self._is_init = False

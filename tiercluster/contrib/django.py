@@ -21,7 +21,7 @@ from tiercluster.common.threads import fork_lock
 
 from .keys import KeyGlob, fit
 from .procedures import add, get_or_add, has, move, run, run_async
-from .settings import client_arguments, without
+from .settings import Location, client_arguments, connect, is_directory, without
 
 MAX_CLIENTS = 64  # different settings, of which most projects have one or two
 LOCK_S = 30.0
@@ -32,7 +32,7 @@ NO_EFFECT = ("MAX_ENTRIES", "CULL_FREQUENCY")  # a cluster is limited in bytes
 @lru_cache(MAX_CLIENTS)
 def _clients(options: tuple[tuple[str, Any], ...]) -> tuple[Client, AsyncClient]:
     """Neither owns the connections, so closing `.client` does not close them for all threads."""
-    owner = Client(**client_arguments(dict(options), "django"))
+    owner = connect(Client, client_arguments(dict(options), "django"))
     client = owner.namespaced(owner.namespace)
     return client, twin_of(client, AsyncClient)
 
@@ -44,8 +44,10 @@ def _hashable(options: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
     )
 
 
-def _nodes(location: str | Iterable[str]) -> str:
+def _nodes(location: Any) -> Any:
     """Django's own backends take a list, or a text with commas or semicolons."""
+    if is_directory(location):
+        return location
     text = location if isinstance(location, str) else ",".join(location)
     return text if "://" in text else text.replace(";", ",")
 
@@ -57,16 +59,16 @@ class TierclusterCache(BaseCache):
     ``set``, ``set_many``, ``add`` and ``get_or_set`` also accept ``tags``. Additional methods are
     named as in django-redis.
 
-    In ``CACHES``, set ``LOCATION`` to one or more node addresses or a ``tier://`` URL. ``OPTIONS``
-    takes any argument of `Client`, ``url`` and ``hmac_key``; invalid options raise TypeError or
-    ValueError.
+    In ``CACHES``, set ``LOCATION`` to one or more node addresses, a ``tier://`` URL, or the path
+    of a local cache. ``OPTIONS`` takes any argument of `Client`, ``url`` and ``hmac_key``; invalid
+    options raise TypeError or ValueError.
 
     Attributes:
         client: The underlying `Client`. It takes full keys, as returned by ``make_key``.
         aclient: The underlying `AsyncClient`.
     """
 
-    def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
+    def __init__(self, location: Location | Iterable[str], params: dict[str, Any]) -> None:
         super().__init__(params)
         options = {"nodes": _nodes(location), **without(params.get("OPTIONS", {}), *NO_EFFECT)}
         if "IGNORE_EXCEPTIONS" in options:

@@ -13,7 +13,7 @@ from tiercluster import Client
 from tiercluster.client.client import Lock
 
 from .keys import fit
-from .settings import client_arguments, split
+from .settings import client_arguments, connect, split
 
 LOCK_S = 30.0
 
@@ -36,7 +36,7 @@ class TierclusterBackend(BytesBackend):
         self._lock_s = own.pop("lock_timeout", None) or LOCK_S
         if own:  # a misspelt hmac_key must not pass in silence
             _log.warning("the dogpile backend ignores these arguments: %s", ", ".join(own))
-        self._client = Client(**client_arguments(ours, "dogpile", "bytes"))
+        self._client = connect(Client, client_arguments(ours, "dogpile", "bytes"))
 
     def has_lock_timeout(self) -> bool:
         return self._is_distributed

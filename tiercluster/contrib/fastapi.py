@@ -10,7 +10,7 @@ from typing import Any
 from tiercluster import AsyncClient, Client
 from tiercluster.client.setup import connection_of, twin_of
 
-from .settings import client_arguments
+from .settings import Location, client_arguments, connect
 
 
 class TierclusterCache:
@@ -19,16 +19,18 @@ class TierclusterCache:
     ``Depends(cache)`` injects the client.
 
     Args:
-        nodes: Node addresses, or a ``tier://`` URL.
+        nodes: Node addresses, a ``tier://`` URL, or the path of a local cache.
         **options: Any argument of `AsyncClient`, ``url`` and ``hmac_key``.
 
     Attributes:
         client: The `AsyncClient`, for use outside of requests.
     """
 
-    def __init__(self, nodes: str | None = None, **options: Any) -> None:
+    def __init__(self, nodes: Location | None = None, **options: Any) -> None:
         given = {"nodes": nodes, **options}
-        self._blocking = Client(**client_arguments(given, "fastapi", "cbor", is_plain_client=True))
+        self._blocking = connect(
+            Client, client_arguments(given, "fastapi", "cbor", is_plain_client=True)
+        )
         self.client = twin_of(self._blocking, AsyncClient)
 
     async def __call__(self) -> AsyncClient:

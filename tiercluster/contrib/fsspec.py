@@ -26,7 +26,7 @@ from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.values.serialization import DEFAULT, NO_METADATA
 
-from .settings import client_for_bytes
+from .settings import Location, client_for_bytes
 
 BLOCK_BYTES = 2**20
 MAX_BLOCKS = 16  # in one request, to the cluster or the target
@@ -66,7 +66,7 @@ class TierclusterFileSystem(ChainedFileSystem):
 
     Args:
         fs: The target file system.
-        nodes: Node addresses, a ``tier://`` URL, or a `Client`.
+        nodes: Node addresses, a ``tier://`` URL, the path of a local cache, or a `Client`.
         target_protocol: The target's protocol, if ``fs`` is not given.
         target_options: The target's options, if ``fs`` is not given.
         **options: Any argument of `Client`, ``url`` and ``hmac_key``. ``timeout`` defaults to 10 s.
@@ -83,7 +83,7 @@ class TierclusterFileSystem(ChainedFileSystem):
         self,
         fs: Any = None,
         *,
-        nodes: str | Sequence[str] | Client | None = None,
+        nodes: Location | Sequence[str] | Client | None = None,
         target_protocol: str | None = None,
         target_options: Mapping[str, Any] | None = None,
         fo: object = None,  # fsspec passes it along a chain

@@ -25,7 +25,7 @@ from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize.reach import fingerprint
 from tiercluster.memoize.single_flight import single_flight_lock
 
-from .settings import client_for_bytes
+from .settings import Location, client_for_bytes
 from .signing import SignedCodec
 
 ROOT = "joblib/"  # of all keys, so that a client can be shared
@@ -39,7 +39,7 @@ class TierclusterMemory(joblib.Memory):
     """A ``joblib.Memory`` that is shared by all clients of a cluster.
 
     Args:
-        nodes: Node addresses, a ``tier://`` URL, or a `Client`.
+        nodes: Node addresses, a ``tier://`` URL, the path of a local cache, or a `Client`.
         lock: Single flight, as for `Client.get_or_set`. By default one caller computes a result
             while the others wait.
         compress: As for ``joblib.Memory``.
@@ -54,7 +54,7 @@ class TierclusterMemory(joblib.Memory):
 
     def __init__(
         self,
-        nodes: str | Sequence[str] | Client | None = None,
+        nodes: Location | Sequence[str] | Client | None = None,
         *,
         lock: bool | float | None = True,
         compress: bool | int | str = False,

@@ -24,7 +24,7 @@ from tiercluster.errors import TierclusterError
 from tiercluster.values.allowed import exactly
 from tiercluster.values.serialization import DEFAULT, TTL, Default
 
-from .settings import client_for_bytes
+from .settings import Location, client_for_bytes
 
 _log = logging.getLogger("tiercluster")
 _GENERATIONS = (Generation, GenerationChunk, ChatGeneration, ChatGenerationChunk)
@@ -41,8 +41,8 @@ class TierclusterCache(BaseCache):
     warning. An entry that cannot be read is a miss.
 
     Args:
-        nodes: A `Client`, node addresses, or a ``tier://`` URL. The client's serializer is not
-            used.
+        nodes: A `Client`, node addresses, a ``tier://`` URL, or the path of a local cache.
+            The client's serializer is not used.
         name: Caches with different names share no responses, and are cleared separately.
         ttl: How long to keep a response. The default is the client's ``default_ttl``.
         schemas: The pydantic models that responses may contain as parsed structured output.
@@ -51,7 +51,7 @@ class TierclusterCache(BaseCache):
 
     def __init__(
         self,
-        nodes: str | Sequence[str] | Client | None = None,
+        nodes: Location | Sequence[str] | Client | None = None,
         *,
         name: str = "default",
         ttl: TTL | Default = DEFAULT,

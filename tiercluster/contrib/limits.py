@@ -20,7 +20,7 @@ from tiercluster.store.steps import Procedure
 
 from .keys import fit
 from .procedures import Draft, run, run_async, update
-from .settings import client_arguments, without
+from .settings import Location, client_arguments, connect, without
 from .updates import Updates
 
 Windows = tuple[int, float, int, float]  # count and seconds left of the previous and current window
@@ -41,7 +41,7 @@ class TierclusterStorage(
     Importing its module registers the ``tier://`` scheme with limits.
 
     Args:
-        uri: A ``tier://`` URL.
+        uri: A ``tier://`` URL, or the path of a local cache.
         wrap_exceptions: As in limits.
         **options: Any argument of `Client`, which overrides the URL; ``hmac_key``; and
             ``key_prefix``, which is appended to the namespace.
@@ -49,9 +49,9 @@ class TierclusterStorage(
 
     STORAGE_SCHEME = ["tier"]
 
-    def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
-        super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self._client = Client(**_arguments(uri, options))
+    def __init__(self, uri: Location, wrap_exceptions: bool = False, **options: Any) -> None:
+        super().__init__(str(uri), wrap_exceptions=wrap_exceptions)
+        self._client = connect(Client, _arguments(uri, options))
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -102,9 +102,9 @@ class AsyncTierclusterStorage(
 
     STORAGE_SCHEME = ["async+tier"]
 
-    def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
-        super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self._client = AsyncClient(**_arguments(uri, options))
+    def __init__(self, uri: Location, wrap_exceptions: bool = False, **options: Any) -> None:
+        super().__init__(str(uri), wrap_exceptions=wrap_exceptions)
+        self._client = connect(AsyncClient, _arguments(uri, options))
         self._updates = Updates()
 
     @property
@@ -147,8 +147,9 @@ class AsyncTierclusterStorage(
         await self._client.delete_many(_sliding_keys(key))
 
 
-def _arguments(uri: str, options: dict[str, Any]) -> dict[str, Any]:
-    given = {"url": uri.removeprefix("async+"), **without(options, "key_prefix")}
+def _arguments(uri: Location, options: dict[str, Any]) -> dict[str, Any]:
+    url = uri.removeprefix("async+") if isinstance(uri, str) else uri
+    given = {"url": url, **without(options, "key_prefix")}
     arguments = client_arguments(given, "limits", "cbor")
     if prefix := options.get("key_prefix"):
         arguments["namespace"] += f":{prefix}"

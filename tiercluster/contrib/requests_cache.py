@@ -14,7 +14,7 @@ from tiercluster.client.setup import connection_of, disconnect_near_cache, twin_
 from tiercluster.errors import ValueTooLarge
 
 from .keys import fit
-from .settings import client_arguments, split
+from .settings import Location, client_arguments, connect, split
 
 TTL_OFFSET_S = 3600  # expired responses are kept this long, for stale_if_error and revalidation
 _ABSENT = object()
@@ -25,7 +25,7 @@ class TierclusterCache(BaseCache):
 
     Args:
         cache_name: The namespace, unless ``namespace`` is given.
-        nodes: Node addresses, or a ``tier://`` URL.
+        nodes: Node addresses, a ``tier://`` URL, or the path of a local cache.
         client: Arguments for `Client`, as an alternative to ``options``.
         serializer: A requests-cache serializer. The default is pickle.
         ttl: Whether expired responses are eventually removed.
@@ -37,7 +37,7 @@ class TierclusterCache(BaseCache):
     def __init__(
         self,
         cache_name: str = "http_cache",
-        nodes: str | None = None,
+        nodes: Location | None = None,
         *,
         client: dict[str, Any] | None = None,
         serializer: Any = None,
@@ -49,7 +49,7 @@ class TierclusterCache(BaseCache):
         super().__init__(cache_name=cache_name, **theirs)
         given = {"nodes": nodes, **ours, **(client or {})}
         # It makes no calls, but keeps the unconfirmed invalidations from one `close` to the next.
-        self._lasting = Client(**client_arguments(given, str(cache_name), "cbor"))
+        self._lasting = connect(Client, client_arguments(given, str(cache_name), "cbor"))
         responses, redirects = self._clients()
         offset = ttl_offset if ttl else None
         self.responses = TierclusterDict(
