@@ -74,7 +74,7 @@ def main() -> None:
     texts = [f"{n} is the number of this document. " * 6 for n in range(options.items)]
     with (
         tempfile.TemporaryDirectory() as directory,
-        tiercluster.local(f"{directory}/ours", linger=0) as cache,
+        tiercluster.local(f"{directory}/ours") as cache,
         diskcache.Cache(f"{directory}/theirs") as peer,
     ):
         print(f"{'ms':40} tiercluster diskcache  ratio")

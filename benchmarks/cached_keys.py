@@ -47,7 +47,7 @@ def calls() -> None:
     """Print the microseconds of a hit, its key, a miss, and the invalidation of a result."""
     with (
         tempfile.TemporaryDirectory() as directory,
-        tiercluster.local(directory, cold="64MiB", linger=0) as cache,
+        tiercluster.local(directory, size="64MiB") as cache,
     ):
         report, new, old = cache.cached(defined("report")), iter(range(300)), iter(range(300))
         print(
@@ -62,7 +62,7 @@ def with_files() -> None:
     """Print a hit of a function that has read ten files, beside one that has read none."""
     with (
         tempfile.TemporaryDirectory() as directory,
-        tiercluster.local(directory, cold="64MiB", linger=0) as cache,
+        tiercluster.local(directory, size="64MiB") as cache,
     ):
         for n in range(10):
             Path(directory, f"{n}.csv").write_text("1")

@@ -114,7 +114,7 @@ def measure(root: Path, rounds: int) -> Medians:
     """Each result is computed once, and then read once, as by the second run of a pipeline."""
     medians: Medians = {}
     with (
-        tiercluster.local(root / "ours", cold=ROOM, linger=0) as ours,
+        tiercluster.local(root / "ours", size=ROOM) as ours,
         diskcache.Cache(root / "diskcache", size_limit=ROOM) as theirs,
     ):
         functions = {

@@ -2,7 +2,7 @@
 
 A cached function returns arrays, which are persistent as those of a costly function are. Two
 clients take turns: one stores them as entries, and the other as files. Other values then push them
-out of memory, and each is read once. This is done on a local node, and on three nodes with two
+out of memory, and each is read once. This is done on a local cache, and on three nodes with two
 copies and TLS. Prints medians in milliseconds; the form that a client chooses by itself is in bold.
 """
 
@@ -26,12 +26,13 @@ from typing import Any
 import numpy
 from large_results_report import table
 from servers import cluster_of, make_keys, server
-from tiercluster.cluster.large.thresholds import LOCAL_FILE_BYTES
 
 import tiercluster
 from tiercluster.client.setup import api_of
-from tiercluster.cluster.large import thresholds
+from tiercluster.cluster import store as cluster_store
 from tiercluster.cluster.store import CLUSTER_FILE_BYTES
+from tiercluster.embedded import store as embedded_store
+from tiercluster.embedded.store import FILE_BYTES
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
 SIZES_KB = (1, 30, 60, 125, 250, 500, 1000, 2000, 4000, 8000, 16_000, 100_000)
@@ -81,10 +82,11 @@ def displace(client: tiercluster.Client) -> None:
     time.sleep(REST_S)
 
 
-def curve(where: str, connect: Callable[[], tiercluster.Client], chosen: Any) -> str:
+def curve(
+    where: str, threshold: int, connect: Callable[[], tiercluster.Client], chosen: Any
+) -> str:
     rows = {kb: {where: f"{kb:,} KB"} for kb in chosen.kb}
     with connect() as entries, connect() as files:
-        threshold = LOCAL_FILE_BYTES if api_of(entries).access.local else CLUSTER_FILE_BYTES
         functions = {
             "entry": cached_with_limit(entries, MAX_VALUE_BYTES, chosen.cheap),
             "file": cached_with_limit(files, 0, chosen.cheap),
@@ -106,10 +108,18 @@ def main() -> None:
     parser.add_argument("--directory", default="/var/tmp")
     chosen = parser.parse_args()
     # From here on, only each client's limit decides.
-    thresholds.LOCAL_FILE_BYTES = thresholds.CLUSTER_FILE_BYTES = MAX_VALUE_BYTES
+    embedded_store.FILE_BYTES = MAX_VALUE_BYTES
+    cluster_store.CLUSTER_FILE_BYTES = MAX_VALUE_BYTES
     flags = [f"--{tier}={size}" for tier, size in TIERS.items()]
     with tempfile.TemporaryDirectory(dir=chosen.directory) as root:
-        print(curve("`local()`", partial(tiercluster.local, root, linger=0, **TIERS), chosen))
+        print(
+            curve(
+                "`local()`",
+                FILE_BYTES,
+                partial(tiercluster.local, root, size=TIERS["cold"]),
+                chosen,
+            )
+        )
         keys = make_keys(Path(root, "keys"))
         nodes = cluster_of(3, Path(root), f"--credentials={keys}", *flags)
         with ExitStack() as stack:
@@ -119,7 +129,7 @@ def main() -> None:
             wait = [sys.executable, "-m", "tiercluster", "status", *at, "--wait"]
             subprocess.run(wait, check=True, capture_output=True)
             connect = partial(tiercluster.Client, nodes[0].address, credentials=keys, timeout=30)
-            print("\n" + curve("Three nodes", connect, chosen))
+            print("\n" + curve("Three nodes", CLUSTER_FILE_BYTES, connect, chosen))
 
 
 if __name__ == "__main__":

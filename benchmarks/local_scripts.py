@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import compileall
 import os
-import signal
 import subprocess
 import tempfile
 import time
@@ -23,12 +22,10 @@ import diskcache
 import tiercluster
 from tiercluster.client.setup import api_of
 from tiercluster.common.interpreter import python_command, python_environment
-from tiercluster.store.local_directory import LocalDirectory, LockFile
 
 VALUE = bytes(100)
 FILE_BYTES = 2**16  # both store such a value as a file here; a start reads none of them
 BATCH = 10_000
-DURABLE_S = 3.0  # after which a stored value survives a crash
 MISS = 3
 SCRIPT = f"import sys, {{}}; sys.exit({MISS} if {{}}.get(sys.argv[2]) is None else 0)"
 OURS = SCRIPT.format("tiercluster", "tiercluster.local(sys.argv[1])")
@@ -49,15 +46,6 @@ def script_s(code: str, place: Path, key: str) -> float:
     return time.perf_counter() - began
 
 
-def end_node(place: Path, number: signal.Signals) -> None:
-    """Send the signal to the node and its cold process, and wait until the node has ended."""
-    directory = LocalDirectory(place)
-    if (last := directory.last_serving()) and last[0].is_held:
-        os.killpg(os.getpgid(last[1].pid), number)
-    while LockFile(directory.running).is_held:
-        time.sleep(0.02)
-
-
 def compare(name: str, rounds: int, theirs: Callable[[], float], ours: Callable[[], float]) -> None:
     try:
         times = [(theirs(), ours()) for _ in range(rounds)]
@@ -69,10 +57,8 @@ def compare(name: str, rounds: int, theirs: Callable[[], float], ours: Callable[
     print(f"| {name} | {their_s:.2f} | {our_s:.2f} ({ratio:.1f}) |", flush=True)
 
 
-def hits(
-    name: str, place: Path, rounds: int, count: int, value: bytes, end: signal.Signals | None
-) -> None:
-    """Scripts read the middle one of ``count`` values. Before each, the node gets ``end``."""
+def hits(name: str, place: Path, rounds: int, count: int, value: bytes) -> None:
+    """Scripts read the middle one of ``count`` values."""
     with tiercluster.local(place, timeout=60) as ours, diskcache.Cache(place) as theirs:
         api_of(ours).values.max_entry_bytes = FILE_BYTES // 2
         for start in range(0, count, BATCH):
@@ -81,15 +67,10 @@ def hits(
             with theirs.transact():
                 for key in keys:
                     theirs.set(key, value)
-        time.sleep(DURABLE_S if end == signal.SIGKILL else 0)
-
-    def our_script_s() -> float:
-        if end is not None:
-            end_node(place, end)
-        return script_s(OURS, place, str(count // 2))
-
-    compare(name, rounds, partial(script_s, THEIRS, place, str(count // 2)), our_script_s)
-    end_node(place, signal.SIGKILL)
+    key = str(count // 2)
+    compare(
+        name, rounds, partial(script_s, THEIRS, place, key), partial(script_s, OURS, place, key)
+    )
 
 
 def writes(place: Path, rounds: int, count: int) -> None:
@@ -99,7 +80,7 @@ def writes(place: Path, rounds: int, count: int) -> None:
             store(f"{prefix}:{number}", VALUE)
         return time.perf_counter() - began
 
-    with tiercluster.local(place, linger=0) as ours, diskcache.Cache(place) as theirs:
+    with tiercluster.local(place) as ours, diskcache.Cache(place) as theirs:
         name = f"{count:,} new small values, one call each"
         compare(name, rounds, partial(store_s, theirs.set), partial(store_s, ours.set))
 
@@ -108,23 +89,21 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--writes", type=int, default=10_000, help="0 leaves a row out")
-    parser.add_argument("--entries", type=int, default=1_000_000, help="stored before a crash")
-    parser.add_argument("--files", type=int, default=10_000, help="stored before a crash")
+    parser.add_argument("--entries", type=int, default=1_000_000, help="in a large cache")
+    parser.add_argument("--files", type=int, default=10_000, help="in a large cache")
     parser.add_argument("--directory", default="/var/tmp")
     chosen = parser.parse_args()
     compileall.compile_dir(Path(tiercluster.__file__).parent, quiet=2)
-    entries, files, kill = chosen.entries, chosen.files, signal.SIGKILL
     rows = {
-        "A script with one hit, beside a running node": (1, VALUE, None),
-        "The same, when it must start the node": (1, VALUE, signal.SIGTERM),
-        f"The same after `kill -9`, with {entries:,} entries": (entries, VALUE, kill),
-        f"The same after `kill -9`, with {files:,} files": (files, bytes(FILE_BYTES), kill),
+        "A script with one hit": (1, VALUE),
+        f"The same among {chosen.entries:,} entries": (chosen.entries, VALUE),
+        f"The same among {chosen.files:,} files": (chosen.files, bytes(FILE_BYTES)),
     }
     print("| seconds (ratio) | diskcache | `local()` |\n| --- | --- | --- |")
     with tempfile.TemporaryDirectory(dir=chosen.directory) as root:
-        for number, (name, (count, value, end)) in enumerate(rows.items()):
+        for number, (name, (count, value)) in enumerate(rows.items()):
             if count:
-                hits(name, Path(root, str(number)), chosen.rounds, count, value, end)
+                hits(name, Path(root, str(number)), chosen.rounds, count, value)
         if chosen.writes:
             writes(Path(root, "writes"), chosen.rounds, chosen.writes)
 

@@ -124,7 +124,7 @@ def open_stores(stack: ExitStack, root: Path) -> dict[str, Store]:
     cluster = enter(Cluster(flags=[f"--cold={ROOM}"], directory=root / "nodes"))
     stores = {
         "diskcache": by_key(enter(diskcache.Cache(root / "diskcache", size_limit=ROOM))),
-        LOCAL: by_key(enter(tiercluster.local(root / "local", cold=ROOM, linger=0))),
+        LOCAL: by_key(enter(tiercluster.local(root / "local", size=ROOM))),
         "`disk_cache`": by_key(enter(cluster.client(disk_cache=root / "copies"))),
         "joblib": in_joblib(root / "joblib", None),
         "joblib, mapped": in_joblib(root / "joblib-mapped", "r"),
@@ -211,7 +211,7 @@ def recomputing(stack: ExitStack, root: Path, calls: list[Result]) -> dict[str, 
     """For each store, the seconds spent on results that had been computed before."""
     room, enter = sum(one.size_bytes for one in set(calls)) // 10, stack.enter_context
     caches = {
-        LOCAL: enter(tiercluster.local(root / "full", cold=room, linger=0)),
+        LOCAL: enter(tiercluster.local(root / "full", size=room)),
         "diskcache": enter(diskcache.Cache(root / "full-diskcache", size_limit=room)),
         LRU: Lru(room),
     }

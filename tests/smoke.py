@@ -80,7 +80,7 @@ def the_command_runs() -> None:
 def local_caches_a_function() -> None:
     import tiercluster
 
-    with tiercluster.local("local", cold="256MiB", linger=0) as cache:
+    with tiercluster.local("local", size="256MiB") as cache:
 
         @cache.cached(ttl=600)
         def random_bytes(count: int) -> bytes:

@@ -213,7 +213,7 @@ def test_a_worker_without_the_secret_computes_and_spoils_no_result(
 
 @pytest.mark.slow
 def test_a_local_cache_signs_with_the_users_secret(tmp_path: Path) -> None:
-    with local(tmp_path, linger=0) as client:
+    with local(tmp_path) as client:
         count = counted(TierclusterMemory(client, verbose=0))
         assert pickle.loads(pickle.dumps(count.call_and_shelve())).get() == 1
         client.set(entry(client, "output"), pickle.dumps("planted"))

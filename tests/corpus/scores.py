@@ -14,7 +14,6 @@ from typing import NamedTuple
 from tests import ROOT
 from tests.harness.cluster import with_keys
 from tests.harness.process import environment, output_of
-from tiercluster import local
 
 from . import service
 from .cases import SECRET, SERVICE, write_inputs
@@ -80,13 +79,12 @@ class Bench(NamedTuple):
 
 @contextmanager
 def bench_in(root: Path) -> Iterator[Bench]:
-    """With a local node, and three nodes that require credentials."""
+    """With three nodes that require credentials."""
     for name in ("inputs", "cluster"):
         (root / name).mkdir()
     write_inputs(root / "inputs")
     with (
         service.serving() as url,
-        local(root / "local", cold="256MiB", linger=0),
         with_keys(root / "cluster") as cluster,
     ):
         cluster.wait_until_stable()

@@ -79,7 +79,7 @@ EACH_FAULT_ONCE = (
     ),
     *_rows(
         "chaos/crashes/test_crashes.py::test_nothing_is_stale_or_lost",
-        *("local-kill-8-0", "cluster-power-3-0"),
+        *("node-kill-8-0", "cluster-power-3-0"),
     ),
     "chaos/test_demo_disk.py",
     "chaos/test_hostile.py::test_noise_on_every_port",

@@ -103,7 +103,7 @@ def _run(*command: str) -> None:
 
 @contextmanager
 def new_place() -> Iterator[Path]:
-    """A directory that all users may enter. Its removal ends a node that a test has left."""
+    """A directory that all users may enter."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:
         os.chmod(name, 0o755)
         yield Path(name).resolve()

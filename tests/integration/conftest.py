@@ -1,4 +1,4 @@
-"""Clusters for the tests of this folder.
+"""Clusters and local caches for the tests of this folder.
 
 With ``TIERCLUSTER_TEST_CLUSTER=HOST:PORT,...`` the contract tests run against that cluster instead
 of the one in memory; each test then uses a namespace of its own.
@@ -17,7 +17,7 @@ import pytest
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.mounts import new_place
 from tests.harness.served_cluster import ServedCluster
-from tiercluster import AsyncClient, Client
+from tests.harness.stores import StoreUnderTest
 
 from .both_clients import Blocking, Make
 
@@ -47,18 +47,24 @@ def cluster_address() -> Iterator[str]:
         yield cluster.address
 
 
+@pytest.fixture(params=["cluster", "local"])
+def store(request: pytest.FixtureRequest, namespace: str) -> StoreUnderTest:
+    """Each of the stores that contract tests run on."""
+    fixture = "home" if request.param == "local" else "cluster_address"
+    return StoreUnderTest(request.getfixturevalue(fixture), namespace)
+
+
 @pytest.fixture(params=["Client", "AsyncClient"])
-def make(request: pytest.FixtureRequest, cluster_address: str, namespace: str) -> Iterator[Make]:
+def make(request: pytest.FixtureRequest, store: StoreUnderTest) -> Iterator[Make]:
     """Makes a client of the kind under test, in a namespace of this test."""
     made: list[Any] = []
     loop = asyncio.new_event_loop()
 
     def build(**options: Any) -> Any:
-        options = {"namespace": namespace, "timeout": 30.0} | options
         if request.param == "Client":
-            made.append(Client(cluster_address, **options))
+            made.append(store.client(**options))
         else:
-            made.append(Blocking(loop, AsyncClient(cluster_address, **options)))
+            made.append(Blocking(loop, store.async_client(**options)))
         return made[-1]
 
     yield build
@@ -82,6 +88,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTe
 
 @pytest.fixture(scope="module")
 def home() -> Iterator[Path]:
-    """The directory of a local node, for the tests of one file."""
+    """The directory of a local cache, for the tests of one file."""
+    with new_place() as path:
+        yield path
+
+
+@pytest.fixture
+def place() -> Iterator[Path]:
+    """The directory of a local cache, for one test."""
     with new_place() as path:
         yield path

@@ -30,7 +30,7 @@ AS_NOBODY = (
 PIPELINE = """
 import os, sys, numpy, tiercluster
 is_remote = "TIERCLUSTER_CLUSTER" in os.environ and sys.argv[1:] != ["local"]
-cache = tiercluster.Client.from_env(timeout=60) if is_remote else tiercluster.local(linger=0)
+cache = tiercluster.Client.from_env(timeout=60) if is_remote else tiercluster.local()
 
 class Model:
     def __init__(self, size): self.weights = numpy.arange(size)
@@ -51,7 +51,7 @@ assert [one.results for one in cache.functions()] == [3, 3]
 """
 MEASURED = """
 import re, sys, tiercluster
-with tiercluster.local(sys.argv[2], linger=0) as cache:
+with tiercluster.local(sys.argv[2]) as cache:
     getattr(tiercluster, sys.argv[1])(cache, sys.argv[3])
 print(re.search(r"VmHWM:\\s*(\\d+)", open("/proc/self/status").read())[1])
 """
@@ -84,20 +84,13 @@ class Machine:
         assert done.returncode == code, done.stderr
         return done
 
-    def stop_node(self) -> None:
-        if [*self.home.glob(".cache/tiercluster-*")]:
-            self.run("python -c 'import tiercluster; tiercluster.local(linger=0).close()'")
-
 
 @pytest.fixture
 def machines() -> Iterator[tuple[Machine, Machine]]:
     """The second is another user's, if this one is root."""
     with tempfile.TemporaryDirectory() as folder:
         os.chmod(folder, 0o755)
-        both = Machine(Path(folder, "one")), Machine(Path(folder, "two"), is_stranger=True)
-        yield both
-        for one in both:
-            one.stop_node()
+        yield Machine(Path(folder, "one")), Machine(Path(folder, "two"), is_stranger=True)
 
 
 class Server(ClusterUnderTest):
@@ -123,7 +116,7 @@ def test_export_and_import_move_a_value_and_refuse_a_cut_file(tmp_path: Path) ->
         return done.returncode, done.stderr
 
     file, value = tmp_path / "results.zip", os.urandom(9 * 2**20)
-    with local(tmp_path / "cache", linger=0) as cache:
+    with local(tmp_path / "cache") as cache:
         cache.set("large", value)
         assert export_archive(cache, file).values == 1
         cache.delete("large")
@@ -191,13 +184,13 @@ def test_results_go_from_a_laptop_to_a_server_and_back(
 @pytest.mark.linux
 def test_a_large_value_is_streamed_and_a_terminal_shows_progress(tmp_path: Path) -> None:
     file, source, target = (str(tmp_path / name) for name in ("large.zip", "source", "target"))
-    with local(source, linger=0) as cache, cache.open("large", "wb") as writer:
+    with local(source) as cache, cache.open("large", "wb") as writer:
         for number in range(200):
             writer.write(bytes([number]) * 2**20)
     for call, directory in (("export_archive", source), ("import_archive", target)):
         command = [sys.executable, "-c", MEASURED, call, directory, file]
         assert int(subprocess.check_output(command)) < 130_000  # KiB
-    with local(target, linger=0) as cache, cache.open("large") as reader:
+    with local(target) as cache, cache.open("large") as reader:
         assert all(reader.read(2**20) == bytes([number]) * 2**20 for number in range(200))
         ours, theirs = pty.openpty()
         command = [sys.executable, "-m", "tiercluster", "export", file, f"--local={target}"]
@@ -220,7 +213,7 @@ def test_an_export_gets_one_whole_value_of_a_key_that_is_overwritten(tmp_path: P
             cache.set_many(dict.fromkeys(keys, b"\2" * 9 * 2**20))
             wait_until(lambda: not any(map(Path.exists, old)), "the old parts are removed")
 
-    with local(tmp_path / "cache", linger=0) as cache:
+    with local(tmp_path / "cache") as cache:
         cache.set_many(dict.fromkeys(keys, b"\1" * 9 * 2**20))
         assert export_archive(cache, file, progress=overwrite).values == 2
         cache.clear()

@@ -12,7 +12,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -40,11 +39,10 @@ _opened: list[tiercluster.Client] = []
 
 @pytest.fixture(autouse=True)
 def _leave_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """No file, no open client, and no local node."""
+    """No file and no open client."""
     monkeypatch.chdir(tmp_path)
     for name in ("HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, str(tmp_path))
-    monkeypatch.setattr(tiercluster, "local", partial(tiercluster.local, linger=0))
     yield
     while _opened:
         _opened.pop().close()

@@ -1,4 +1,4 @@
-"""Runs the examples of the pages that need files, a local node or an interpreter to themselves."""
+"""Runs the examples of the pages that need files, a node or an interpreter to themselves."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_the_calls_of_diskcache_and_ours_return_the_same(tmp_path: Path) -> None
     page = ROOT / "docs/coming-from-diskcache.md"
     rows = re.findall(r"^\| `.*", page.read_text(), re.MULTILINE)
     assert rows
-    code = python_of(page).replace('local("new-cache"', 'local("new-cache", linger=0')
+    code = python_of(page)
     code += "\ndc.clear()\ncache.clear()\n"
     for row in rows:
         [(ours, result)], theirs = ROW.findall(row), row.split("`")[1]

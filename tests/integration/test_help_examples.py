@@ -152,7 +152,7 @@ FOR_NAGIOS = "mkdir -p /etc/nagios; cp -rT credentials/clients/nagios /etc/nagio
 LOCAL_REPORT = """export XDG_CACHE_HOME=$PWD/cache
 python -c 'import tiercluster
 def report(): pass
-tiercluster.local(linger=0).cached(report)()'"""
+tiercluster.local().cached(report)()'"""
 # By the first words of an example; the longest that fit count.
 CASES = {
     "": Case(),

@@ -1,47 +1,38 @@
-"""`tiercluster.local`: real nodes, started and stopped by their clients."""
+"""`tiercluster.local`: its directory, its commands, and the processes that share it."""
 
 from __future__ import annotations
 
 import asyncio
 import copy
-import fcntl
 import json
 import os
 import pickle
 import shutil
 import signal
+import sqlite3
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, nullcontext, suppress
-from dataclasses import asdict
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
-from tiercluster.client.local.node import BOOT, MAX_LINGER_S, MAX_STARTS, LocalNode
 
 import tiercluster
-from tests.chaos.crashes.sites import send, with_descendants
 from tests.harness.mounts import Ext4Disk, new_place
 from tests.harness.persistence import persistence
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster import AsyncClient, Client
-from tiercluster.cli.main import cli
-from tiercluster.client.local import node as local_node
-from tiercluster.client.setup import connection_of
-from tiercluster.cluster import local_directory
-from tiercluster.cluster.local_directory import TAGS, LocalDirectory, Serving
-from tiercluster.cluster.net.curve_keys import renewed
-from tiercluster.common import ports
-from tiercluster.common.addresses import split
-from tiercluster.common.codec import PROTOCOL
-from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
-from tiercluster.node.workers.local import COMPACT_ENTRIES, MAX_LOG_BYTES
-from tiercluster.node.workers.saved_map import examine
+from tiercluster.cli.main import COMMANDS, cli
+from tiercluster.embedded.store import EmbeddedStore
+from tiercluster.errors import Unavailable
+from tiercluster.store import local_directory
+from tiercluster.store.local_directory import LocalDirectory
 
 from .test_docs import BLOCK, asserting
 
@@ -53,28 +44,22 @@ needs_root = pytest.mark.skipif(
 
 
 def local(place: Path, **options: Any) -> Client:
-    return tiercluster.local(place, **{"timeout": WAIT_TIMEOUT_S, "linger": 0} | options)
+    return tiercluster.local(place, **{"timeout": WAIT_TIMEOUT_S} | options)
 
 
-def strict(place: Path) -> Client:
-    return local(place, on_error="raise")
+def use(place: Path) -> None:
+    with local(place, on_error="raise") as cache:
+        cache.get("k")
 
 
-def told(place: Path) -> Any:
-    return json.loads(LocalDirectory(place).serving.read_text())
+def status(place: Path) -> Any:
+    code, text = command("status", "--json", "--local", place)
+    assert code == 0, text
+    return json.loads(text)
 
 
-def is_running(place: Path) -> bool:
-    with suppress(FileNotFoundError), LocalDirectory(place).running.open() as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False
-
-
-def starts(place: Path) -> int:
-    return LocalDirectory(place).log.read_text().count('"event": "ready"')
+def store_in(place: Path) -> Path:
+    return LocalDirectory(place).path / "store"
 
 
 def wait_until(condition: Callable[[], object]) -> None:
@@ -84,22 +69,9 @@ def wait_until(condition: Callable[[], object]) -> None:
         time.sleep(0.02)
 
 
-def end_node(place: Path, number: int = signal.SIGKILL) -> None:
-    os.kill(told(place)["pid"], number)
-    wait_until(lambda: not is_running(place))
-
-
-@pytest.fixture
-def place() -> Iterator[Path]:
-    with new_place() as path:
-        yield path
-        with suppress(OSError):  # pytest shows it if the test has failed
-            print(LocalDirectory(path).log.read_text(errors="replace")[-10_000:])
-
-
 @pytest.fixture(scope="module")
 def shared() -> Iterator[tuple[Path, Client]]:
-    with new_place() as path, local(path, hot="8MiB") as client:
+    with new_place() as path, local(path) as client:
         yield path, client
 
 
@@ -122,27 +94,25 @@ def said(process: subprocess.Popen[str]) -> str:
     return process.stdout.readline().strip()
 
 
-# --- one node -------------------------------------------------------------------------------------
+# --- one cache ------------------------------------------------------------------------------------
 
 
-def test_what_was_stored_is_there_next_time_with_the_same_sizes_and_keys(place: Path) -> None:
+def test_what_was_stored_is_there_next_time_with_the_same_size_and_keys(place: Path) -> None:
     def key_of_a_call_with(client: Client) -> Any:
         return client.cached()(lambda argument: 1).key_for(client)
 
-    with local(place, cold="64MiB") as cache:
+    with local(place, size="64MiB") as cache:
         cache.set("a", 1)
         key = key_of_a_call_with(cache)
-    assert not is_running(place)
     with pytest.raises(Unavailable, match="closed"):
         cache.get("a")
-    assert not is_running(place)
     with local(place) as cache:
         assert cache.get("a") == 1
         assert key_of_a_call_with(cache) == key
-        assert told(place)["sizes"]["cold"] == 64 * 2**20
+        assert status(place)["limit_bytes"] == 64 * 2**20
 
 
-def test_all_kinds_of_clients_share_the_node(shared: tuple[Path, Client]) -> None:
+def test_all_kinds_of_clients_share_the_cache(shared: tuple[Path, Client]) -> None:
     place, cache = shared
 
     async def write() -> None:
@@ -156,7 +126,6 @@ def test_all_kinds_of_clients_share_the_node(shared: tuple[Path, Client]) -> Non
             assert other.get("kinds") == 1
     cache.namespaced("other").close()
     assert cache.get("kinds") == 1
-    assert starts(place) == 1
 
 
 def command(*words: object) -> tuple[int, str]:
@@ -171,10 +140,12 @@ def test_commands_reach_it_by_its_directory(
     cache.set("command", "hello")
     assert command("get", "command", "--local", place) == (0, "hello\n")
     assert command("set", "typed", "1", "--local", place) == (0, "")
-    assert persistence(cache, "typed") == [True]
-    assert json.loads(command("status", "--json", "--local", place)[1])["cluster"] == "local"
-    assert "command" in command("keys", "--hot", "--local", place)[1]
-    assert json.loads(command("namespaces", "--json", "--local", place)[1])["namespaces"]
+    assert cache.exists("typed")
+    assert command("incr", "count", "--by=5", "--local", place) == (0, "5\n")
+    assert command("scan", "cou", "--local", place) == (0, "count\n")
+    assert command("ttl", "count", "--local", place)[0] == 0
+    assert command("delete", "count", "--local", place)[0] == 0
+    assert not cache.exists("count")
     assert command("status", "--local", place / "typo")[0] == 4
     assert command("status", "--local", place, "--cluster", "a:1")[0] == 2
     assert not (place / "typo").exists()
@@ -184,169 +155,113 @@ def test_commands_reach_it_by_its_directory(
     assert command("get", "command", "--local", "")[0] == 2
 
 
-def test_values_are_persistent_unless_that_is_turned_off(shared: tuple[Path, Client]) -> None:
-    place, cache = shared
-    cache.set("kept", 1)
-    cache.incr("counted", initial=0)
-    with local(place, persist=False) as other:
-        other.set("fleeting", 1)
-    assert persistence(cache, "kept", "counted", "fleeting") == [True, True, False]
+def test_status_counts_what_is_stored(place: Path) -> None:
+    with local(place, size="64MiB") as cache:
+        cache.set_many({"small": 1, "large": os.urandom(2**21)}, tags=["t"])
+    found = status(place)
+    assert (found["directory"], found["entries"], found["files"]) == (str(place), 2, 1)
+    assert 2**21 < found["used_bytes"] < 2**22
+    assert "entries: 2\n" in command("status", "--local", place)[1]
 
 
-SHOW_SYNCS = """
-import gc, pickle
-from asyncio import run
-from tiercluster.cluster.session.operations import NodeOp
-NodeOp.read_reply = lambda self, part, reply: print(reply.kind.name) or ()
-c = tiercluster.local(place)
-"""
+def test_doctor_finds_damage_old_data_and_an_unusable_directory(place: Path) -> None:
+    def problems() -> tuple[int, list[str]]:
+        result = CliRunner().invoke(cli, ["doctor", "--json", f"--local={place}"])
+        lines = json.loads(result.stdout)
+        return result.exit_code, [line["text"] for line in lines if line["level"] != "ok"]
+
+    value = os.urandom(100)
+    with local(place, size="64MiB") as cache:
+        cache.set("k", value)
+    assert problems() == (0, [])
+    for file in store_in(place).glob("cache.db*"):
+        file.write_bytes(file.read_bytes().replace(value, bytes(100)))
+    assert problems() == (0, ["a damaged database was set aside"])
+    (LocalDirectory(place).path / "data").mkdir()
+    assert "older tiercluster" in problems()[1][0]
+    assert "older tiercluster" in command("status", "--local", place)[1]
+    LocalDirectory(place).path.chmod(0o755)
+    code, [text] = problems()
+    assert (code, "accessible to other users" in text) == (1, True)
 
 
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize(
-    ("code", "output"),
-    [
-        ("c.set('s', 1); del c; gc.collect()", "end SYNC"),
-        ("c.set('s', 1); c.namespaced('n').close(); print('open'); c.close()", "open SYNC end"),
-        ("c.get('s'); c.close(); tiercluster.local(place).get('s')", "end"),
-        ("a = tiercluster.async_local(place); run(a.set('s', 1))", "end SYNC"),
-        (
-            "a = tiercluster.async_local(place); run(a.set('s', 1)); run(a.close())",
-            "SYNC end",
-        ),
-        ("os.fork() or os._exit(0)", "end SYNC"),
-        ("pickle.dumps(c)", "end SYNC"),
-    ],
-)
-def test_a_program_that_may_have_written_waits_for_the_disk_once(
-    shared: tuple[Path, Client], code: str, output: str
-) -> None:
-    with program(f"{SHOW_SYNCS}{code}\nprint('end')", shared[0]) as script:
-        assert script.communicate(timeout=WAIT_TIMEOUT_S)[0].split() == output.split()
+def test_doctor_warns_of_a_size_that_the_disk_cannot_hold(place: Path) -> None:
+    with local(place, size=2 * shutil.disk_usage(place).total) as cache:
+        cache.set("k", 1)
+    assert "evict before it reaches its size" in command("doctor", "--local", place)[1]
 
 
 @slow
-def test_a_close_gives_up_on_a_hung_node_and_starts_no_new_one(
-    place: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(local_node, "SYNC_S", 0.2)
-    with local(place) as last, local(place) as first:
-        assert (first.set("a", 1), last.set("b", 2)) == (True, True)
-        os.kill(told(place)["pid"], signal.SIGSTOP)
-        try:
-            first.close()
-        finally:
-            end_node(place)
-    assert (caplog.text.count("may not be on disk"), starts(place)) == (1, 1)
+def test_all_other_commands_say_that_they_need_a_cluster(place: Path) -> None:
+    working = {"get", "set", "delete", "ttl", "incr", "scan"}
+    working |= {"functions", "clear", "export", "import", "status", "doctor"}
+    for name in COMMANDS.keys() - working:
+        code, text = command(name, f"--local={place}")
+        assert (code, f"`tiercluster {name}` needs a cluster" in text) == (2, True)
+    assert "needs a cluster" in command("--local", "tier", "list")[1]
 
 
-def test_a_node_in_use_keeps_its_sizes_and_the_caller_is_told(
-    shared: tuple[Path, Client], caplog: pytest.LogCaptureFixture
+LOCAL_COMMANDS = """
+import sys
+from tiercluster.cli.main import cli
+
+for words in "set k 1", "functions", "status", "doctor", "export {}", "import {}", "clear --all":
+    try:
+        cli([*words.format(sys.argv[1] + "/all.zip").split(), "--local", sys.argv[1]])
+    except SystemExit as end:
+        assert not end.code, words
+print({"zmq", "ssl", "tiercluster.node", "tiercluster.tiermap"} & set(sys.modules))
+"""
+
+
+@slow
+def test_commands_load_nothing_of_a_cluster(place: Path) -> None:
+    use(place)
+    assert python_output("-c", LOCAL_COMMANDS, place).splitlines()[-1] == "set()"
+
+
+@slow
+def test_it_opens_no_socket_and_starts_no_process(place: Path) -> None:
+    code = """
+events = set()
+sys.addaudithook(lambda event, _: events.add(event))
+with tiercluster.local(place) as cache:
+    cache.cached(lock=True)(lambda: os.urandom(2**21))()
+print(events & {"socket.__new__", "subprocess.Popen", "os.fork", "os.posix_spawn"})
+print("zmq" in sys.modules)
+"""
+    with program(code, place) as script:
+        assert (said(script), said(script)) == ("set()", "False")
+
+
+def test_costly_values_are_persistent_unless_that_is_turned_off(
+    shared: tuple[Path, Client],
 ) -> None:
-    place, _ = shared
-    local(place, hot="16MiB").close()
-    assert "keeps hot=8MiB" in caplog.text
-    assert starts(place) == 1
+    place, cache = shared
+    cache.set("costly", 1, cost=0.2)
+    cache.set("cheap", 1)
+    with local(place, persist=False) as other:
+        other.set("fleeting", 1, cost=0.2)
+    assert persistence(cache, "costly", "cheap", "fleeting") == [True, False, False]
 
 
 STRANGER = """
-import os, socket, ssl, sys, tempfile, encodings.idna
+import os, sys
 from pathlib import Path
-from tiercluster import Client, errors
-from tiercluster.cluster.net.curve_keys import make_keys
-from tiercluster.cluster.protocol.codec import encode_request
-from tiercluster.cluster.protocol.framing import TOKEN_BYTES, joined
-from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Get, Hello, Kind, Request
-from tiercluster.values.keys import Space
 
-home, pid, address = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
-files, server_key = list(home.rglob("*")), (home / "keys/cluster.key").read_text()
-sockets = {os.readlink(fd) for fd in Path(f"/proc/{pid}/fd").iterdir() if fd.is_symlink()}
-rows = [line.split() for line in open("/proc/net/tcp")]
-listening = [r[1].split(":") for r in rows if r[3] == "0A" and f"socket:[{r[9]}]" in sockets]
-assert len(listening) == 3 and {host for host, _ in listening} == {"0100007F"}
-with Client(address, credentials=home / "keys", timeout=60) as owner:  # and all modules are loaded
-    assert owner.get("mine") == "a secret"
+home = Path(sys.argv[1])
+files = [home, *home.rglob("*")]
 os.setgroups([]), os.setgid(65534), os.setuid(65534)
-
-def refused(attempt, *kinds):
-    try:
-        attempt()
-    except kinds:
-        return
-    sys.exit("a stranger got in")
-
-refused(lambda: os.listdir(home), PermissionError)
-for file in files:
-    refused(lambda: os.open(file, os.O_RDONLY), PermissionError)
-with tempfile.TemporaryDirectory() as keys:
-    make_keys(keys, "client")
-    Path(keys, "cluster.key").write_text(server_key)
-    for given in (None, keys):
-        with Client(address, credentials=given, timeout=60) as client:
-            refused(lambda: client.get("mine"), errors.Unavailable, errors.Unauthorized)
-asked = (Kind.HELLO, Hello()), (Kind.GET, Get((Space(b"").encode_key("mine"),)))
-ours = [Request(kind, 1, 0, 0, bytes(CLIENT_ID_BYTES), False, what) for kind, what in asked]
-texts = b"GET / HTTP/1.0\\r\\n\\r\\n", b"GET mine\\r\\n", *(joined(encode_request(r)) for r in ours)
-tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-
-def answer(port, text, has_tls):
-    try:
-        with socket.create_connection(("127.0.0.1", int(port, 16)), 5) as plain:
-            if not has_tls:
-                plain.sendall(text), plain.shutdown(socket.SHUT_WR)
-                return plain.recv(4096)
-            with tls.wrap_socket(plain) as wrapped:
-                wrapped.sendall(bytes(TOKEN_BYTES) + text)
-                return wrapped.recv(4096)
-    except OSError:
-        return b""
-
-for _, port in listening:
-    for text in texts:
-        assert answer(port, text, False)[:1] in (b"", b"\\xff", b"\\x15")  # a greeting, an alert
-        assert answer(port, text, True) == b""
+print([file for file in files if os.access(file, os.R_OK) or os.access(file, os.W_OK)])
 """
 
 
 @needs_root
 @pytest.mark.linux
-def test_another_user_gets_nothing_from_its_files_or_its_ports(shared: tuple[Path, Client]) -> None:
+def test_another_user_gets_nothing_from_its_files(shared: tuple[Path, Client]) -> None:
     place, cache = shared
     cache.set("mine", "a secret")
-    node = told(place)
-    python_output("-c", STRANGER, LocalDirectory(place).path, str(node["pid"]), node["address"])
-
-
-def test_the_log_is_bounded(shared: tuple[Path, Client]) -> None:
-    log = LocalDirectory(shared[0]).log
-    before = log.read_text()
-    with log.open("a") as file:
-        file.write("x" * 2 * MAX_LOG_BYTES)
-    wait_until(lambda: log.stat().st_size < MAX_LOG_BYTES)
-    assert log.with_suffix(".1").stat().st_size == MAX_LOG_BYTES
-    log.write_text(before)
-
-
-@pytest.mark.slow
-def test_the_clients_are_light() -> None:
-    heavy = {"asyncio", "click", "pysyncobj", "rich", "structlog"}
-    heavy |= {"tiercluster.node", "tiercluster.tiermap.commands"}
-    script = f"""
-import sys, tiercluster
-tiercluster.Client
-print([name for name in sys.modules if name.startswith('tiercluster') and 'local' in name])
-tiercluster.local
-print({heavy} & set(sys.modules))
-"""
-    assert python_output("-c", script).split() == ["[]", "set()"]
-
-
-def test_the_node_loads_no_web_server_and_no_terminal_library() -> None:
-    heavy = {"click", "http.server", "prometheus_client", "rich.console", "tiercluster.calls"}
-    imports = BOOT.partition("sys.exit")[0]
-    assert python_output("-c", f"{imports}print({heavy} & set(sys.modules))") == "set()\n"
+    assert python_output("-c", STRANGER, LocalDirectory(place).path) == "[]\n"
 
 
 # --- what is refused ------------------------------------------------------------------------------
@@ -355,21 +270,22 @@ def test_the_node_loads_no_web_server_and_no_terminal_library() -> None:
 @pytest.mark.parametrize(
     ("arguments", "kind", "text"),
     [
-        ({"hot": 64}, ValueError, "hot: .* at least 1MiB"),
-        ({"cold": "much"}, ValueError, "cold: 'much' is not a size"),
-        ({"warm": []}, TypeError, "warm must be"),
-        ({"linger": MAX_LINGER_S + 1}, ValueError, "linger"),
+        ({"size": 64}, ValueError, "size.* at least"),
+        ({"size": "much"}, ValueError, "size: 'much' is not a size"),
+        ({"size": []}, TypeError, "size must be"),
+        ({"cold": "1GiB"}, TypeError, "no argument 'cold'"),
+        ({"near_cache": 10}, TypeError, "no argument 'near_cache'"),
         ({"credentials": "keys"}, TypeError, "no argument 'credentials'"),
         ({"on_error": "shrug"}, ValueError, "on_error"),
         ({"directory": ""}, ValueError, "empty"),
     ],
 )
-def test_a_wrong_argument_is_named_and_starts_nothing(
+def test_a_wrong_argument_is_named_and_creates_nothing(
     place: Path, arguments: dict[str, Any], kind: type[Exception], text: str
 ) -> None:
     with pytest.raises(kind, match=text):
         tiercluster.local(**{"directory": place} | arguments)
-    assert not LocalDirectory(place).starting.exists()
+    assert not LocalDirectory(place).path.exists()
 
 
 def test_a_directory_that_others_could_have_prepared_is_refused(place: Path) -> None:
@@ -377,11 +293,11 @@ def test_a_directory_that_others_could_have_prepared_is_refused(place: Path) -> 
     home.mkdir()
     home.chmod(0o750)
     with pytest.raises(Unavailable, match="accessible to other users"):
-        strict(place)
+        use(place)
     home.chmod(0o700)
     home.symlink_to(home.rename(place / "elsewhere"))
     with pytest.raises(Unavailable, match="is a link"):
-        strict(place)
+        use(place)
 
 
 def contents(folder: Path) -> dict[Path, bytes]:
@@ -402,44 +318,47 @@ def test_a_copy_with_hard_links_has_the_values_and_changes_nothing_of_its_origin
     assert contents(origin) == before
 
 
-@slow
-def test_a_copy_starts_while_the_node_of_its_origin_runs(place: Path) -> None:
-    with strict(origin := place / "origin") as cache:
-        with strict(origin) as writer:
-            writer.set("k", "before")
-        saved_map = LocalDirectory(origin).data
-        wait_until(lambda: examine(saved_map).saved.map.up)
-        send(processes := with_descendants({told(origin)["pid"]}), signal.SIGSTOP)
-        try:
-            shutil.copytree(origin, place / "copy")
-        finally:
-            send(processes, signal.SIGCONT)
-        with strict(place / "copy") as other:
-            assert other.get("k") == "before"
-            other.set("k", "after")
-        assert cache.get("k") == "before"
+@pytest.mark.parametrize("flags", ["-a", "-al"], ids=["copied", "hard links"])
+@pytest.mark.linux
+def test_the_copy_of_a_cache_in_use_is_a_cache_of_its_own(place: Path, flags: str) -> None:
+    with local(place / "origin") as cache:
+        cache.set_many({"ours": "before", "theirs": "before"})
+        subprocess.run(["cp", flags, place / "origin", place / "copy"], check=True)
+        with local(place / "copy") as other:
+            other.set("theirs", "after")
+            cache.set("ours", "after")
+            assert (other.get("ours"), other.get("theirs")) == ("before", "after")
+        assert (cache.get("ours"), cache.get("theirs")) == ("after", "before")
 
 
 @slow
 @pytest.mark.parametrize("plant", [os.symlink, os.link, lambda victim, path: os.mkfifo(path)])
-def test_a_node_writes_through_nothing_that_was_planted_among_its_files(
+def test_nothing_is_written_through_what_was_planted_in_place_of_a_file(
     place: Path, plant: Callable[[Path, Path], None]
 ) -> None:
     (victim := place / "thesis").write_text("years of work")
-    names = (
-        "log",
-        "serving.new",
-        "data/formats.new",
-        "data/cold/store",
-        "data/cold/ledger.db-commit",
-    )
-    LocalDirectory(place).prepare()
-    (LocalDirectory(place).data / "cold").mkdir(parents=True)
-    for name in names:
-        plant(victim, LocalDirectory(place).path / name)
+    names = ["cache.db", "cache.db-wal", "cache.db-shm", "cache.db-journal", "synced", "reserve"]
+    for number, name in enumerate([*names, "../lock", "../.gitignore"]):
+        use(parent := place / str(number))
+        (store_in(parent) / name).unlink(missing_ok=True)
+        plant(victim, store_in(parent) / name)
+        with local(parent) as cache:
+            assert (cache.set("k", 1), cache.set("k", 2), cache.get("k")) == (True, True, 2), name
+        assert victim.read_text() == "years of work", name
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("name", ["store", "store/files", "store.new", "users", "damaged"])
+def test_a_planted_link_to_a_folder_is_not_followed(place: Path, name: str) -> None:
+    use(place)
+    (outside := place / "outside").mkdir()
+    (outside / "thesis").write_text("years of work")
+    path = LocalDirectory(place).path / name
+    shutil.rmtree(path, ignore_errors=True)
+    path.symlink_to(outside)
     with local(place) as cache:
-        cache.set("k", 1)
-    assert victim.read_text() == "years of work"
+        assert cache.set("k", os.urandom(2**21))
+        assert contents(outside) == {outside / "thesis": b"years of work"}
 
 
 @needs_root
@@ -447,11 +366,11 @@ def test_a_directory_of_another_user_is_refused(place: Path) -> None:
     LocalDirectory(place).path.mkdir(0o700)
     os.chown(LocalDirectory(place).path, NOBODY, NOBODY)
     with pytest.raises(Unavailable, match=f"another user.*chown -R {os.geteuid()} "):
-        strict(place)
+        use(place)
 
 
 def swap(place: Path) -> Path:
-    """Do what another user could: put a directory with other keys in the place of ours."""
+    """Do what another user could: put another directory in the place of ours."""
     home, other = LocalDirectory(place).path, LocalDirectory(place / "other")
     other.prepare()
     other.path.chmod(0o777)
@@ -459,38 +378,26 @@ def swap(place: Path) -> Path:
     return other.path.rename(home)
 
 
-@pytest.mark.linux
-def test_a_node_refuses_a_directory_that_was_swapped_after_its_client_has_checked_it(
-    place: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def swap_and_run(*args: Any, **options: Any) -> Any:
-        swap(place)
-        return run(*args, **options)
-
-    run = subprocess.run
-    monkeypatch.setattr(subprocess, "run", swap_and_run)
+def test_a_client_uses_nothing_of_a_directory_that_was_swapped_for_its_own(place: Path) -> None:
+    with local(place / "other") as stranger:
+        stranger.set("k", "planted")
+    with local(place, on_error="miss") as cache:
+        cache.set("k", "ours")
+        before = contents(planted := swap(place))
+        assert cache.get("k") in ("ours", None)
+        cache.set("secret", os.urandom(2**21))
     with pytest.raises(Unavailable, match="accessible to other users"):
-        strict(place)
-    assert {file.name for file in LocalDirectory(place).path.iterdir()} == {"keys", *TAGS}
-
-
-def test_a_client_takes_neither_keys_nor_an_address_from_a_swapped_directory(place: Path) -> None:
-    client = tiercluster.async_local(place)
-    keys = connection_of(client).keys
-    assert keys is not None
-    serving = Serving("127.0.0.1:1", 1, "", PROTOCOL, "", "", {})
-    (swap(place) / "serving").write_text(json.dumps(asdict(serving)))
-    assert renewed(keys) is keys
-    assert not list(LocalNode.of(place))
+        use(place)
+    assert contents(planted) == before
 
 
 @pytest.mark.linux
 def test_a_shared_parent_is_allowed_and_an_opened_directory_stays_the_same(place: Path) -> None:
     place.chmod(0o777)
     (named := LocalDirectory(place)).prepare()
-    with named.opened() as directory:
-        swap(place)
-        assert directory.keys.samefile(place / "aside/keys")
+    directory = named.held()
+    swap(place)
+    assert directory.path.samefile(place / "aside")
 
 
 @pytest.mark.parametrize(("mode", "is_safe"), [(0o755, True), (0o1777, True), (0o775, False)])
@@ -500,16 +407,16 @@ def test_without_proc_no_ancestor_may_be_open_to_other_users(
     monkeypatch.setattr(local_directory, "OWN_PROCESS", Path("/nowhere"))
     place.chmod(mode)
     with nullcontext() if is_safe else pytest.raises(Unavailable, match="can replace"):
-        tiercluster.async_local(place / "below", on_error="raise")
+        use(place / "below")
 
 
-def test_a_file_and_the_data_of_another_node_are_refused(place: Path) -> None:
+def test_a_file_and_the_data_of_a_node_are_refused(place: Path) -> None:
     (place / "lock").touch()
     (place / "cold").mkdir()
     with pytest.raises(Unavailable, match="tiercluster start"):
-        strict(place)
-    with pytest.raises(Unavailable, match="cannot run a local node"):
-        strict(place / "lock")
+        use(place)
+    with pytest.raises(Unavailable, match="cannot use the local cache"):
+        use(place / "lock")
 
 
 def test_nfs_is_refused_and_is_not_the_default(
@@ -522,9 +429,9 @@ def test_nfs_is_refused_and_is_not_the_default(
     (place / "mounts").write_text(mount)
     monkeypatch.setattr("tiercluster.platforms.proc.MOUNTS", place / "mounts")
     with pytest.raises(Unavailable, match=r"network file system \(nfs4\)"):
-        strict(place / "new")
+        use(place / "new")
     assert not (place / "new").exists()
-    assert LocalNode.of().directory.parent == LocalNode.of().directory.parent == Path("/var/tmp")
+    assert EmbeddedStore.of(None).location == EmbeddedStore.of(None).location == "/var/tmp"
     (warning,) = caplog.messages
     assert "cache is on a network file system (nfs4), so local() keeps its cache in /var" in warning
 
@@ -536,54 +443,13 @@ def test_the_cache_of_another_user_id_is_named_when_a_new_one_begins_beside_it(
     code, text = command("status", "--local", place)
     assert (code, f"{other} is the cache of another user id" in text) == (4, True)
     for _ in range(2):
-        LocalNode.of(place).prepare()
+        use(place)
     (warning,) = caplog.messages
     assert f"begins with an empty cache: {other} is" in warning
 
 
-@pytest.mark.parametrize(
-    ("difference", "kind", "text"),
-    [
-        ({"protocol": PROTOCOL + 1, "version": "9.0"}, ProtocolError, "tiercluster 9.0"),
-        pytest.param(
-            {"network": "another", "host": "box"},
-            Unavailable,
-            r"another container \(box\)",
-            marks=pytest.mark.linux,
-        ),
-    ],
-)
-def test_a_node_that_is_of_no_use_and_has_clients_is_named(
-    shared: tuple[Path, Client], difference: dict[str, Any], kind: type[Exception], text: str
-) -> None:
-    place, _ = shared
-    serving, truth = LocalDirectory(place).serving, told(place)
-    serving.write_text(json.dumps(truth | difference))
-    try:
-        with pytest.raises(kind, match=text):
-            strict(place)
-    finally:
-        serving.write_text(json.dumps(truth))
-
-
-@pytest.mark.parametrize(
-    ("words", "text", "tries"),
-    [("echo broken >&2", "broken", 1), ("", "without an error message", MAX_STARTS)],
-)
-def test_a_node_that_cannot_start_is_not_started_again_and_again(
-    place: Path, monkeypatch: pytest.MonkeyPatch, words: str, text: str, tries: int
-) -> None:
-    python = place / "python"
-    python.write_text(f"#!/bin/sh\necho >> {place}/tries\n{words}\n")
-    python.chmod(0o700)
-    monkeypatch.setattr(sys, "executable", str(python))
-    with pytest.raises(Unavailable, match=f"cannot start: .*{text}"):
-        strict(place)
-    assert len((place / "tries").read_text()) == tries
-
-
 @pytest.mark.parametrize("kind", ["local", "async_local", "pickled"])
-def test_functions_run_without_a_node_that_cannot_start(
+def test_functions_run_without_a_cache_that_cannot_be_used(
     place: Path, caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
     async def in_a_loop() -> object:
@@ -599,36 +465,14 @@ def test_functions_run_without_a_node_that_cannot_start(
                 caplog.clear()
             with pickle.loads(pickle.dumps(first)) if kind == "pickled" else first as cache:
                 assert list(map(cache.cached(lambda n: n * n), range(3))) == [0, 1, 4]
-                with pytest.raises(Unavailable, match="cannot run a local node"):
+                with pytest.raises(Unavailable, match="cannot use the local cache"):
                     cache.get("k")
     [warning] = caplog.messages
-    assert "cannot run a local node" in warning
-
-
-def test_functions_run_without_a_node_that_needs_credentials(
-    shared: tuple[Path, Client], caplog: pytest.LogCaptureFixture
-) -> None:
-    with Client(told(shared[0])["address"], timeout=3600.0) as stranger:
-        assert [stranger.get_or_set("k", n) for n in range(3)] == [0, 1, 2]
-    [warning] = caplog.messages
-    assert "requires credentials" in warning
+    assert "cannot use the local cache" in warning
 
 
 @slow
-def test_a_close_does_not_wait_for_a_frozen_node_that_a_function_has_waited_for(
-    place: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    with local(place):  # so that the other client is not the last, which would see the node out
-        with local(place, timeout=2.0) as cache:
-            cache.set("k", 1)
-            os.kill(told(place)["pid"], signal.SIGSTOP)
-            assert cache.get_or_set("k", 2) == 2
-        os.kill(told(place)["pid"], signal.SIGCONT)
-    assert len(caplog.messages) == 1, "a sync would have failed, and said so"
-
-
-@slow
-def test_the_probe_starts_a_node_once_its_directory_can_be_used(
+def test_the_probe_opens_the_cache_once_its_directory_can_be_used(
     place: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (place / "later").touch()
@@ -640,45 +484,18 @@ def test_the_probe_starts_a_node_once_its_directory_can_be_used(
     assert len(caplog.messages) == 2
 
 
-def test_waiting_for_a_start_counts_towards_the_timeout_and_follows_on_error(place: Path) -> None:
-    async def calls() -> None:
-        with pytest.raises(DeadlineExceeded, match="has not started yet"):
-            await plain.get("a")
-        assert await lenient.get("a", "missed") == "missed"
-        await plain.aclose()
-        await lenient.aclose()
-
-    plain = tiercluster.async_local(place, timeout=0.05)
-    lenient = tiercluster.async_local(place, timeout=0.05, on_error="miss")
-    with LocalDirectory(place).starting.open("w") as starting:
-        fcntl.flock(starting, fcntl.LOCK_EX)
-        asyncio.run(calls())
-
-
 # --- processes come and go ------------------------------------------------------------------------
 
 
-@slow
-def test_a_directory_that_no_longer_names_its_cluster_begins_empty(place: Path) -> None:
-    with tiercluster.local(place, linger=0, timeout=WAIT_TIMEOUT_S) as cache:
-        cache.set("k", 1)
-    wait_until(lambda: bool(list(place.glob("*/data/cold/clean"))))
-    for pattern in ("*/data/cluster", "*/data/raft/member"):
-        (path,) = place.glob(pattern)
-        path.write_bytes(b"damaged")
-    with tiercluster.local(place, linger=0, timeout=WAIT_TIMEOUT_S) as cache:
-        assert cache.set("k", 2)
-
-
 @pytest.mark.slow
-def test_twenty_processes_at_once_start_one_node_which_ends_when_all_are_killed(
+def test_twenty_processes_at_once_create_one_cache_which_outlives_their_kill(
     place: Path,
 ) -> None:
     code = f"""
 tiercluster.local
 for _ in range(20):
     if not os.fork():
-        cache = tiercluster.local(place, linger=0.5, timeout={WAIT_TIMEOUT_S})
+        cache = tiercluster.local(place, timeout={WAIT_TIMEOUT_S})
         os.write(1, b"%d\\n" % cache.incr("callers", initial=0))
         break
 sys.stdin.read()
@@ -686,46 +503,17 @@ sys.stdin.read()
     with program(code, place, start_new_session=True) as callers:
         assert sorted(int(said(callers)) for _ in range(20)) == list(range(1, 21))
         os.killpg(callers.pid, signal.SIGKILL)
-    wait_until(lambda: not is_running(place))
-    assert starts(place) == 1
     with local(place) as cache:
         assert cache.get("callers") == 20
 
 
 @slow
-def test_scripts_in_a_row_share_a_start_and_ctrl_c_does_not_reach_the_node(place: Path) -> None:
-    code = """
-import signal
-signal.signal(signal.SIGINT, signal.default_int_handler)  # a job in the background ignores it
-cache = tiercluster.local(place, linger=600)
-print(cache.set("a", 1))
-input()
-"""
-    with program(code, place, start_new_session=True, stderr=subprocess.DEVNULL) as first:
-        assert said(first) == "True"
-        os.killpg(first.pid, signal.SIGINT)
-        first.wait(WAIT_TIMEOUT_S)
-        assert said(first) == "", "the node does not hold the script's pipe open"
-    time.sleep(1)  # a node that was to stop would have begun
-    with local(place) as cache:
-        assert (cache.get("a"), starts(place)) == (1, 1)
-
-
-@slow
-def test_a_program_without_linger_ends_after_its_node_though_it_closes_nothing(place: Path) -> None:
-    for code in ("tiercluster.local(place, linger=0)", "c = tiercluster.local(place, linger=0)"):
-        with program(code, place) as script:
-            assert script.wait(WAIT_TIMEOUT_S) == 0
-        assert not is_running(place)
-
-
-@slow
-def test_the_child_of_a_fork_keeps_the_node_and_workers_share_a_cached_function(
+def test_the_child_of_a_fork_keeps_its_client_and_workers_share_a_cached_function(
     place: Path,
 ) -> None:
     code = f"""
 import cloudpickle, subprocess
-cache = tiercluster.local(place, linger=0, timeout={WAIT_TIMEOUT_S})
+cache = tiercluster.local(place, timeout={WAIT_TIMEOUT_S})
 pid_of = cache.cached(key="pid")(lambda: os.getpid())
 worker = "import pickle, sys; print(pickle.load(sys.stdin.buffer)())"
 subprocess.run([sys.executable, "-c", worker], input=cloudpickle.dumps(pid_of))
@@ -739,156 +527,55 @@ else:
     with program(code, place) as script:
         computed, _ = said(script), said(script)
         script.wait(WAIT_TIMEOUT_S)
-        time.sleep(1)  # a node that was to stop would have begun
         print(file=script.stdin, flush=True)
-        assert (said(script), starts(place)) == (computed, 1)
+        assert said(script) == computed
 
 
-@slow
-def test_a_call_that_arrives_while_the_node_stops_finds_all_values(place: Path) -> None:
-    values, large = {f"k{n}": os.urandom(100_000) for n in range(200)}, os.urandom(20 * 2**20)
-    with local(place, linger=0.01) as cache:
-        assert (cache.set_many(values), cache.set("large", large)) == ([], True)
-        pid, log = told(place)["pid"], LocalDirectory(place).log
-    wait_until(lambda: "local_node_stops" in log.read_text())
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        with program("c = tiercluster.local(place)\nprint('joined')\ninput()", place) as late:
-            wait_until(lambda: is_locked(LocalDirectory(place).starting))
-            time.sleep(5)  # a successor that did not wait would have failed
-            for number in (signal.SIGTERM, signal.SIGCONT):  # a second signal does no harm
-                os.kill(pid, number)
-            assert said(late) == "joined"
-            with local(place) as cache:
-                assert cache.get_many(values) == values
-                assert cache.get("large") == large
-    finally:
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGCONT)
-
-
-def is_locked(path: Path) -> bool:
-    return local_directory.LockFile(path).is_held
-
-
-@slow
-def test_living_clients_get_a_new_node_whatever_became_of_the_old_one(place: Path) -> None:
-    loop, other = asyncio.new_event_loop(), tiercluster.async_local(place, timeout=WAIT_TIMEOUT_S)
-    with closing(loop), local(place, near_cache=10) as cache:
-        cache.set("a", 1, persist=False)
-        assert loop.run_until_complete(other.get("a")) == 1
-        end_node(place, signal.SIGTERM)
-        assert (loop.run_until_complete(other.get("a")), cache.get("a")) == (1, 1)
-        end_node(place)
-        assert cache.set("b", 2)
-        assert loop.run_until_complete(other.get_many("ab")) == {"b": 2}
-        with LocalDirectory(place).running.open() as running:
-            path = LocalDirectory(place).path  # in which the new node may still be creating files
-            wait_until(lambda: shutil.rmtree(path, ignore_errors=True) or not path.exists())
-            fcntl.flock(running, fcntl.LOCK_SH)  # until the node has ended
-        assert cache.set("c", 3)
-        assert loop.run_until_complete(other.get_many("abc")) == {"c": 3}
-        assert cache.get("b") is None
-        loop.run_until_complete(other.aclose())
-
-
-@slow
-def test_a_node_uses_no_port_that_an_outgoing_connection_could_take(place: Path) -> None:
-    with local(place):
-        assert split(told(place)["address"])[1] < ports.HIGHEST
-
-
-@slow
-def test_only_the_calls_under_way_fail_when_the_node_dies(place: Path) -> None:
-    def failures_until_a_miss() -> int:
-        failures = 0
-        while True:
-            try:
-                if cache.get("a") is None:
-                    return failures
-            except Unavailable:
-                failures += 1
-
-    with local(place) as cache, ThreadPoolExecutor(8) as threads:
+def test_living_clients_go_on_when_the_directory_is_removed(place: Path) -> None:
+    other = tiercluster.async_local(place)
+    with asyncio.Runner() as runner, local(place) as cache:
         cache.set("a", 1)
-        os.kill(told(place)["pid"], signal.SIGSTOP)
-        callers = [threads.submit(failures_until_a_miss) for _ in range(8)]
-        wait_until(lambda: all(caller.running() for caller in callers))
-        os.kill(told(place)["pid"], signal.SIGKILL)
-        assert max(caller.result(WAIT_TIMEOUT_S) for caller in callers) <= 1
-        assert starts(place) == 2
-
-
-@slow
-def test_a_start_that_its_client_abandons_loses_nothing(place: Path) -> None:
-    with local(place) as cache:
-        cache.set("a", 1)
-    with program("tiercluster.local(place, linger=0)", place):
-        wait_until(lambda: is_running(place))
-    wait_until(lambda: not is_running(place))
-    with local(place) as cache:
-        assert cache.get("a") == 1
-
-
-@slow
-def test_the_holder_of_a_lock_keeps_it_at_a_node_that_another_client_has_started(
-    place: Path,
-) -> None:
-    with local(place) as holder, local(place) as rival, holder.lock("job", ttl=600):
-        end_node(place)
-        assert not rival.lock("job").acquire(timeout=12)
-
-
-@slow
-def test_new_sizes_replace_a_node_that_only_lingers_and_keep_its_values(place: Path) -> None:
-    with local(place, linger=600, cold="64MiB") as cache:
-        cache.set("a", 1)
-    with local(place, cold="32MiB", hot="4MiB") as cache:
-        assert cache.get("a") == 1
-        assert [t.capacity_bytes for t in cache.tiers() if t.tier == "cold"] == [32 * 2**20]
-
-
-@slow
-def test_the_raft_log_that_each_start_replays_stays_short(place: Path) -> None:
-    for run in range(1, COMPACT_ENTRIES // 4):
-        with local(place) as cache:
-            assert cache.incr("runs", initial=0) == run
-    assert (LocalDirectory(place).data / "raft/snapshot").exists()
-
-
-@slow
-def test_a_first_start_that_dies_while_it_makes_its_key_does_not_spoil_the_next(
-    place: Path,
-) -> None:
-    LocalDirectory(place).prepare()
-    dying = "import os, zmq.auth; zmq.auth.create_certificates = lambda *_: os._exit(1)\n"
-    python_output("-c", dying + BOOT, place, "{}")
-    with local(place) as cache:
+        assert runner.run(other.get("a")) == 1
+        shutil.rmtree(LocalDirectory(place).path)
         assert cache.get("a") is None
+        assert cache.set("b", 2)
+        assert runner.run(other.get_many("ab")) == {"b": 2}
+        runner.run(other.aclose())
+
+
+@slow
+def test_a_lock_keeps_other_processes_out(place: Path) -> None:
+    code = "with tiercluster.local(place).lock('job', ttl=600):\n    input('held\\n')"
+    with program(code, place) as holder, local(place) as rival:
+        assert said(holder) == "held"
+        assert not rival.lock("job").acquire(timeout=0.1)
+        holder.communicate("\n", WAIT_TIMEOUT_S)
+        assert rival.lock("job").acquire(timeout=0.1)
+
+
+def test_a_new_size_applies_to_a_cache_in_use_and_keeps_its_values(place: Path) -> None:
+    with local(place, size="64MiB") as first:
+        first.set("a", 1)
+        with local(place, size="32MiB") as second:
+            assert second.get("a") == 1
+        first.set("b", 2)
+        assert status(place)["limit_bytes"] == 32 * 2**20
 
 
 @pytest.mark.root
 @needs_root
-def test_the_sizes_survive_a_power_cut(place: Path, tmp_path: Path) -> None:
+def test_the_size_survives_a_power_cut(place: Path, tmp_path: Path) -> None:
     disk = Ext4Disk(tmp_path / "disk.img", place)
     try:
-        with local(place, cold="64MiB"):
-            end_node(place)
+        with local(place, size="64MiB") as cache:
+            cache.set("k", 1, persist=True)
             disk.cut_power()
         wait_until(lambda: not disk.is_in_use)
         disk.unplug()
         disk.plug_in()
-        assert told(place)["sizes"]["cold"] == 64 * 2**20
+        assert status(place)["limit_bytes"] == 64 * 2**20
     finally:
         disk.unplug()
-
-
-@slow
-def test_a_start_that_fails_says_why(place: Path) -> None:
-    tiercluster.async_local(place)
-    LocalDirectory(place).data.touch()
-    with pytest.raises(Unavailable, match="cannot start: cannot use --data"):
-        strict(place)
 
 
 @slow
@@ -903,32 +590,14 @@ def test_the_examples_of_its_page_are_true(place: Path) -> None:
     assert subprocess.check_output(["bash", "-ec", commands], env=env).endswith(b"hello\n")
 
 
-@slow
-def test_a_disk_that_cannot_be_opened_fails_the_start_and_keeps_the_cache(
-    place: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_database_that_cannot_be_opened_fails_the_call_and_is_kept(place: Path) -> None:
     with local(place) as cache:
         cache.set("k", 1)
-    identity = LocalDirectory(place).data / "cold" / "store"
-    aside = identity.rename(place / "aside")
-    identity.mkdir()
-    with pytest.raises(Unavailable, match=r"Is a directory.*The cache is kept"):
-        strict(place).close()
-    identity.rmdir()
-    aside.rename(identity)
-    monkeypatch.setattr(local_node, "FAILED_S", 0.0)
+    nowhere = partial(sqlite3.connect, place / "no such folder/cache.db")
+    with (
+        patch("sqlite3.connect", lambda *_, **__: nowhere()),
+        pytest.raises(Unavailable, match=r"cannot use the local cache.*unable to open"),
+    ):
+        use(place)
     with local(place) as cache:
         assert cache.get("k") == 1
-
-
-@slow
-def test_a_close_saves_new_values_however_often_the_cold_process_has_died(place: Path) -> None:
-    with local(place):
-        pid, log = told(place)["pid"], LocalDirectory(place).log
-        for number in range(5):
-            send(with_descendants({pid}) - {pid}, signal.SIGKILL)
-            wait_until(lambda seen=number: log.read_text().count("cold_process_died") > seen)
-            with local(place) as writer:
-                writer.set(str(number), number)
-    with local(place) as cache:
-        assert len(cache.get_many(list("01234"))) == 5

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
-import pickle
-import shutil
-import signal
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
+from random import Random
 from typing import Any
 from unittest.mock import Mock
 
@@ -17,16 +14,11 @@ import numpy
 import pytest
 
 from tests.harness import mounts
-from tests.harness.memory_parts import keep_disks_busy
 from tiercluster import Client
-from tiercluster.client.local.node import LocalNode
-from tiercluster.cluster.large import transfer
-from tiercluster.cluster.local_directory import PARTS, LocalDirectory
 from tiercluster.contrib.signing import SignedCodec
 from tiercluster.errors import ValueTooLarge
-from tiercluster.tiermap import TierRecord
 
-from .test_local import end_node, local, program, said, slow, starts, wait_until
+from .test_local import local, program, said, slow
 
 MIB = 2**20
 
@@ -38,7 +30,7 @@ def array(mib: float, first: int = 0) -> Any:
 
 
 def files(place: Path) -> set[Path]:
-    return set(LocalDirectory(place).path.glob(f"{PARTS}/*.part"))
+    return set(store_in(place).glob("files/*.part"))
 
 
 def file_under(value: Any) -> Path:
@@ -50,15 +42,9 @@ def file_under(value: Any) -> Path:
     raise AssertionError
 
 
-@pytest.fixture
-def place() -> Iterator[Path]:
-    with mounts.new_place() as path:
-        yield path
-
-
 @pytest.fixture(scope="module")
 def cache(home: Path) -> Iterator[Client]:
-    with local(home, cold="64MiB") as client:
+    with local(home, size="64MiB") as client:
         yield client
 
 
@@ -103,39 +89,6 @@ def test_bulk_writes_and_volatile_values_make_no_small_files(cache: Client, home
     assert not cache.set_many({"bulk": array(0.2)})
     cache.batched(lambda numbers: [array(0.2, n) for n in numbers])([1, 2])
     assert files(home) <= before
-
-
-def test_a_small_value_is_an_entry_if_the_disk_is_busy(
-    cache: Client, home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    keep_disks_busy(monkeypatch)
-    with local(home, cold="64MiB") as writer:
-        assert writer.set("busy", array(0.2))
-        monkeypatch.setattr(transfer, "PartOp", None)  # the next write does not try the disk
-        assert writer.set("next", array(0.2))
-    assert cache.get("busy")[1] == 1
-
-
-@slow
-def test_a_small_value_is_an_entry_if_the_file_system_is_too_small(place: Path) -> None:
-    with local(place, cold=2 * shutil.disk_usage(place).total) as cache:
-
-        def makes_no_file() -> bool:
-            before = files(place)
-            return cache.set("short", array(0.2)) and files(place) <= before
-
-        wait_until(makes_no_file)  # once the node knows its free space
-        assert cache.get("short")[1] == 1
-
-
-def test_a_hit_asks_about_its_file_only_if_the_disk_is_out(
-    cache: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert cache.set("asked", array(2))
-    monkeypatch.setattr(transfer, "FindParts", asked := Mock(wraps=transfer.FindParts))
-    assert (cache.get("asked")[1], asked.call_count) == (1, 0)
-    monkeypatch.setattr(TierRecord, "is_usable", False)
-    assert (cache.get("asked")[1], asked.call_count) == (1, 1)
 
 
 def test_a_codec_that_other_clients_share_keeps_its_limit(cache: Client, home: Path) -> None:
@@ -190,27 +143,26 @@ def test_a_damaged_file_is_a_miss_and_costs_no_other_value(cache: Client, damage
     assert file_under(cache.get("healthy")) == other
     assert cache.add("damaged", array(2))
     assert numpy.array_equal(cache.get("damaged"), array(2))
-    wait_until(lambda: not path.exists())
+    assert not path.exists()
 
 
-@slow
-def test_the_node_writes_the_file_for_a_caller_that_cannot(
-    cache: Client, home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(os, "pwritev", Mock(side_effect=OSError(errno.EFBIG, "ulimit -f")))
-    assert cache.set("sent", array(2))
-    assert file_under(hit := cache.get("sent")) in files(home)
-    assert numpy.array_equal(hit, array(2))
+def wait_for_sweep(cache: Client, home: Path) -> None:
+    """Write large values until one of the writes has removed the files without an entry."""
+    stray = store_in(home) / f"files/{'0' * 32}-0.part"
+    stray.write_bytes(b"stray")
+    wait_until(lambda: cache.set("sweeper", array(1.1)) and not stray.exists())
 
 
 STOPS_WRITING = """
+import random
+
 def pwritev(descriptor, data, at, real=os.pwritev):
     if at == 2**22:
         input(os.readlink(f"/proc/self/fd/{descriptor}") + "\\n")
     return real(descriptor, data, at)
 
 cache, os.pwritev = tiercluster.local(place, timeout=120), pwritev
-print(cache.set("halted", b"x" * 9 * 2**20))
+print(cache.set("halted", random.Random(0).randbytes(9 * 2**20)))
 """
 
 
@@ -220,127 +172,71 @@ def test_a_caller_that_is_killed_while_it_writes_leaves_nothing(cache: Client, h
     with program(STOPS_WRITING, home) as writer:
         path = Path(said(writer))
         assert path in files(home)
-    wait_until(lambda: not path.exists())
     assert cache.get("halted") == "old"
+    wait_for_sweep(cache, home)
+    assert not path.exists()
 
 
 @slow
-def test_a_caller_that_pauses_until_its_file_is_gone_writes_it_again(
-    cache: Client, home: Path
-) -> None:
+def test_a_caller_that_pauses_while_it_writes_keeps_its_file(cache: Client, home: Path) -> None:
     with program(STOPS_WRITING, home) as writer:
         path = Path(said(writer))
         assert path in files(home)
-        wait_until(lambda: not path.exists())
+        wait_for_sweep(cache, home)
         assert writer.communicate("\n\n")[0].split()[-1] == "True"
-    assert cache.get("halted") == b"x" * 9 * MIB
+    assert cache.get("halted") == Random(0).randbytes(9 * MIB)
 
 
-@slow
-def test_a_clean_restart_keeps_the_files_of_live_values_and_so_does_a_crash(place: Path) -> None:
+def test_a_file_lasts_as_long_as_its_value_and_a_hit_lasts_longer(place: Path) -> None:
     with local(place) as cache:
-        assert cache.set_many({"kept": array(9), "deleted": array(2)}) == []
-        path = file_under(cache.get("kept"))
+        assert cache.set_many({"kept": array(2), "deleted": array(2)}) == []
         cache.delete("deleted")
-    path.with_name(f"{'0' * 32}-0.part").write_bytes(b"stray")
     with local(place) as cache:
-        assert (file_under(hit := cache.get("kept")), starts(place)) == (path, 2)
-        wait_until(lambda: files(place) == {path})
-        end_node(place)
-        assert file_under(cache.get("kept")) == path
+        hit = cache.get("kept")
+        assert files(place) == {file_under(hit)}
         cache.delete("kept")
-        wait_until(lambda: not files(place))
-    assert numpy.array_equal(hit, array(9))
+        assert not files(place)
+    assert numpy.array_equal(hit, array(2))
 
 
-def assert_memory_suffices(cache: Client) -> None:
-    for mib in (1.1, 4, 7.9):
-        assert cache.set(f"{mib}", array(mib), tags=["t"])
-        assert cache.add(f"bytes {mib}", array(mib).tobytes())
-        assert cache.get(f"{mib}").tobytes() == cache.get(f"bytes {mib}") == array(mib).tobytes()
-        function = cache.cached(key=f"cached {mib}")(lambda size: os.urandom(size))
-        assert function(int(mib * MIB)) == function(int(mib * MIB))
+def test_many_deleted_files_cost_no_other_value(cache: Client, home: Path) -> None:
+    assert cache.set("kept", array(2))
+    before, keys = files(home), [f"deleted{number}" for number in range(40)]
+    assert not cache.set_many(dict.fromkeys(keys, array(1.1)))
+    for path in files(home) - before:
+        path.unlink()
+    assert not cache.get_many(keys)
+    assert cache.exists("kept")
 
 
-@slow
-def test_values_that_fit_in_memory_need_no_room_on_the_disk(place: Path) -> None:
-    with local(place, cold="1MiB") as cache:
-        assert_memory_suffices(cache)
+def test_a_value_that_is_larger_than_the_cache_is_refused_and_evicts_nothing(place: Path) -> None:
+    with local(place, size="8MiB") as cache:
+        assert cache.set("kept", array(2))
         with pytest.raises(ValueTooLarge):
             cache.set("large", array(9))
+        assert cache.exists("kept")
 
 
-@slow
-def test_values_that_fit_in_memory_need_no_disk(place: Path) -> None:
-    with local(place, timeout=30) as cache:
-        assert cache.set("before", array(2))
-        (cold := LocalDirectory(place).path / PARTS).rename(cold.with_name("away"))
-        cold.touch()
-        assert_memory_suffices(cache)
-        assert (cache.get("before"), cache.set("large", array(9))) == (None, False)
+def test_a_write_that_fails_leaves_no_file(
+    cache: Client, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = files(home)
+    monkeypatch.setattr(os, "pwritev", Mock(side_effect=OSError(errno.EFBIG, "ulimit -f")))
+    assert cache.get_or_set("unwritten", lambda: array(2))[1] == 1
+    assert files(home) <= before
+    assert not cache.exists("unwritten")
 
 
 @pytest.mark.root
 def test_a_file_system_that_others_have_filled_fails_no_call(place: Path) -> None:
     mounts.mount_tmpfs(place, "64m")
-    with local(place, cold="1GiB", timeout=30) as cache:
+    with local(place, size="1GiB", timeout=30) as cache:
         assert cache.set("before", array(2))
         hit, filler = cache.get("before"), mounts.fill(place)
-        assert_memory_suffices(cache)
+        assert cache.set("small", 1)
+        assert cache.get_or_set("result", lambda: array(9))[1] == 1
         assert cache.set("large", array(9)) is False
         hit += 1
         filler.unlink()
-        wait_until(lambda: cache.set("large", array(9)))
+        assert cache.set("large", array(9))
         assert numpy.array_equal(cache.get("large"), array(9))
-
-
-@slow
-def test_values_that_miss_while_the_disk_is_out_are_not_replaced_as_dead(place: Path) -> None:
-    with local(place, timeout=60) as cache, ThreadPoolExecutor(5) as pool:
-        results = [value := bytes(2 * MIB)]
-        only_once = cache.cached(key="result", lock=True)(lambda: results.pop())
-        only_once()
-        cache.set_many(dict.fromkeys(["small add", "large add", "fill"], value))
-        (cold := LocalDirectory(place).path / PARTS).rename(away := cold.with_name("away"))
-        wait_until(lambda: not cache.exists("fill"))
-        calls = {
-            "small add": pool.submit(cache.add, "small add", 1),
-            "large add": pool.submit(cache.add, "large add", bytes(3 * MIB)),
-            "fill": pool.submit(cache.get_or_set, "fill", lambda: bytes(9 * MIB)),
-            "result": pool.submit(only_once),
-        }
-        wait([calls["fill"], calls["result"]], 10)
-        away.rename(cold)
-        wait(calls.values())
-        wait_until(lambda: cache.set("back", bytes(9 * MIB)))
-        assert [key for key in calls if cache.get(key) != value] == []
-        assert (calls["small add"].result(), calls["large add"].result()) == (False, False)
-
-
-@slow
-def test_an_add_waits_for_a_tag_that_only_the_disk_knows(place: Path) -> None:
-    with local(place, timeout=60) as cache, ThreadPoolExecutor(1) as pool:
-        with cache.open("tagged", "wb", tags=["t"]) as file:  # it reads the token only now
-            end_node(place, signal.SIGTERM)
-            assert not list(cache.scan())  # waits until the ledger has been read back
-            file.write(b"first")
-        (cold := LocalDirectory(place).path / PARTS).rename(away := cold.with_name("away"))
-        wait_until(lambda: not cache.set("out", bytes(9 * MIB)))
-        assert cache.get("tagged") is None
-        wait([added := pool.submit(cache.add, "tagged", b"second")], 1)
-        away.rename(cold)
-        assert (added.result(), cache.get("tagged")) == (False, b"first")
-        cache.invalidate_tag("t")
-        assert cache.add("tagged", b"third")
-
-
-def test_the_close_of_one_copy_does_not_cancel_the_sync_for_the_workers_of_another(
-    cache: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    first, second = (pickle.loads(pickle.dumps(cache)) for _ in range(2))
-    with first:
-        first.get("joined")
-        pickle.dumps(first)
-        second.close()
-        monkeypatch.setattr(LocalNode, "sync", sync := Mock())
-    assert sync.called

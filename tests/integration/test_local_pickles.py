@@ -20,8 +20,8 @@ from tests.harness.served_cluster import ServedCluster
 from tests.unit.memoize.test_pickled_results import LOADED, SECRET, Box, Canary, Counted
 from tiercluster import Client, local
 from tiercluster.calls.local_secret import LocalSecret, secret_path
-from tiercluster.cluster.local_directory import LocalDirectory
 from tiercluster.errors import SerializationError
+from tiercluster.store.local_directory import LocalDirectory
 
 Patch = pytest.MonkeyPatch
 SCRIPT = """
@@ -90,7 +90,7 @@ def test_a_secret_that_others_can_read_or_that_is_empty_is_not_used(home: Path) 
 
 
 def test_the_arrays_in_a_result_are_mapped(home: Path) -> None:
-    with local(home / "cache", linger=0, cold="64MiB") as cache:
+    with local(home / "cache", size="64MiB") as cache:
         found = Counted(cache, lambda: Box(numpy.ones(2**18))).hit()
     assert sys.platform != "linux" or is_in_a_mapped_file(found.held)
     assert not any(keys_for(home)[0] in one.read_bytes() for one in home.glob("cache/**/*.*"))
@@ -101,7 +101,7 @@ def test_without_a_place_for_the_secret_the_result_is_returned_with_a_warning(
     home: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (home / ".local").touch()
-    with local(home / "cache", linger=0, cold="64MiB") as cache:
+    with local(home / "cache", size="64MiB") as cache:
         assert Counted(cache, lambda: Box(7)).call().held == 7
     [warning] = caplog.messages
     assert "or set TIERCLUSTER_HMAC_KEY" in warning
@@ -113,15 +113,15 @@ def test_a_pickle_in_a_restored_directory_runs_only_with_its_secret(
     home: Path, monkeypatch: Patch, size: int
 ) -> None:
     monkeypatch.setenv("TIERCLUSTER_HMAC_KEY", "the secret of a stranger")
-    with local(home / "theirs", linger=0, cold="64MiB") as cache:
+    with local(home / "theirs", size="64MiB") as cache:
         Counted(cache, lambda: [Canary(), numpy.ones(size)]).call()
     shutil.copytree(home / "theirs", home / "ours")
-    with local(home / "theirs", linger=0) as cache:
+    with local(home / "theirs") as cache:
         assert Counted(cache, Box).call()[0] == "planted"
     assert not secret_path().exists()
     LOADED.clear()
     monkeypatch.delenv("TIERCLUSTER_HMAC_KEY")
-    with local(home / "ours", linger=0) as cache:
+    with local(home / "ours") as cache:
         assert cache.exists("k")
         assert (Counted(cache, lambda: Box(7)).hit().held, LOADED) == (7, [])
 

@@ -1,13 +1,15 @@
-"""A cached function that runs while a real node's tiers turn over."""
+"""A cached function that runs while a local cache, or a real node's tiers, turn over."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tiercluster import local
+from tests.harness.cluster import ClusterUnderTest
+from tiercluster import Client, local
 
 pytestmark = pytest.mark.slow
 
@@ -16,8 +18,18 @@ HOT, WARM, COLD = 4 * MiB, 4 * MiB, 32 * MiB
 SMALL_BYTES = 2**14
 
 
-def test_a_result_is_cached_although_the_whole_cache_turned_over_twice(tmp_path: Path) -> None:
-    with local(tmp_path / "cache", hot=HOT, warm=WARM, cold=COLD, linger=0, timeout=30) as cache:
+@pytest.fixture(params=["node", "local"])
+def cache(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Client]:
+    if request.param == "local":
+        yield local(tmp_path, size=COLD)
+        return
+    sizes = {"hot": str(HOT), "warm": str(WARM), "cold": str(COLD)}
+    with ClusterUnderTest(tmp_path, nodes=1, sizes=sizes) as node:
+        yield node.client(persist=True, timeout=30)
+
+
+def test_a_result_is_cached_although_the_whole_cache_turned_over_twice(cache: Client) -> None:
+    with cache:
 
         @cache.cached(ttl=3600, key="report:all", tags=["shop"])
         def report() -> str:

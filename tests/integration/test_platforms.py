@@ -16,7 +16,7 @@ from tests.harness.process import WAIT_TIMEOUT_S, environment, output_of
 FIRST_EXAMPLE = """
 import tiercluster
 
-cache = tiercluster.local("cache", linger=0)
+cache = tiercluster.local("cache")
 
 @cache.cached
 def report(year):

@@ -1,39 +1,63 @@
-"""Archive a data directory of this version: ``./dev python -m tests.upgrade``.
+"""Archive a directory of this version: ``./dev python -m tests.upgrade node|local``.
 
-It is that of a local cache, without its keys and logs. Never replace the archive of a release.
+Never replace the archive of a release.
 """
 
 from __future__ import annotations
 
+import argparse
 import tarfile
 import tempfile
 from pathlib import Path
 
 import tiercluster
-from tiercluster.client.local import node
-from tiercluster.cluster.local_directory import LocalDirectory
+from tests.harness.process import WAIT_TIMEOUT_S
+from tiercluster.client.setup import api_of
+from tiercluster.store.local_directory import LocalDirectory
 from tiercluster.tiermap.raft.files import RESERVE_FILE
 
 from .contents import store
+from .releases import HERE, node_on
 
 # The node takes a Raft snapshot early, and seems to run in another boot than any reader.
 PRELUDE = """\
-from tiercluster.node.workers import local, shard
-local.COMPACT_ENTRIES = 4
+from functools import partial
+from tiercluster.node.workers import raft_groups, shard
+raft_groups.RaftSettings = partial(raft_groups.RaftSettings, compact_entries=2)
 assert shard.boot_id
 shard.boot_id = lambda: "another boot"
 """
 
 
+def _of_node(place: Path) -> Path:
+    data = place / "node"
+    with (
+        node_on(data, PRELUDE) as address,
+        tiercluster.Client(address, persist=True, timeout=WAIT_TIMEOUT_S) as cache,
+    ):
+        api_of(cache).values.max_entry_bytes = 2**20  # so that a small archive has a large value
+        store(cache)
+    assert (data / "raft/snapshot").exists()
+    (data / "raft" / RESERVE_FILE).unlink()
+    return data
+
+
+def _of_local_cache(place: Path) -> Path:
+    with tiercluster.local(place, size="64MiB", persist=True) as cache:
+        store(cache)
+    data = LocalDirectory(place).path / "store"
+    (data / "reserve").unlink()
+    return data
+
+
 def main() -> None:
-    node.BOOT = PRELUDE + node.BOOT
-    path = Path(__file__).with_name(f"{tiercluster.__version__}.tar.gz")
+    makers = {"node": _of_node, "local": _of_local_cache}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("kind", choices=makers)
+    kind = parser.parse_args().kind
+    path = HERE / f"{kind}-{tiercluster.__version__}.tar.gz"
     with tempfile.TemporaryDirectory() as place:
-        with tiercluster.local(place, cold="64MiB", linger=0) as cache:
-            store(cache)
-        data = LocalDirectory(Path(place)).data
-        assert (data / "raft/snapshot").exists()
-        (data / "raft" / RESERVE_FILE).unlink()
+        data = makers[kind](Path(place))
         with tarfile.open(path, "w:gz") as archive:
             archive.add(data, ".", filter=_anonymous)
     print(f"{path}: {path.stat().st_size} bytes")

@@ -5,22 +5,23 @@ from __future__ import annotations
 import json
 import subprocess
 import tarfile
+from itertools import product
 from pathlib import Path
 
 import pytest
 
 import tiercluster
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
-from tiercluster.client.local.node import BOOT
-from tiercluster.cluster.local_directory import LocalDirectory
 from tiercluster.common.formats import FORMATS, FORMATS_FILE
 from tiercluster.common.interpreter import python_command
 from tiercluster.errors import Unavailable
+from tiercluster.store.local_directory import LocalDirectory
 
 from .contents import verify
+from .releases import HERE, node_on
 
-HERE = Path(__file__).parent
-ARCHIVES = sorted(path.name for path in HERE.glob("*.tar.gz"))
+ARCHIVES = sorted(path.name for path in HERE.glob("node-*.tar.gz"))
+LOCAL_ARCHIVES = sorted(path.name for path in HERE.glob("local-*.tar.gz"))
 REFUSAL = "written by a newer tiercluster (format 'map' is at version 99"
 NEXT_PROTOCOL = "from tiercluster.common import codec; codec.PROTOCOL += 1\n"
 
@@ -28,10 +29,11 @@ NEXT_PROTOCOL = "from tiercluster.common import codec; codec.PROTOCOL += 1\n"
 def unpack(name: str, place: Path) -> Path:
     directory = LocalDirectory(place)
     directory.prepare()
+    data = directory.path / "store" if name in LOCAL_ARCHIVES else place / "node"
     with tarfile.open(HERE / name) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
-        archive.extractall(directory.data)
-    return directory.data
+        archive.extractall(data)
+    return data
 
 
 def contents_of(directory: Path) -> dict[Path, object]:
@@ -65,43 +67,48 @@ def test_the_directory_of_a_release_still_has_its_values(
     data = unpack(archive, tmp_path)
     if has_crashed:
         (data / "cold/clean").unlink()
-    with tiercluster.local(tmp_path, linger=0, timeout=WAIT_TIMEOUT_S) as cache:
+    with node_on(data) as address, tiercluster.Client(address, timeout=WAIT_TIMEOUT_S) as cache:
+        verify(cache)
+
+
+@pytest.mark.parametrize("archive", LOCAL_ARCHIVES)
+def test_the_local_cache_of_a_release_still_has_its_values(archive: str, tmp_path: Path) -> None:
+    unpack(archive, tmp_path)
+    with tiercluster.local(tmp_path) as cache:
         verify(cache)
 
 
 def test_the_present_formats_have_an_archive(tmp_path: Path) -> None:
-    found = [(unpack(name, tmp_path / name) / FORMATS_FILE).read_text() for name in ARCHIVES]
-    assert FORMATS in map(json.loads, found), "run `./dev python -m tests.upgrade`"
+    def formats(name: str) -> dict[str, int]:
+        return dict(json.loads((unpack(name, tmp_path / name) / FORMATS_FILE).read_text()))
+
+    pairs = product(map(formats, ARCHIVES), map(formats, LOCAL_ARCHIVES))
+    assert any(node | local == local | node == FORMATS for node, local in pairs), (
+        "run `./dev python -m tests.upgrade`"
+    )
 
 
 @pytest.mark.slow
 def test_a_new_protocol_version_keeps_the_values(tmp_path: Path) -> None:
-    unpack(ARCHIVES[0], tmp_path)
     script = f"""{NEXT_PROTOCOL}
-import runpy, tiercluster.client.local.node as node, tiercluster
-node.BOOT = {NEXT_PROTOCOL + BOOT!r}
-with tiercluster.local({str(tmp_path)!r}, linger=0, timeout={WAIT_TIMEOUT_S}) as cache:
+import runpy, sys, tiercluster
+with tiercluster.Client(sys.argv[1], timeout={WAIT_TIMEOUT_S}) as cache:
     runpy.run_path({str(HERE / "contents.py")!r})["verify"](cache)
 """
-    python_output("-c", script)
+    with node_on(unpack(ARCHIVES[0], tmp_path), NEXT_PROTOCOL) as address:
+        python_output("-c", script, address)
 
 
-@pytest.mark.usefixtures("newer")
 def test_local_refuses_a_newer_directory_and_changes_nothing(tmp_path: Path) -> None:
-    before = contents_of(tmp_path)
-    with pytest.raises(Unavailable) as refused:
-        tiercluster.local(tmp_path, linger=0, on_error="raise")
-    assert REFUSAL in str(refused.value)
-    assert contents_of(tmp_path) == before
-
-
-@pytest.mark.slow
-def test_a_local_node_refuses_a_directory_that_was_upgraded_after_its_client_looked(
-    newer: Path, tmp_path: Path
-) -> None:
-    before = contents_of(newer)
-    run_python("-c", BOOT, str(tmp_path), "{}")
-    assert contents_of(newer) == before
+    data = unpack(LOCAL_ARCHIVES[0], tmp_path)
+    (data / FORMATS_FILE).write_text(json.dumps({"embedded": 99}))
+    (data / "cache.db").write_text("in a new format")
+    before = contents_of(data)
+    with pytest.raises(
+        Unavailable, match=r"newer tiercluster \(format 'embedded' is at version 99"
+    ):
+        tiercluster.local(tmp_path).get("k")
+    assert contents_of(data) == before
 
 
 @pytest.mark.slow_after_first

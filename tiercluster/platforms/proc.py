@@ -27,15 +27,6 @@ def file_system_type(path: Path) -> str:
     return by_folder[max(filter(real.startswith, by_folder), key=len)]
 
 
-def this_network() -> str:
-    """The same in all processes for which 127.0.0.1 is the same; empty if it is not known."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot} {os.readlink('/proc/self/ns/net')}"
-    except OSError:
-        return ""
-
-
 def has_open(paths: Iterable[Path]) -> bool:
     """Return False if this process has not opened one of these files; True if that is unknown."""
     missing = {(status.st_dev, status.st_ino) for status in map(os.stat, paths)}

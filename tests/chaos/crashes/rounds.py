@@ -23,10 +23,11 @@ from tests.harness.mounts import Ext4Disk
 from tests.harness.process import thread_states
 
 from .model import DURABLE_S
-from .sites import ClusterSite, LocalSite, kill_together, send, with_descendants
+from .sites import ClusterSite, kill_together, send, with_descendants
 from .writers import Load, Unacknowledged, Writer
 
-SITES, ENDS = ("local", "cluster", "shards"), ("kill", "power", "stop")
+SITES = {"node": (1, 0), "cluster": (3, 0), "shards": (3, 2)}  # machines, and the shards of each
+ENDS = ("kill", "power", "stop")
 SPARE_BYTES = 512 * 2**20  # on each disk: the model knows of no eviction
 WRITTEN_BYTES_PER_S = 20e6  # of files, at most
 SMALL_SIZES = (100,) * 12 + (3000,) * 3 + (70_000,)
@@ -59,11 +60,7 @@ class Run:
         self._disk = None
         if plan.end == "power":
             self._disk = Ext4Disk(directory / "disk.img", directory / "data", str(4 * cold_bytes))
-        self._site = (
-            LocalSite(directory, cold_bytes)
-            if plan.site == "local"
-            else ClusterSite(directory, cold_bytes, shards=2 * (plan.site == "shards"))
-        )
+        self._site = ClusterSite(directory, cold_bytes, *SITES[plan.site])
         self._writers = [Writer(load, plan.seed) for load in _loads(plan, self._site.file_bytes)]
         self._clients = ExitStack()
         self._start_s = 0.0
@@ -123,7 +120,7 @@ class Run:
 
     def _write_until_the_end(self) -> None:
         how, enough = self._plan.end, self._calls() + MIN_CALLS
-        with self._site.kept_down(), self._writing() as writing, self._clients:
+        with self._writing() as writing, self._clients:
             wait_until(lambda: self._calls() > enough or any(map(Future.done, writing)), "calls")
             time.sleep(self._random.uniform(0, 2 * DURABLE_S))
             for one in filter(Future.done, writing):

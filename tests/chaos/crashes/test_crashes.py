@@ -21,10 +21,10 @@ ROOT = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="needs ro
 @pytest.mark.parametrize(
     ("site", "end", "rounds"),
     [
-        ("local", "kill", 8),
+        ("node", "kill", 8),
         ("cluster", "kill", 3),
         ("shards", "kill", 3),
-        pytest.param("local", "power", 5, marks=ROOT),
+        pytest.param("node", "power", 5, marks=ROOT),
         pytest.param("cluster", "power", 3, marks=ROOT),
     ],
 )

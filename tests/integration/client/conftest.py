@@ -1,4 +1,4 @@
-"""A client of the three nodes in memory."""
+"""A client of the three nodes in memory, and one of each store."""
 
 from __future__ import annotations
 
@@ -7,10 +7,17 @@ from collections.abc import Iterator
 import pytest
 
 from tests.harness.served_cluster import ServedCluster
+from tests.harness.stores import StoreUnderTest
 from tiercluster import Client
 
 
 @pytest.fixture
 def caller(triple: ServedCluster) -> Iterator[Client]:
     with Client(triple.address, timeout=2.0) as client:
+        yield client
+
+
+@pytest.fixture
+def cache(store: StoreUnderTest) -> Iterator[Client]:
+    with store.client() as client:
         yield client

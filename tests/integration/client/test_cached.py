@@ -15,19 +15,14 @@ from typing import Any
 import pytest
 
 from tests.harness.process import WAIT_TIMEOUT_S, environment
-from tiercluster import AsyncClient, Client, errors
+from tests.harness.stores import StoreUnderTest
+from tiercluster import Client, errors
 from tiercluster.client.setup import api_of
 
 KEYS = [None, "price:{item}", "{item}", lambda item: f"price:{item}"]
 OTHERS = {"price:tea:old": 1, "prices": 2}
 PRICES: dict[str, int] = {}
 NOWHERE = Client("127.0.0.1:1", timeout=0.01, on_error="miss")
-
-
-@pytest.fixture
-def cache(cluster_address: str, namespace: str) -> Any:
-    with Client(cluster_address, namespace=namespace, timeout=WAIT_TIMEOUT_S) as client:
-        yield client
 
 
 @pytest.mark.parametrize("key", KEYS)
@@ -61,11 +56,9 @@ def test_clear_deletes_results_from_before_a_closure_changed(
     assert [gross(), net()] == [2, 1]
 
 
-def test_a_cancelled_call_leaves_nothing(cluster_address: str, namespace: str) -> None:
+def test_a_cancelled_call_leaves_nothing(store: StoreUnderTest) -> None:
     async def test() -> None:
-        async with AsyncClient(
-            cluster_address, namespace=namespace, timeout=WAIT_TIMEOUT_S
-        ) as client:
+        async with store.async_client() as client:
             began = asyncio.Event()
 
             @client.cached(key="slow")
@@ -229,7 +222,7 @@ def test_the_command_lists_and_prunes_what_processes_have_left(
 
 @pytest.mark.slow
 def test_a_batched_method_stores_small_and_large_items_for_both_clients(
-    cache: Client, cluster_address: str, namespace: str
+    cache: Client, store: StoreUnderTest
 ) -> None:
     asked: list[list[int]] = []
 
@@ -241,7 +234,7 @@ def test_a_batched_method_stores_small_and_large_items_for_both_clients(
         make = cache.batched(batch_size=20, key="zeros:{sizes}")(zeros)
 
     async def later(sizes: list[int]) -> Any:
-        async with AsyncClient(cluster_address, namespace=namespace, timeout=WAIT_TIMEOUT_S) as one:
+        async with store.async_client() as one:
             return await one.batched(key="zeros:{sizes}")(zeros)(None, sizes)
 
     sizes = [9 * 2**20, *range(30), 9 * 2**20 + 1]
@@ -251,13 +244,11 @@ def test_a_batched_method_stores_small_and_large_items_for_both_clients(
     assert asked == [sizes[:20], sizes[20:], [7, 50]]
 
 
-def test_the_keys_of_an_async_batch_see_the_context_of_its_task(
-    cluster_address: str, namespace: str
-) -> None:
+def test_the_keys_of_an_async_batch_see_the_context_of_its_task(store: StoreUnderTest) -> None:
     tenant = ContextVar("tenant", default="public")
 
     async def both() -> list[str]:
-        async with AsyncClient(cluster_address, namespace=namespace, timeout=WAIT_TIMEOUT_S) as one:
+        async with store.async_client() as one:
 
             @one.batched(hash_by={int: lambda row: (tenant.get(), row)}, untracked=["tenant"])
             async def owners(rows: list[int]) -> list[str]:
@@ -278,3 +269,28 @@ def test_a_bound_method_keeps_its_instance_as_an_attribute_of_a_class(cache: Cli
         name = Named().name
 
     assert Other().name() == "Named"
+
+
+def test_both_kinds_of_clients_compute_only_the_items_that_a_batch_lacks(
+    cache: Client, store: StoreUnderTest
+) -> None:
+    computed: list[int] = []
+
+    def squares(n: list[int]) -> list[int]:
+        computed.extend(n)
+        return [item * item for item in n]
+
+    async def async_squares(n: list[int]) -> list[int]:
+        return squares(n)
+
+    async def in_a_loop() -> Any:
+        async with store.async_client() as client:
+            return await client.batched(**options)(async_squares)([2, 3, 4])
+
+    options: dict[str, Any] = {"key": "square:{n}", "tags": ["of:{n}"]}
+    batched = cache.batched(**options)(squares)
+    assert batched([1, 2, 3]) == [1, 4, 9]
+    cache.invalidate_tag("of:2")
+    assert asyncio.run(in_a_loop()) == [4, 9, 16]
+    assert batched([4, 2, 1]) == [16, 4, 1]
+    assert computed == [1, 2, 3, 2, 4]

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from tests.harness.served_cluster import ServedCluster
+from tests.harness.stores import StoreUnderTest
 from tests.integration.both_clients import Make
-from tiercluster import AsyncClient, Client
+from tiercluster import Client
 from tiercluster.cluster.protocol.messages import Kind
 
 
@@ -40,11 +41,11 @@ def test_set_many_and_add_take_tags_and_an_invalidated_key_can_be_added_again(cl
     assert 0 < client.ttl("b") <= 60
 
 
-def test_in_tells_whether_a_key_exists(cluster_address: str, namespace: str) -> None:
-    with Client(cluster_address, namespace=namespace, timeout=30) as client:
+def test_in_tells_whether_a_key_exists(store: StoreUnderTest) -> None:
+    with store.client() as client:
         client.set("none", None)
         assert ("none" in client, "absent" in client) == (True, False)
-    asynchronous: Any = AsyncClient(cluster_address)
+    asynchronous: Any = store.async_client()
     with pytest.raises(TypeError, match=r"await client\.exists\(key\)"):
         assert "none" in asynchronous
 
@@ -59,9 +60,9 @@ def test_cached_refuses_two_ttls() -> None:
         client.cached(60, ttl=5)
 
 
-def test_cached_needs_no_parentheses(cluster_address: str, namespace: str) -> None:
+def test_cached_needs_no_parentheses(store: StoreUnderTest) -> None:
     async def test() -> None:
-        async with AsyncClient(cluster_address, namespace=namespace, timeout=30) as client:
+        async with store.async_client() as client:
 
             @client.cached
             async def triple(x: int) -> int:
@@ -70,7 +71,7 @@ def test_cached_needs_no_parentheses(cluster_address: str, namespace: str) -> No
             assert await triple(2) == await client.get(triple.key_for(2)) == 6
 
     asyncio.run(test())
-    with Client(cluster_address, namespace=namespace, default_ttl=60, timeout=30) as client:
+    with store.client(default_ttl=60) as client:
 
         @client.cached
         def double(x: int) -> int:
@@ -80,23 +81,21 @@ def test_cached_needs_no_parentheses(cluster_address: str, namespace: str) -> No
         assert 0 < (client.ttl(double.key_for(2)) or 0) <= 60
 
 
-def test_cached_keeps_the_options_that_are_given_beside_the_function(
-    cluster_address: str, namespace: str
-) -> None:
+def test_cached_keeps_the_options_that_are_given_beside_the_function(store: StoreUnderTest) -> None:
     prices = [4, 3, 2, 1]
 
     async def fetch() -> int:
         return prices.pop()
 
     async def test() -> None:
-        async with AsyncClient(cluster_address, namespace=namespace, timeout=30) as client:
+        async with store.async_client() as client:
             price = client.cached(fetch, key="fetched", tags=["prices"])
             assert [await price(), await price()] == [1, 1]
             await client.invalidate_tag("prices")
             assert await price() == 2
 
     asyncio.run(test())
-    with Client(cluster_address, namespace=namespace, timeout=30) as client:
+    with store.client() as client:
         price = client.cached(lambda: prices.pop(), key="price", tags=["prices"])
         assert price() == client.get("price") == 3
         client.invalidate_tag("prices")
@@ -193,8 +192,8 @@ def price(self: Shop, item: str) -> int:
     return self.calls
 
 
-def test_a_cached_method_knows_its_object(cluster_address: str, namespace: str) -> None:
-    with Client(cluster_address, namespace=namespace, timeout=30) as client:
+def test_a_cached_method_knows_its_object(store: StoreUnderTest) -> None:
+    with store.client() as client:
         shop, other = Shop(client, "a"), Shop(client, "b")
         assert [shop.price("tea"), shop.price("tea"), other.price("tea")] == [1, 1, 1]
         assert shop.price.key_for("tea") == "a:tea"
@@ -206,9 +205,9 @@ def test_a_cached_method_knows_its_object(cluster_address: str, namespace: str) 
         assert [shop.price("tea"), other.price("tea")] == [4, 1]
 
 
-def test_a_cached_coroutine_method_knows_its_object(cluster_address: str, namespace: str) -> None:
+def test_a_cached_coroutine_method_knows_its_object(store: StoreUnderTest) -> None:
     async def test() -> None:
-        async with AsyncClient(cluster_address, namespace=namespace, timeout=30) as client:
+        async with store.async_client() as client:
 
             class Counter:
                 calls = 0

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.harness.stores import cluster_only
 from tests.integration.both_clients import Blocking, Make
 from tiercluster import Item, errors
 
@@ -290,6 +291,7 @@ def test_pickle_is_read_only_by_those_who_asked_for_it(make: Make) -> None:
         make().get("k")
 
 
+@cluster_only
 def test_explain_names_owner_and_tiers(client: Any) -> None:
     placement = client.explain("k")
     assert placement.owner == placement.preference[0]
@@ -299,15 +301,19 @@ def test_explain_names_owner_and_tiers(client: Any) -> None:
     assert placement.skipped == {}
 
 
-def test_tiers_ping_and_stats_report_on_the_cluster(client: Any) -> None:
+def test_ping_and_stats_report_on_the_store(client: Any) -> None:
     client.set("k", 1)
     client.get("k")
     client.get("missing")
-    assert {status.tier for status in client.tiers()} == {"hot", "warm", "cold"}
     assert 0 < client.ping() < 3
     stats = client.stats()
     assert (stats.hits, stats.misses, stats.errors) == (1, 1, 0)
-    assert stats.map_version > 0
+
+
+@cluster_only
+def test_tiers_and_stats_report_on_the_cluster(client: Any) -> None:
+    assert {status.tier for status in client.tiers()} == {"hot", "warm", "cold"}
+    assert client.stats().map_version > 0
 
 
 def test_a_mapping_reads_and_writes_its_namespace(make: Make) -> None:

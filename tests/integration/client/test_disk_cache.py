@@ -20,6 +20,7 @@ import pytest
 
 from tests.harness.served_cluster import ServedCluster
 from tests.harness.small_parts import small_parts
+from tests.harness.stores import cluster_only
 from tests.integration.both_clients import Make
 from tiercluster import AsyncClient, Client
 from tiercluster.cluster.large import disk_cache
@@ -99,6 +100,7 @@ def test_copies_in_a_newer_format_are_left_alone(blocking: Client, tmp_path: Pat
     assert [file.read_bytes() for file in files_in(tmp_path)] == [b"in a new format"]
 
 
+@cluster_only
 def test_each_kind_of_read_uses_the_copy(reader: Any, downloads: list[bytes]) -> None:
     for count, value in enumerate((LARGE, LARGE.hex()), 1):
         reader.set("k", value)
@@ -121,6 +123,7 @@ def test_files_and_unpickled_clients_share_the_copy(
 
 
 @pytest.mark.slow
+@cluster_only
 def test_no_copy_outlives_its_value(reader: Any, make: Make, tmp_path: Path) -> None:
     writer = make()
     for end, after in (
@@ -139,6 +142,7 @@ def test_no_copy_outlives_its_value(reader: Any, make: Make, tmp_path: Path) -> 
 
 
 @pytest.mark.slow
+@cluster_only
 def test_a_signed_value_is_verified_in_its_copy(make: Make, tmp_path: Path) -> None:
     reader = make(disk_cache=tmp_path, serializer=SignedCodec("s" * 32, "cbor"))
     reader.set("k", LARGE)

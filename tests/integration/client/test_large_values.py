@@ -16,8 +16,9 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.harness.served_cluster import ServedCluster
 from tests.harness.small_parts import small_parts
+from tests.harness.stores import StoreUnderTest
 from tests.integration.both_clients import Make
-from tiercluster import AsyncClient, Client, errors
+from tiercluster import Client, errors
 from tiercluster.cluster.protocol.messages import Kind, Via
 from tiercluster.contrib.signing import SignedCodec
 
@@ -60,21 +61,24 @@ def test_the_calls_on_one_key_treat_a_large_value_like_any(client: Any) -> None:
 
 
 @pytest.mark.slow
-def test_large_and_small_values_mix_in_the_calls_on_many_keys(caller: Client) -> None:
+def test_large_and_small_values_mix_in_the_calls_on_many_keys(cache: Client) -> None:
     values = {"a": LARGE, "b": 1, "c": OTHER}
-    assert caller.set_many(values) == []
-    assert list(caller.get_many(["a", "x", "b", "c"]).items()) == list(values.items())
+    assert cache.set_many(values) == []
+    assert list(cache.get_many(["a", "x", "b", "c"]).items()) == list(values.items())
     array = numpy.zeros(30_000)
-    pipeline = caller.pipeline().get("a").set("a", array).add("c", LARGE).add("d", OTHER).get("a")
+    pipeline = cache.pipeline().get("a").set("a", array).add("c", LARGE).add("d", OTHER).get("a")
     array += 1
     *results, last = pipeline.execute()
     assert (results, last.sum()) == ([LARGE, True, False, True], 0)
-    assert (sorted(caller.scan()), caller.clear()) == (["a", "b", "c", "d"], 4)
+    assert (sorted(cache.scan()), cache.clear()) == (["a", "b", "c", "d"], 4)
 
 
 @pytest.mark.slow
-def test_a_large_result_is_computed_once_until_its_tag_is_invalidated(make: Make) -> None:
-    client, made = make(near_cache=10), []
+def test_a_large_result_is_computed_once_until_its_tag_is_invalidated(
+    make: Make, store: StoreUnderTest
+) -> None:
+    client = make() if store.is_local else make(near_cache=10)
+    made: list[int] = []
     for _ in range(3):
         found = client.get_or_set("k", lambda: made.append(1) or LARGE, lock=True, tags=["t"])
         assert (found, len(made)) == (LARGE, 1)
@@ -82,9 +86,9 @@ def test_a_large_result_is_computed_once_until_its_tag_is_invalidated(make: Make
     assert client.get("k") is None
 
 
-def test_a_cached_function_keeps_a_large_result(caller: Client) -> None:
+def test_a_cached_function_keeps_a_large_result(cache: Client) -> None:
     made = []
-    function = caller.cached(60, key="k", early=1)(lambda: made.append(1) or LARGE)
+    function = cache.cached(60, key="k", early=1)(lambda: made.append(1) or LARGE)
     assert (function(), function(), len(made)) == (LARGE, LARGE, 1)
 
 
@@ -103,17 +107,17 @@ def test_an_overwrite_that_fails_in_silence_hides_the_old_value(triple: ServedCl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("content", [b"", b"small", OTHER[: 8 * PIECE], LARGE], ids=len)
-def test_a_file_is_the_same_value_as_bytes_are(caller: Client, content: bytes) -> None:
-    with caller.open("k", "wb", 100, tags=["t"]) as file:
+def test_a_file_is_the_same_value_as_bytes_are(cache: Client, content: bytes) -> None:
+    with cache.open("k", "wb", 100, tags=["t"]) as file:
         for at in range(0, len(content), 7000):
             file.write(memoryview(content)[at : at + 7000])
-        assert (file.tell(), caller.get("k")) == (len(content), None)
-    assert (caller.get("k"), 90 < caller.ttl("k") <= 100) == (content, True)
-    with caller.open("k") as file:
+        assert (file.tell(), cache.get("k")) == (len(content), None)
+    assert (cache.get("k"), 90 < cache.ttl("k") <= 100) == (content, True)
+    with cache.open("k") as file:
         assert file.read(3) + file.read() == content
-    caller.invalidate_tag("t")
+    cache.invalidate_tag("t")
     with pytest.raises(KeyError):
-        caller.open("k")
+        cache.open("k")
 
 
 @pytest.mark.slow
@@ -133,51 +137,51 @@ def test_a_file_seeks_like_any_and_fetches_little_for_it(
             assert (file.seek(at), file.read(size)) == (model.seek(at), model.read(size))
 
 
-def test_libraries_write_and_read_through_files(caller: Client) -> None:
-    with caller.open("k", "wb") as file, zipfile.ZipFile(file, "w") as archive:
+def test_libraries_write_and_read_through_files(cache: Client) -> None:
+    with cache.open("k", "wb") as file, zipfile.ZipFile(file, "w") as archive:
         archive.writestr("a", LARGE)
-    with caller.open("k") as file, zipfile.ZipFile(file) as archive:
+    with cache.open("k") as file, zipfile.ZipFile(file) as archive:
         assert archive.read("a") == LARGE
-    with caller.open("k", "wb") as file:
+    with cache.open("k", "wb") as file:
         numpy.save(file, array := numpy.arange(30_000).reshape(3, -1))
-    with caller.open("k") as file:
+    with cache.open("k") as file:
         assert (numpy.load(file) == array).all()
 
 
 @pytest.mark.slow
-def test_a_file_that_is_not_closed_in_good_order_stores_nothing(caller: Client) -> None:
+def test_a_file_that_is_not_closed_in_good_order_stores_nothing(cache: Client) -> None:
     def fail(file: Any, content: Any) -> None:
         with file:
             file.write(content)
             raise ZeroDivisionError
 
-    caller.set("k", b"old")
+    cache.set("k", b"old")
     with pytest.raises(ZeroDivisionError):
-        fail(caller.open("k", "wb"), LARGE)
+        fail(cache.open("k", "wb"), LARGE)
     with pytest.raises(ZeroDivisionError):
-        fail(io.TextIOWrapper(caller.open("k", "wb"), "utf-8"), "half")
-    caller.open("k", "wb").write(b"dropped")
+        fail(io.TextIOWrapper(cache.open("k", "wb"), "utf-8"), "half")
+    cache.open("k", "wb").write(b"dropped")
     gc.collect(0)
-    assert caller.get("k") == b"old"
+    assert cache.get("k") == b"old"
     try:
-        caller.open("absent")
+        cache.open("absent")
     except KeyError:
-        file = caller.open("absent", "wb")
+        file = cache.open("absent", "wb")
         file.close()
-    assert caller.get("absent") == b""
+    assert cache.get("absent") == b""
     with pytest.raises(ValueError, match="closed"):
         file.write(b"late")
 
 
 @pytest.mark.parametrize("wrap", [io.BufferedWriter, lambda file: io.TextIOWrapper(file, "utf-8")])
-def test_a_wrapper_that_is_dropped_leaves_its_file_open(caller: Client, wrap: Any) -> None:
-    caller.set("k", b"old")
-    with caller.open("k", "wb") as file:
+def test_a_wrapper_that_is_dropped_leaves_its_file_open(cache: Client, wrap: Any) -> None:
+    cache.set("k", b"old")
+    with cache.open("k", "wb") as file:
         file.write(b"half")
         wrap(file)
-        assert caller.get("k") == b"old"
+        assert cache.get("k") == b"old"
         wrap(file).close()
-        assert caller.get("k") == b"half"
+        assert cache.get("k") == b"half"
 
 
 def test_a_file_whose_write_has_failed_cannot_be_stored(
@@ -208,9 +212,9 @@ def test_only_plain_bytes_are_files(caller: Client, triple: ServedCluster) -> No
 
 
 @pytest.mark.slow
-def test_a_file_of_the_asyncio_client_is_written_and_read(triple: ServedCluster) -> None:
+def test_a_file_of_the_asyncio_client_is_written_and_read(store: StoreUnderTest) -> None:
     async def use() -> None:
-        async with AsyncClient(triple.address, timeout=5) as client:
+        async with store.async_client() as client:
             async with await client.open("k", "wb") as file:
                 assert await file.write(LARGE) == file.tell() == len(LARGE)
             async with await client.open("k") as file:

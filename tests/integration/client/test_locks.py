@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from tests.harness.cluster import wait_until
-from tiercluster import Client, errors
+from tests.harness.stores import StoreUnderTest
+from tiercluster import errors
 
 SOON_S = 0.02  # a busy host cannot grant so short a lock in time, but it can shorten one to this
 
@@ -96,11 +97,9 @@ def test_a_lock_that_a_failed_call_left_is_released_in_the_background(client: An
 
 
 @pytest.mark.slow
-def test_a_client_that_is_dropped_with_a_lock_leaves_no_thread(
-    cluster_address: str, namespace: str
-) -> None:
+def test_a_client_that_is_dropped_with_a_lock_leaves_no_thread(store: StoreUnderTest) -> None:
     def is_taken() -> bool:
-        client = Client(cluster_address, namespace=namespace, timeout=30)
+        client = store.client()
         return client.lock("once", ttl=600).acquire(blocking=False)
 
     def has_ended() -> bool:

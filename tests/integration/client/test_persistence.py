@@ -12,6 +12,7 @@ from tests.harness.cluster import wait_until
 from tests.harness.persistence import persistence
 from tests.harness.served_cluster import ServedCluster
 from tests.harness.small_parts import small_parts
+from tests.harness.stores import StoreUnderTest
 from tests.integration.both_clients import Make
 from tiercluster import Client
 from tiercluster.cluster.protocol.messages import Kind
@@ -49,7 +50,7 @@ def store_in_every_way(client: Any, value: Any, **how: Any) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("default", [None, True])
 def test_each_call_follows_its_argument_or_else_its_client(
-    make: Make, cluster_address: str, default: bool | None
+    make: Make, store: StoreUnderTest, default: bool | None
 ) -> None:
     client = make(persist=default)
     for persist in (None, not default):
@@ -59,7 +60,7 @@ def test_each_call_follows_its_argument_or_else_its_client(
         client.decr("2", **how)
         client.pipeline().decr("3", **how).execute()
         wanted = bool(default) if persist is None else persist
-        with Client(cluster_address, namespace=client.namespace) as observer:
+        with store.client() as observer:
             assert set(persistence(observer, *keys, *"123")) == {wanted}
         assert client.get("a") == client.gets("a").value == "v"
 

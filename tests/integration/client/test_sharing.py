@@ -18,7 +18,6 @@ import tiercluster
 from tests.harness.process import python_output
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
-from tiercluster.client.local import node as local_node
 from tiercluster.client.setup import connection_of
 from tiercluster.client.sharing import MAX_KEPT
 from tiercluster.cluster.net.curve_keys import make_keys
@@ -54,7 +53,7 @@ def test_copies_add_no_descriptors_or_threads(single: ServedCluster) -> None:
 
 @pytest.mark.slow
 def test_copies_of_a_local_client_add_none_either(tmp_path: Path) -> None:
-    check_that_copies_add_nothing(tiercluster.local(tmp_path, linger=0, timeout=60, near_cache=5))
+    check_that_copies_add_nothing(tiercluster.local(tmp_path, timeout=60))
 
 
 def test_only_the_last_copy_closes_the_connections(single: ServedCluster) -> None:
@@ -150,7 +149,7 @@ def test_a_local_client_says_once_that_it_is_on_another_machine(
     sent = pickle.dumps(tiercluster.async_local(tmp_path))
     pickle.loads(sent)
     assert not caplog.messages
-    monkeypatch.setattr(local_node, "gethostname", lambda: "worker-7")
+    monkeypatch.setattr("platform.node", lambda: "worker-7")
     pickle.loads(sent), pickle.loads(sent)
     [warning] = caplog.messages
     assert f"arrived on worker-7, where {tmp_path} is a separate cache" in warning
