@@ -18,11 +18,6 @@ class Backend:
 
     store: Store
 
-    @property
-    def destination(self) -> object:
-        """What is equal for clients that may share their connections."""
-        return self.store
-
     def arguments(self) -> dict[str, Any]:
         """Return the arguments of `Client` by which a pickled copy finds the store."""
         return {"nodes": self, "credentials": None}

@@ -77,10 +77,6 @@ class ClusterBackend(Backend):
         self._router: Router | None = None
         self._followed: list[weakref.ref[Pool | Loops]] = []
 
-    @property
-    def destination(self) -> object:
-        return self.store.seeds, self.store.keys
-
     def arguments(self) -> dict[str, Any]:
         keys = self.store.keys
         arguments = {

@@ -130,7 +130,7 @@ class Handle(StandsFor, Generic[C]):
             return
         options = self._options
         near = options.near_cache and (options.near_cache, serializer_identity(options.serializer))
-        route = type(self), self._backend.destination
+        route = type(self), self._backend.store
         settings = route, near, options.timeout, options.on_error, options.disk_cache
         share = Share(settings, self.namespaced(""))
         options = replace(options, store=share.lender._options.store)

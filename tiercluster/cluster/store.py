@@ -60,6 +60,15 @@ class ClusterStore(Store):
         self.on_disk_error: Callable[[TierclusterError], None] = lambda _: None
         self._disk_cache = disk_cache
 
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ClusterStore) and (self.seeds, self.keys) == (
+            other.seeds,
+            other.keys,
+        )
+
+    def __hash__(self) -> int:
+        return hash((self.seeds, self.keys))
+
     @property
     def location(self) -> str:
         return ",".join(self.seeds)

@@ -162,7 +162,7 @@ class Download(Protocol):
 
 class Store(Protocol):
     """Where a client's entries are. Creating one does no I/O. The methods that have a body suit a
-    store that is all in one place."""
+    store that is all in one place. Clients with equal stores may share their connections."""
 
     directory: LocalDirectory | None  # if it is on this machine; no secret may be kept there
 
