@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
 from tiercluster.common.credentials import PREFIX
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.values.classes import attributes
 
 from .environment import is_secret
@@ -36,7 +37,7 @@ _HEADERS = ("authorization", "auth", "auth_header")
 _KEYS = (*_PASSWORDS, *_HEADERS, "token", "secret", "hmac_key", "subscription_key")
 _URLS = ("url", "uri", "dsn", "connection_string")
 _NAMES = (*_KEYS, *_URLS, "cookie", "body")
-_CURSOR = re.compile("(page|pagination|next|continuation|resumption|sync)_?token$")
+_CURSOR = lazy_pattern("(page|pagination|next|continuation|resumption|sync)_?token$")
 # The last letters of all those names, which rule out most texts at little cost.
 _ENDINGS = frozenset(
     ending
@@ -45,28 +46,30 @@ _ENDINGS = frozenset(
     for ending in (text, text.encode())
 )
 
-_LINE = re.compile(rf"{PREFIX}[\w-]{{80}}".encode())
-_KEY = re.compile(r"(?=.*\d|.*[a-z][A-Z])(?=.*[A-Za-z])[\w+][\w+/=.:~-]{15,}", re.ASCII)
-_IDENTIFIER = re.compile(r"(0x)?[\da-fA-F-]+")  # data sets call their hashes and UUIDs "token"
-_HEADER = re.compile(r"(?i:bearer|basic|token|bot|(api-?)?key) \S+$|\S+ (\w+=|\S*\d\S{8})")
-_LOGIN = re.compile(r"://[^/:@]*:[^/@]+@|[?&;](api[_-]?key|access_token|password|pwd)=[^&;]", re.I)
-_LOGIN_FORM = re.compile(
+_LINE = lazy_pattern(rf"{PREFIX}[\w-]{{80}}".encode())
+_KEY = lazy_pattern(r"(?=.*\d|.*[a-z][A-Z])(?=.*[A-Za-z])[\w+][\w+/=.:~-]{15,}", re.ASCII)
+_IDENTIFIER = lazy_pattern(r"(0x)?[\da-fA-F-]+")  # data sets call their hashes and UUIDs "token"
+_HEADER = lazy_pattern(r"(?i:bearer|basic|token|bot|(api-?)?key) \S+$|\S+ (\w+=|\S*\d\S{8})")
+_LOGIN = lazy_pattern(
+    r"://[^/:@]*:[^/@]+@|[?&;](api[_-]?key|access_token|password|pwd)=[^&;]", re.I
+)
+_LOGIN_FORM = lazy_pattern(
     rf'([^\s&=]+=[^\s&]*&)*({"|".join(_PASSWORDS)})=[^&\s]|{{.*"({"|".join(_PASSWORDS)})": ?"[^"]',
     re.I,
 )
-_SESSION_COOKIE = re.compile(
+_SESSION_COOKIE = lazy_pattern(
     r"(^|; ?)(?![^=]*[cx]srf)[^=;]*((sess|auth|token|jwt|login)[^=;]*|sid)=[^;]{16}", re.I
 )
-_STRONG_PASSWORD = re.compile(r"(?=.*\d)(?=.*[A-Za-z])(?=.*[^a-z\d_./-])[^\s/.~]\S{11,}")
-_LONG_RUN = re.compile(r"[A-Za-z\d]{12,}")
-_WORDS = re.compile(r"([A-Z]?[a-z]++)([A-Z][a-z]++)*\d*")  # as in ``getElementsByTagName``
+_STRONG_PASSWORD = lazy_pattern(r"(?=.*\d)(?=.*[A-Za-z])(?=.*[^a-z\d_./-])[^\s/.~]\S{11,}")
+_LONG_RUN = lazy_pattern(r"[A-Za-z\d]{12,}")
+_WORDS = lazy_pattern(r"([A-Z]?[a-z]++)([A-Z][a-z]++)*\d*")  # as in ``getElementsByTagName``
 _NOT_THE_SECRET = ("_NAME", "_ID", "_ARN", "_FILE", "_PATH", "_DIR", "_URL")  # as in SECRET_NAME
 _PLAIN = frozenset((str, bytes, tuple, list, dict))
 
 
 def credential_in(dump: Dump) -> str:
     """Describe a credential in the pickle, without its value; empty if there is none."""
-    if PREFIX.encode() in dump.stream and _LINE.search(dump.stream):
+    if PREFIX.encode() in dump.stream and _LINE().search(dump.stream):
         return "the credentials of a tiercluster client"
     for name, value in os.environ.items():
         if _is_secret_variable(name, value) and os.fsencode(value) in dump.stream:
@@ -79,9 +82,9 @@ def credential_in(dump: Dump) -> str:
 
 def _is_secret_variable(name: str, value: str) -> bool:
     """Return False for a password like "postgres", which a result may hold for other reasons."""
-    if _LOGIN.search(value):
+    if _LOGIN().search(value):
         return True
-    is_distinctive = _KEY.fullmatch(value) or _STRONG_PASSWORD.fullmatch(value)
+    is_distinctive = _KEY().fullmatch(value) or _STRONG_PASSWORD().fullmatch(value)
     if not is_distinctive or name.endswith(_NOT_THE_SECRET):
         return False
     return is_secret(name, value) and not os.path.exists(value)
@@ -93,7 +96,7 @@ def _has_session_in_jar(dump: Dump) -> bool:
     if jars is None or "http" not in dump.packages or b"set-cookie" in dump.stream:
         return False
     cookies = (one for one in dump.objects if type(one) is jars.Cookie)
-    return any(_SESSION_COOKIE.match(f"{one.name}={one.value}") for one in cookies)
+    return any(_SESSION_COOKIE().match(f"{one.name}={one.value}") for one in cookies)
 
 
 def _named_credential(dump: Dump) -> str:
@@ -120,7 +123,7 @@ def _credential_name(text: str | bytes) -> str:
     """Return the text as our lists would spell it; empty unless it ends with one of their names."""
     name = _text(text).lower().replace("-", "_")
     is_listed = name.isidentifier() and name.endswith(_NAMES)
-    return name if is_listed and not _CURSOR.search(name) else ""
+    return name if is_listed and not _CURSOR().search(name) else ""
 
 
 def _entries(objects: Sequence[Any], names: Collection[Any]) -> Iterator[tuple[Any, Any]]:
@@ -137,25 +140,25 @@ def _entries(objects: Sequence[Any], names: Collection[Any]) -> Iterator[tuple[A
 
 
 def _has_form_of_credential(name: str, value: str) -> bool:
-    if name.endswith(_HEADERS) and _HEADER.match(value):
+    if name.endswith(_HEADERS) and _HEADER().match(value):
         return True
     if name == "cookie":
-        return bool(_SESSION_COOKIE.search(value))
-    return name.endswith(_KEYS) and bool(_KEY.fullmatch(value))
+        return bool(_SESSION_COOKIE().search(value))
+    return name.endswith(_KEYS) and bool(_KEY().fullmatch(value))
 
 
 def _is_random_token(value: str) -> bool:
     """Return False for what a tokenizer may have cut from a text: words, names and dates."""
-    if not _KEY.fullmatch(value) or _IDENTIFIER.fullmatch(value):
+    if not _KEY().fullmatch(value) or _IDENTIFIER().fullmatch(value):
         return False
-    return not all(map(_WORDS.fullmatch, _LONG_RUN.findall(value)))
+    return not all(map(_WORDS().fullmatch, _LONG_RUN().findall(value)))
 
 
 def _is_credential_as_attribute(name: str, value: object) -> bool:
     if name == "body":
-        return bool(_LOGIN_FORM.match(_text(value)))
+        return bool(_LOGIN_FORM().match(_text(value)))
     if name.endswith(_URLS):
-        return bool(_LOGIN.search(_text(value)))
+        return bool(_LOGIN().search(_text(value)))
     if name.endswith(_HEADERS):  # a user and a password
         return type(value) is tuple and [*map(type, value)] == [str, str]
     return name.endswith(_PASSWORDS) and bool(_text(value))

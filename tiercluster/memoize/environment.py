@@ -7,22 +7,24 @@ import re
 from collections.abc import Collection
 from typing import Final
 
+from tiercluster.common.patterns import lazy_pattern
+
 from .bytecode import digest_of
 
 MIN_KEY_CHARS: Final = 16  # letters and digits in a row; with fewer, S3_KEY holds no secret
 
-_SECRET_NAME = re.compile(
+_SECRET_NAME = lazy_pattern(
     r"PASS(WORD|WD|PHRASE)|SECRET|CREDENTIAL|(API|ACCESS|PRIVATE|LICEN[CS]E|HMAC)_?KEY"
     r"|(TOKEN|(^|_)(PASS|PAT|JWT|AUTH|COOKIE))(_\d+)?$",
     re.I,
 )
-_SPECIAL_TOKEN = re.compile(r"(^|_)(MAX|MIN|PAD|[BE]OS|UNK|SEP|STOP)_TOKEN$", re.I)
-_RANDOM = re.compile(rf"[A-Za-z\d]{{{MIN_KEY_CHARS}}}")
-_SETTING = re.compile(r"\d{1,2}(\.\d+)?|true|false|yes|no|on|off", re.I)  # as of USE_AUTH
-_LOGIN = re.compile(r"@|(password|pwd|secret|token|key)=", re.I)
-_BASE64 = re.compile(r"(?=.*[a-z])(?=.*[A-Z])[A-Za-z\d+/]{20,}=*")
-_CREDENTIALS_IN_URL = re.compile(r"(?<=://)([^/:@]*):[^/@]*@")
-_ASSIGNMENT = re.compile(r"\s*(?:export\s+)?(\w+)\s*=(.*)")
+_SPECIAL_TOKEN = lazy_pattern(r"(^|_)(MAX|MIN|PAD|[BE]OS|UNK|SEP|STOP)_TOKEN$", re.I)
+_RANDOM = lazy_pattern(rf"[A-Za-z\d]{{{MIN_KEY_CHARS}}}")
+_SETTING = lazy_pattern(r"\d{1,2}(\.\d+)?|true|false|yes|no|on|off", re.I)  # as of USE_AUTH
+_LOGIN = lazy_pattern(r"@|(password|pwd|secret|token|key)=", re.I)
+_BASE64 = lazy_pattern(r"(?=.*[a-z])(?=.*[A-Z])[A-Za-z\d+/]{20,}=*")
+_CREDENTIALS_IN_URL = lazy_pattern(r"(?<=://)([^/:@]*):[^/@]*@")
+_ASSIGNMENT = lazy_pattern(r"\s*(?:export\s+)?(\w+)\s*=(.*)")
 # These differ among shells and users, and have names that programs also use for other things.
 _OF_SESSION = frozenset(
     (
@@ -42,21 +44,21 @@ OF_TEMPFILE: Final = ("TMPDIR", "TEMP", "TMP")
 def is_secret(name: str, value: str | None) -> bool:
     """Whether this looks like a credential. One that is not set is none: the function may have
     used a fallback in its place."""
-    if not value or _SETTING.fullmatch(value):
+    if not value or _SETTING().fullmatch(value):
         return False
-    if name.upper().endswith("KEY") and _RANDOM.search(value) and not value.islower():
+    if name.upper().endswith("KEY") and _RANDOM().search(value) and not value.islower():
         return True
-    return bool(_SECRET_NAME.search(name)) and not _SPECIAL_TOKEN.search(name)
+    return bool(_SECRET_NAME().search(name)) and not _SPECIAL_TOKEN().search(name)
 
 
 def may_be_credential(text: str) -> bool:
     """Whether this string has the form of an address, a connection string or a key."""
-    return bool(_LOGIN.search(text) or _BASE64.fullmatch(text))
+    return bool(_LOGIN().search(text) or _BASE64().fullmatch(text))
 
 
 def value_digest(value: str | None) -> bytes:
     """The hash of a variable's value, without the password in a URL."""
-    return digest_of(value and _CREDENTIALS_IN_URL.sub(r"\1@", value))
+    return digest_of(value and _CREDENTIALS_IN_URL().sub(r"\1@", value))
 
 
 def may_be_named(name: str) -> bool:
@@ -87,5 +89,5 @@ def dotenv_digest(text: str) -> bytes:
 
 
 def _without_secret(line: str) -> str | bytes:
-    found = _ASSIGNMENT.fullmatch(line)
+    found = _ASSIGNMENT().fullmatch(line)
     return found[1] if found and is_secret(found[1], found[2]) else value_digest(line)

@@ -13,6 +13,7 @@ from types import FunctionType
 from typing import Any, Final
 
 from tiercluster.calls.api import Api
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
@@ -44,13 +45,13 @@ MAX_VALUE_CHARS: Final = 32
 MAX_PREVIEW_ITEMS: Final = 4
 
 _NO_TOKENS = in_envelope(b"", RAW, Metadata())
-_SECRET_NAME = re.compile(
+_SECRET_NAME = lazy_pattern(
     r"pass(word|wd|phrase|code|$)|pwd|secret|token$|key$|(api|access|private)_?(key|token)|cookie"
     r"|credential|auth(?!or$)|bearer|session_?id|(^|_)(pw|pin|otp|jwt|creds?|signature|dsn)(_|$)",
     re.I,
 )
 # In a URL, a connection string or a header.
-_SECRET_TEXT = re.compile(
+_SECRET_TEXT = lazy_pattern(
     r"(?<=://).*@|(?<=://)[^/:]*:[^/]{200}.*"  # a long token, whose @ may have been cut off
     r"|^[\w.-]+[:/](?!//)\S+@|(?<=Token )\S+$"
     # Tokens that their issuers mark: OpenAI, Stripe, GitHub, Hugging Face, Slack, AWS, Google, JWT.
@@ -237,13 +238,13 @@ def _may_be_secret(argument: Argument) -> bool:
 
 @lru_cache(MAX_SYMBOLS)
 def _is_secret_name(name: str) -> bool:
-    return bool(_SECRET_NAME.search(name))
+    return bool(_SECRET_NAME().search(name))
 
 
 def _names_secret(items: Sequence[Any]) -> bool:
     """Whether this is like ``["--password", word]``, or a header's name and value."""
     return any(
-        type(one) is str and _SECRET_NAME.search(one[:MAX_VALUE_CHARS]) for one in items[:-1]
+        type(one) is str and _SECRET_NAME().search(one[:MAX_VALUE_CHARS]) for one in items[:-1]
     )
 
 
@@ -253,7 +254,7 @@ def _short(value: Any, hashed: tuple[type, ...]) -> str:
     if issubclass(kind, hashed) or hasattr(kind, "__cache_key__"):
         return f"<{kind.__name__}>"
     if kind is str:
-        return repr(_cut(_SECRET_TEXT.sub("", value[: 32 * MAX_VALUE_CHARS]), MAX_VALUE_CHARS))
+        return repr(_cut(_SECRET_TEXT().sub("", value[: 32 * MAX_VALUE_CHARS]), MAX_VALUE_CHARS))
     if value is None or kind in (bool, float, *SCALARS) or (kind is int and abs(value) < 10**32):
         return _cut(str(value), MAX_VALUE_CHARS)
     if issubclass(kind, PurePath | Enum):

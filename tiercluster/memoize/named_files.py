@@ -18,6 +18,7 @@ from itertools import chain, islice, product
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.values.classes import attributes
 
 from . import environment
@@ -44,32 +45,32 @@ _NATIVE_READERS = {
 }
 NATIVE_SUFFIXES: Final = frozenset(chain.from_iterable(_NATIVE_READERS.values()))
 _WORKERS = r"|Pool|Process\w*Executor|Parallel"  # in other processes, which may do anything
-_READER = re.compile(
+_READER = lazy_pattern(
     r"(read|scan|load|open)_\w+|imread|sql|execute|File|\w*[dD]ataset|from_pretrained|parquet"
     r"|Sentence\w+" + _WORKERS
 )
 _VERBS = frozenset(
     ("read", "load", "open", "parse")
 )  # only beside a pattern do these mean a reader
-_WRITER = re.compile(
+_WRITER = lazy_pattern(
     r"(im)?write\w*|\w*Writer|(sink|save|dump|export)\w*|COPY|copy\w+|create_\w+|download\w*"
     r"|to_(csv|parquet|file|hdf|netcdf|feather|zarr|disk|raster)" + _WORKERS
 )
 _OF_DIRECTORY = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute"))
 _OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))  # these are seen
 _EXISTENCE_TESTS = frozenset(("exists", "isfile", "is_file"))
-_FILE_NAME = re.compile(r"[^\n\0]*[^\n\0/.]\.[A-Za-z\d][\w-]{0,11}|[^\s\0]*/[^\s\0]+")
-_PLAIN_PATH = re.compile(r"[\w./@-]+")
+_FILE_NAME = lazy_pattern(r"[^\n\0]*[^\n\0/.]\.[A-Za-z\d][\w-]{0,11}|[^\s\0]*/[^\s\0]+")
+_PLAIN_PATH = lazy_pattern(r"[\w./@-]+")
 _USUAL_SUFFIXES = (
     *NATIVE_SUFFIXES,
     *(".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".env", ".xml", ".txt", ".md"),
     *(".pkl", ".pickle", ".joblib", ".npy", ".npz", ".pt", ".xlsx", ".pdf", ".db", ".zip", ".gz"),
 )
-_URL_OR_DOCUMENT = re.compile(r'\w\w:/|["\n]')  # as a path, a URL has lost its second slash
-_SUFFIX = re.compile(r"(\.\w{1,11}){1,2}")
-_QUOTED = re.compile(r"""['"]([^'"\n]{1,255})['"]""")  # as a file in a query
-_VARIABLE = re.compile(r"\b[A-Z][A-Z0-9_]{1,63}\b")
-_FIELD = re.compile(rf"\{{(?:{PARAMETER}(\w+):)?([^{{}}]*)\}}|%\d*[sd]")
+_URL_OR_DOCUMENT = lazy_pattern(r'\w\w:/|["\n]')  # as a path, a URL has lost its second slash
+_SUFFIX = lazy_pattern(r"(\.\w{1,11}){1,2}")
+_QUOTED = lazy_pattern(r"""['"]([^'"\n]{1,255})['"]""")  # as a file in a query
+_VARIABLE = lazy_pattern(r"\b[A-Z][A-Z0-9_]{1,63}\b")
+_FIELD = lazy_pattern(rf"\{{(?:{PARAMETER}(\w+):)?([^{{}}]*)\}}|%\d*[sd]")
 
 
 def strings_in(value: Any) -> list[str]:
@@ -185,7 +186,7 @@ class Names:
 
     @cached_property
     def may_read(self) -> bool:
-        return any(map(_READER.fullmatch, self.words))
+        return any(map(_READER().fullmatch, self.words))
 
     @cached_property
     def _may_open(self) -> bool:
@@ -194,7 +195,7 @@ class Names:
     @cached_property
     def may_write(self) -> bool:
         queries = (word for text in self._written for word in text.upper().split()[:1])
-        return "w" in self._written or any(map(_WRITER.fullmatch, chain(self.words, queries)))
+        return "w" in self._written or any(map(_WRITER().fullmatch, chain(self.words, queries)))
 
     @cached_property
     def tests_existence(self) -> bool:
@@ -280,26 +281,26 @@ class Names:
         for word in sorted(commands):
             yield Guess(Extent.ONE, [word] if os.path.isfile(word) else [])
         for text in sorted(self._given | set(self._with_suffixes())):
-            if _FILE_NAME.fullmatch(text) and "://" not in text:
+            if _FILE_NAME().fullmatch(text) and "://" not in text:
                 yield self._exactly(text)
         for text in sorted(self._written):
-            if _FILE_NAME.fullmatch(text) and "://" not in text:
+            if _FILE_NAME().fullmatch(text) and "://" not in text:
                 yield self._guess(text)
         yield from map(_of_long_list, self._arguments.values()) if self._may_open else ()
 
     def _with_suffixes(self) -> Iterator[str]:
         """Names that are joined with ``+``."""
-        suffixes = sorted(filter(_SUFFIX.fullmatch, self._written))
+        suffixes = sorted(filter(_SUFFIX().fullmatch, self._written))
         starts = ["", *sorted(one for one in self._written if "/" in one and " " not in one)]
         return map("".join, islice(product(starts, sorted(self._given), suffixes), MAX_SEARCHED))
 
     def _guess(self, text: str) -> Guess:
-        if not _FIELD.search(text):
+        if not _FIELD().search(text):
             return self._partly(text)
-        filled = _FIELD.sub(self._filled, text)
+        filled = _FIELD().sub(self._filled, text)
         if text in self._own and (chosen := self._partly(filled)).files:
             return chosen
-        anything = self._partly(_FIELD.sub("{}", text))
+        anything = self._partly(_FIELD().sub("{}", text))
         if len(anything.files) > MAX_GUESSED and (chosen := self._partly(filled)).files:
             return chosen
         if not anything.files:
@@ -360,7 +361,7 @@ class Names:
         rest = _missing_part(name)
         if _has_usual_name(rest) and rest in self._names_in_code:
             return False
-        if name.startswith(self._logins) or _URL_OR_DOCUMENT.search(rest):
+        if name.startswith(self._logins) or _URL_OR_DOCUMENT().search(rest):
             return True
         return any(
             one in rest if len(one) >= MIN_SECRET_CHARS else one == rest for one in self._secrets
@@ -383,14 +384,14 @@ class Names:
 
     def variables(self) -> list[str]:
         """The words in its strings that may be environment variables."""
-        return sorted({name for text in self.texts for name in _VARIABLE.findall(text)})
+        return sorted({name for text in self.texts for name in _VARIABLE().findall(text)})
 
     def spellings(self) -> set[str]:
         """Its strings and paths, and what its arguments make of its f-strings and suffixes. ``{}``
         stands for what is unknown."""
-        templates = sorted(filter(_FIELD.search, self._written))
+        templates = sorted(filter(_FIELD().search, self._written))
         filled = (
-            _FIELD.sub("{}", template).replace("{}", text)
+            _FIELD().sub("{}", template).replace("{}", text)
             for template, text in islice(product(templates, sorted(self._given)), MAX_SEARCHED)
         )
         return {
@@ -398,8 +399,8 @@ class Names:
             *self._paths,
             *self._with_suffixes(),
             *filled,
-            *(_FIELD.sub(how, one) for one in templates for how in ("{}", self._filled)),
-            *("{}" + one for one in self._written if _SUFFIX.fullmatch(one)),
+            *(_FIELD().sub(how, one) for one in templates for how in ("{}", self._filled)),
+            *("{}" + one for one in self._written if _SUFFIX().fullmatch(one)),
         }
 
     def fixed_starts(self, project: str) -> tuple[str, ...]:
@@ -451,7 +452,7 @@ def _is_clearly_path(text: str) -> bool:
 
 
 def _has_usual_name(text: str) -> bool:
-    return text.endswith(_USUAL_SUFFIXES) and bool(_PLAIN_PATH.fullmatch(text))
+    return text.endswith(_USUAL_SUFFIXES) and bool(_PLAIN_PATH().fullmatch(text))
 
 
 def _missing_part(path: str) -> str:
@@ -473,5 +474,5 @@ def _may_be_directory(text: str) -> bool:
 
 def _with_quoted(texts: Collection[str]) -> set[str]:
     found = {one for one in texts if len(one) <= MAX_NAME_CHARS}
-    found.update(*(_QUOTED.findall(one[: 64 * MAX_NAME_CHARS]) for one in texts))
+    found.update(*(_QUOTED().findall(one[: 64 * MAX_NAME_CHARS]) for one in texts))
     return {one.removeprefix("file://") for one in found if "\0" not in one}

@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import re
 import stat
-import tomllib
 from contextlib import suppress
 from functools import lru_cache
 from hashlib import sha256
@@ -76,8 +75,12 @@ def _is_trusted(file: Path, code: str) -> bool:
 
 
 def _declared_name(folder: Path) -> str:
+    if not (text := _text_of(folder / "pyproject.toml")):
+        return ""
+    import tomllib  # noqa: PLC0415 - slow to import, and many scripts have no such file
+
     with suppress(tomllib.TOMLDecodeError):
-        match tomllib.loads(_text_of(folder / "pyproject.toml")):
+        match tomllib.loads(text):
             case {"project": {"name": str(name)}} | {"tool": {"poetry": {"name": str(name)}}}:
                 return name
     return ""

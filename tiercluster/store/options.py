@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from tiercluster.common.credentials import credentials_in
@@ -48,8 +48,7 @@ class OnError(StrEnum):
     MISS = "miss"
 
 
-@dataclass(frozen=True, slots=True)
-class DiskCacheOptions:
+class DiskCacheOptions(NamedTuple):
     """``given``: the directory with its ``~``, which may be another one for an unpickled client."""
 
     directory: Path

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from math import inf
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from .operations import Operation
 
@@ -22,8 +22,7 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class Pause:
+class Pause(NamedTuple):
     seconds: float
 
 
@@ -36,20 +35,17 @@ class Compute:
     context: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
-@dataclass(frozen=True, slots=True)
 class FileWork(Compute):
     """Blocking I/O on a large value. AsyncClient does it in a thread, which goes on if the task is
     cancelled."""
 
 
-@dataclass(frozen=True, slots=True)
 class ChannelWork(FileWork):
     """Work on channels, which gets a thread at once: in a queue its tickets would expire. The nodes
     limit the number of such threads, because each gives out only `MAX_TRANSFERS` tickets."""
 
 
-@dataclass(frozen=True, slots=True)
-class Just:
+class Just(NamedTuple):
     """Wraps a value that was found, because it may be None."""
 
     value: Any

@@ -1,0 +1,14 @@
+"""Regular expressions that a program pays for only if it uses them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import cache
+from typing import AnyStr
+
+
+def lazy_pattern(text: AnyStr, flags: int = 0) -> Callable[[], re.Pattern[AnyStr]]:
+    """Return a function that compiles the pattern at its first call. A long one takes as much time
+    as the import of several modules."""
+    return cache(lambda: re.compile(text, flags))
