@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import re
+from pathlib import Path
 
 import pytest
 
@@ -56,6 +57,31 @@ def test_the_blocking_client_needs_no_asyncio() -> None:
         )
         == "False\n"
     )
+
+
+ONE_CALL = """
+import sys, tiercluster
+
+with tiercluster.local(sys.argv[1], on_error="raise") as cache:
+    @cache.cached
+    def report(year):
+        print("computed")
+        return f"report {year}"
+
+    report(2026)
+print(*sys.modules)
+"""
+
+
+@pytest.mark.slow
+def test_a_local_miss_and_hit_import_no_cluster_and_no_sockets(tmp_path: Path) -> None:
+    heavy = {"tiercluster.cluster", "tiercluster.tiermap", "zmq", "socket", "ssl", "asyncio"}
+    script = tmp_path / "job.py"
+    script.write_text(ONE_CALL)
+    for is_miss in (True, False):
+        words = set(python_output(str(script), str(tmp_path / "cache")).split())
+        assert ("computed" in words) is is_miss
+        assert not heavy & words
 
 
 @pytest.mark.alone
