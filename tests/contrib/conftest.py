@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
-from tiercluster.client import async_client, client, setup
+from tiercluster.client import cluster, setup
+from tiercluster.cluster import store
+from tiercluster.cluster.session import event_loop
 from tiercluster.testing import Cluster
 
 
@@ -33,8 +35,8 @@ def _closes_connections(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         return made
 
     monkeypatch.setattr("tiercluster.client.sharing._groups", {})  # earlier ones were closed here
-    pools, loops = all_made(client, "Pool"), all_made(async_client, "Loops")
-    retriers, near_caches = all_made(setup, "DeleteRetrier"), all_made(setup, "NearCache")
+    pools, loops = all_made(store, "Pool"), all_made(event_loop, "Loops")
+    retriers, near_caches = all_made(setup, "DeleteRetrier"), all_made(cluster, "NearCache")
     yield
     for one in (*pools, *loops, *near_caches):
         one.close()

@@ -490,7 +490,9 @@ def test_a_value_that_the_disks_could_never_hold_is_refused_unsent(make: Make) -
 def test_the_size_of_a_disk_is_asked_for_once_under_each_map(three: Nodes) -> None:
     def asked_after_a_write() -> int:
         assert three.set("k", value(1))
-        return sum(isinstance(one, Operation) and one.kind is Kind.STATUS for one in three.steps)
+        return sum(
+            isinstance(one, Operation) and kind_of(one) is Kind.STATUS for one in three.steps
+        )
 
     assert asked_after_a_write() == asked_after_a_write() == 1
     three.cluster.commit(failed("n1/warm"))
