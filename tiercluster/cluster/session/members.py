@@ -729,16 +729,12 @@ def _has_failed(link: Link, since: float) -> bool:
 class MapFeed:
     """Holds a Router. Accepts snapshots and deltas if they are newer and of the same cluster."""
 
-    __slots__ = ("router", "version")
+    __slots__ = ("cluster", "router", "version")
 
     def __init__(self, router: Router | None = None) -> None:
         self.router = router
         self.version = router.version if router else 0
-
-    @property
-    def cluster(self) -> tuple[str, str] | None:
-        """The identity of the cluster; None before a map is known."""
-        return self.router.tier_map.identity if self.router else None
+        self.cluster = router.tier_map.identity if router else None
 
     def apply(self, update: MapUpdate, version: int) -> bool:
         """Apply an update. True if the map is now at ``version`` or newer; False: ask for a
@@ -772,6 +768,7 @@ class MapFeed:
             if tier_map.version <= known.version:
                 return True
         self.router, self.version = Router(tier_map), tier_map.version
+        self.cluster = tier_map.identity
         return True
 
 
