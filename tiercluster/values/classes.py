@@ -7,10 +7,11 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache
 from itertools import compress, repeat
-from operator import contains
+from operator import contains, setitem
 from types import BuiltinFunctionType, MemberDescriptorType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
@@ -179,10 +180,13 @@ def attributes(item: Any) -> dict[str, Any]:
 
 def attributes_of_each(kind: type, items: list[Any]) -> list[dict[str, Any]]:
     """The `attributes` of objects of one class. Do not change the dicts: they may be their own."""
-    if kind.__dictoffset__ and not _slots(kind):
-        own: list[Any] = list(map(vars, items))
-        if set(map(type, own)) == {dict} and not any(map(contains, own, repeat(ALIAS))):
-            return own
+    own: list[Any] = list(map(vars, items)) if kind.__dictoffset__ else [{}] * len(items)
+    if set(map(type, own)) == {dict} and not any(map(contains, own, repeat(ALIAS))):
+        states = list(map(dict.copy, own)) if _slots(kind) else own
+        with suppress(AttributeError):  # a slot was never set
+            for name, slot in _slots(kind).items():
+                deque(map(setitem, states, repeat(name), map(slot.__get__, items)), maxlen=0)
+            return states
     return list(map(attributes, items))
 
 

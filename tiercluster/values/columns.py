@@ -20,6 +20,7 @@ from .allowed import are_leaves, are_texts, checked_text, exactly
 
 MAX_GROUP_CELLS: Final = 32  # of lists or sets that are joined; longer ones gain nothing
 MAX_LABEL_CHARS: Final = 100  # of a key that is stored once, and printed with each of the dicts
+MAX_JOINED_CHARS: Final = 64  # of texts that are joined, on average; longer ones gain nothing
 
 _FORMATS: dict[type, str] = {int: "BbHhiq", float: "d"}  # of `struct`
 
@@ -92,9 +93,10 @@ def _split_times(times: list[datetime]) -> list[Any] | None:
 
 def packed_numbers(numbers: list[Any]) -> tuple[str, bytes] | None:
     """Integers, or floats, in the narrowest format that holds them all; None if none does."""
+    arguments = tuple(numbers)
     for code in _FORMATS[type(numbers[0])]:
         with suppress(struct.error):
-            return code, struct.Struct(f"<{len(numbers)}{code}").pack(*numbers)
+            return code, struct.Struct(f"<{len(numbers)}{code}").pack(*arguments)
     return None
 
 
@@ -106,6 +108,19 @@ def unpacked_numbers(code: Any, data: Any) -> list[Any]:
     if rest:
         raise ValueError("some numbers are cut off")
     return list(struct.unpack(f"<{count}{code}", data))
+
+
+def joined_texts(texts: list[str]) -> str | None:
+    """Join short texts with NUL characters; None if they are long, or hold one themselves."""
+    if sum(map(len, texts)) > MAX_JOINED_CHARS * len(texts):
+        return None
+    joined = "\0".join(texts)
+    return joined if joined.count("\0") == len(texts) - 1 else None
+
+
+def split_texts(joined: Any) -> list[str]:
+    """Reverse `joined_texts`; ValueError for anything but a string."""
+    return str.split(exactly(str, joined), "\0")
 
 
 COLUMNS: Final[dict[type, Columns]] = {

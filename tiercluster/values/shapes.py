@@ -70,7 +70,7 @@ from .classes import (
     native_base,
     with_attributes,
 )
-from .columns import COLUMNS, Columns, packed_numbers, unpacked_numbers
+from .columns import COLUMNS, Columns, joined_texts, packed_numbers, split_texts, unpacked_numbers
 from .sections import Section
 
 T = TypeVar("T")
@@ -79,7 +79,7 @@ MAX_DEPTH: Final = 200  # writing some thousands of levels overflows the stack o
 MAX_CONTAINERS: Final = 2 * MAX_DEPTH + 1  # a tag and a list for each level, and a big integer
 MAX_FLAG_VALUES: Final = 10_000  # of one `Flag` class that is not an `IntFlag`
 MIN_ROWS: Final = 32  # a shorter list is quicker item by item
-MIN_NUMBERS: Final = 1000  # the same for integers or floats, which cbor2 handles by itself
+MIN_NUMBERS: Final = 1000  # the same for numbers or texts, which cbor2 handles by itself
 MAX_COLUMNS_DEPTH: Final = 12  # or a long list that contains itself would be split at each level
 ROW_BYTES: Final = 2  # of padding; or columns within columns would make many objects of each byte
 NAMED: Final = 27  # http://cbor.schmorp.de/generic-object
@@ -93,6 +93,7 @@ LIBRARIES: Final = {
 _SECTION = "section"  # the name of what stands in the CBOR for the next section
 _COLUMNS = "columns"  # and of a list that is stored as `columns`
 _NUMBERS = "numbers"  # or as `packed_numbers`
+_TEXTS = "texts"  # or as `joined_texts`
 _JSON_LEAVES = LEAVES - {bytes}
 _IN_CBOR: frozenset[type] = frozenset((date, Fraction, complex, UUID))
 _WITHOUT_COLUMNS = _IN_CBOR - COLUMNS.keys()
@@ -151,6 +152,8 @@ def _long_list(items: list[Any], levels: int, sections: list[Section]) -> Any:
     are_numbers = len(items) >= MIN_NUMBERS and kinds in ({int}, {float})
     if are_numbers and (packed := packed_numbers(items)):
         return cbor2.CBORTag(NAMED, [_NUMBERS, *packed])
+    if len(items) >= MIN_NUMBERS and kinds == {str} and (joined := joined_texts(items)):
+        return cbor2.CBORTag(NAMED, [_TEXTS, joined])
     if kinds <= LEAVES:
         return items
     kind = kinds.pop()
@@ -217,6 +220,8 @@ def read_named(item: Any) -> Any:
         return _of_columns(*item[1:])
     if item[0] == _NUMBERS:
         return unpacked_numbers(*item[1:])
+    if item[0] == _TEXTS:
+        return split_texts(*item[1:])
     kind = _stored_class(item[0])
     return _shape(kind).make(kind, *item[1:])
 

@@ -22,6 +22,7 @@ from pydantic import create_model
 
 from tiercluster import register_type
 from tiercluster.errors import CannotWrite, SerializationError
+from tiercluster.values.columns import MAX_JOINED_CHARS
 from tiercluster.values.serialization import Encoding, ValueCodec
 from tiercluster.values.shapes import MAX_DEPTH, MIN_NUMBERS, MIN_ROWS, NAMED
 
@@ -225,6 +226,40 @@ def test_many_numbers_keep_their_values_and_types(last: Any) -> None:
 def test_forged_numbers_are_refused(parts: tuple[Any, ...]) -> None:
     with pytest.raises(SerializationError):
         CBOR.decode(cbor2.dumps(cbor2.CBORTag(NAMED, ["numbers", *parts])), Encoding.CBOR)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_joined"),
+    [
+        ("", True),
+        ("é" * MAX_JOINED_CHARS, True),
+        ("é" * (MAX_JOINED_CHARS + 1), False),
+        ("a\0b", False),
+    ],
+    ids=["empty", "short", "long", "with NUL"],
+)
+def test_many_texts_come_back_whether_or_not_they_are_joined(text: str, is_joined: bool) -> None:
+    texts = [text] * MIN_NUMBERS
+    assert there_and_back(texts) == texts
+    assert (b"texts" in CBOR.encode(texts)[0]) is is_joined
+
+
+@pytest.mark.parametrize("parts", [(), (b"a",), (["a"],), ("a", "b")])
+def test_forged_texts_are_refused(parts: tuple[Any, ...]) -> None:
+    with pytest.raises(SerializationError):
+        CBOR.decode(cbor2.dumps(cbor2.CBORTag(NAMED, ["texts", *parts])), Encoding.CBOR)
+
+
+@dataclass(slots=True)
+class Sparse:
+    number: int
+
+
+def test_a_slot_that_is_not_set_stays_so_in_a_long_list() -> None:
+    items = [Sparse(number) for number in range(MIN_ROWS)]
+    del items[0].number
+    first, *others = there_and_back(items)
+    assert (hasattr(first, "number"), others) == (False, items[1:])
 
 
 def as_columns(name: str, count: int, *parts: Any) -> Any:

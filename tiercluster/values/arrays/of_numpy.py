@@ -267,8 +267,11 @@ def _stacked(arrays: list[Any]) -> list[Any] | None:
     if not is_small or first.dtype.kind not in "biufc":
         return None
     # By identity, because dtypes are equal in spite of their metadata.
-    layouts = {(id(one.dtype), one.shape, one.flags.fnc) for one in arrays}
-    is_alike = layouts == {(id(first.dtype), first.shape, False)}
+    dtype = first.dtype
+    shape = first.shape
+    is_alike = all(
+        array.dtype is dtype and array.shape == shape and not array.flags.fnc for array in arrays
+    )
     return [Npy(numpy.array(arrays, first.dtype, order="C"))] if is_alike else None
 
 

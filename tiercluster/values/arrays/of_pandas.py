@@ -72,7 +72,7 @@ class _Columns(Section):
         if len(frame) < SHORT_ROWS:
             found = [numpy.asfortranarray(frame.iloc[:, first:end].to_numpy())]
         else:  # pandas 2 may copy a slice of columns
-            found = [frame.iloc[:, at].to_numpy() for at in range(first, end)]
+            found = [_column_at(frame, at) for at in range(first, end)]
         return [header(found[0].dtype, (len(frame), end - first), True), *map(elements, found)]
 
     def content(self) -> object:
@@ -98,7 +98,13 @@ def _runs(frame: Any) -> Iterator[Any]:
         if others:
             yield _Columns(frame, first, others[-1] + 1)
         else:
-            yield _values(frame.iloc[:, first])
+            yield _column_at(frame, first)
+
+
+def _column_at(frame: Any, at: int) -> Any:
+    """Return the `_values` of a column without making a series, which takes ten times as long."""
+    array = frame._get_column_array(at)
+    return _column(numpy.asarray(array).view() if isinstance(array.dtype, numpy.dtype) else array)
 
 
 def _is_plain(dtype: Any) -> bool:
