@@ -598,8 +598,10 @@ class DefaultKeys:
         """`ChangedArgument` if one is no longer as the key describes it. A hit would not change it,
         and the program would go on with other data. This hashes the arguments a second time."""
         pairs = [pair for hashed in call.hashed for pair in self._hashed_again(hashed)]
+        if not pairs:
+            return
         code = getattr(innermost(self.function), "__code__", None)
-        assigned = analyze(code).assigned if code and pairs else ()
+        assigned = analyze(code).assigned if code else ()
         changed = {name: None for name, old, new in pairs if is_changed(old, new, assigned)}
         if changed:
             self._caveats.add(*(Caveat(_CHANGES, repr(name), _RETURN_IT) for name in changed))
@@ -637,9 +639,11 @@ class DefaultKeys:
         return self.probed_again(call)
 
     def probed_again(self, call: Call) -> Call:
+        if not call.looks_outside:
+            return call
         now = copy(call)
-        if call.looks_outside:
-            now.key, now.inputs = "", {**call.inputs, **self._probed(now)}
+        now.key = ""
+        now.inputs = {**call.inputs, **self._probed(now)}
         return now
 
     def check_files(self, before: Call, after: Call, watch: Watch) -> None:

@@ -26,7 +26,6 @@ from .claims import Claim, Entry, State
 from .default_keys import Call, ChangedArgument
 from .explanations import Explainer, preview
 from .function_keys import FunctionKeys
-from .named_files import strings_in
 from .records import Record
 from .single_flight import Fate, Outcome, Turn
 from .traces import holds_path
@@ -101,7 +100,7 @@ class Load:
         self._ttl_s = ttl_s
         self._claims = claimed or [Claim(results.api, call.key) for call in calls]
         default = results.keys.default
-        self._checkout = () if default is None else default.surroundings.spellings()
+        self._checkout = frozenset[str]() if default is None else default.surroundings.spellings()
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Take the claims, compute the results, and store those whose claims are intact."""
@@ -175,7 +174,7 @@ class Load:
             data, flags = api.quickest_form(data, flags, metadata)
         if (default := results.keys.default) is not None:
             trace = metadata.trace
-            if self._checkout and holds_path(self._checkout, strings_in(value), buffers):
+            if holds_path(self._checkout, value, buffers):
                 trace = default.surroundings.tied(trace)
             if trace:
                 metadata = metadata._replace(trace=results.trust.signed(call, trace))

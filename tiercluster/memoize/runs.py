@@ -73,7 +73,8 @@ class Run:
             return self._call
         default.check_arguments(self._call)
         after = yield from completed(self._keys, default.after(self._call))
-        default.check_files(self._call, after, self._watch)
+        if after is not self._call:
+            default.check_files(self._call, after, self._watch)
         self._check_imports(after)
         return after
 

@@ -19,11 +19,12 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from functools import lru_cache
-from typing import Annotated, Final, NamedTuple, assert_never
+from typing import Annotated, Any, Final, NamedTuple, assert_never
 
 from tiercluster.common import codec
 from tiercluster.common.codec import Size
 from tiercluster.errors import SerializationError
+from tiercluster.values.classes import class_named
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer
 
@@ -31,6 +32,7 @@ from . import environment, files, watching
 from .bytecode import digest_of
 from .caveats import Caveat
 from .files import Listing
+from .named_files import strings_in
 from .outside import NoValidator
 from .watching import Reader
 
@@ -141,11 +143,11 @@ class Surroundings(NamedTuple):
         directories = map(os.fsencode, (self.project, files.working_directory()))
         return digest_of([platform.node(), *directories])[:STATE_BYTES]
 
-    def spellings(self) -> set[str]:
+    def spellings(self) -> frozenset[str]:
         """Return what the paths in the checkout may begin with; nothing without a checkout."""
         if not self.project:
-            return set()
-        return {self.project, os.path.join(os.path.realpath(self.project), "")}
+            return frozenset()
+        return frozenset((self.project, os.path.join(os.path.realpath(self.project), "")))
 
     def tied(self, data: bytes) -> bytes:
         """Add the location of the checkout to a packed trace, for a result that holds a path there.
@@ -247,13 +249,19 @@ class Surroundings(NamedTuple):
                     assert_never(one.kind)
 
 
-def holds_path(starts: Collection[str], texts: Sequence[str], buffers: Sequence[Buffer]) -> bool:
+def holds_path(starts: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:
     """Return whether a result's strings or its encoded form hold a path with such a start."""
-    if any(start in text or text == start[:-1] for start in starts for text in texts):
+    if not starts or (type(value) is class_named("numpy:ndarray") and value.dtype.kind == "f"):
+        return False
+    if any(start in text or text == start[:-1] for text in strings_in(value) for start in starts):
         return True
-    encoded = [os.fsencode(start) for start in starts]
-    encoded += [start.encode("utf-32-le", "replace") for start in starts]  # as in NumPy's arrays
-    return any(start in sample for sample in _samples(buffers) for start in encoded)
+    return any(start in sample for sample in _samples(buffers) for start in _encoded(starts))
+
+
+@lru_cache(MAX_KEPT)
+def _encoded(texts: frozenset[str]) -> tuple[bytes, ...]:
+    """Encode the texts as file names, and as in NumPy's arrays."""
+    return *map(os.fsencode, texts), *(text.encode("utf-32-le", "replace") for text in texts)
 
 
 def _samples(buffers: Sequence[Buffer]) -> Iterator[bytes]:
