@@ -616,7 +616,7 @@ def loaded():
 codec = ValueCodec("cbor")
 codec.decode(*codec.encode({"a": (1, range(2))})), fingerprint(range(2))
 print(loaded())
-codec.decode(bytes.fromhex(sys.argv[1]), 9)
+codec.decode(bytes.fromhex(sys.argv[1]), 2)
 print(loaded())
 sys.modules["polars"] = None
 try:
