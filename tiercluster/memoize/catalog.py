@@ -527,10 +527,12 @@ def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[Pee
     yield (peek := PeekOp(encoded_keys, with_heads=True))
     entries = [*zip(peek.keys, peek.versions, peek.heads, peek.flags, strict=True)]
     manifests = {
-        key: found for key, _, head, flags in entries if (found := manifest_in(head, flags))
+        key: found
+        for key, _, head, flags in entries
+        if head and (found := manifest_in(head, flags))
     }
     broken = (yield from api.store.incomplete(peek, manifests, Use.NONE)) if manifests else ()
     return peek, [
-        version > 0 and key not in broken and not is_claim(head, flags)
+        version > 0 and key not in broken and not (head and is_claim(head, flags))
         for key, version, head, flags in entries
     ]
