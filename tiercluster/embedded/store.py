@@ -8,6 +8,7 @@ import platform
 from collections.abc import Callable, Hashable
 from copy import copy
 from functools import lru_cache, partial
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
@@ -17,7 +18,7 @@ from tiercluster.store.local_directory import SPARE_PARENT, LocalDirectory, defa
 from tiercluster.store.operations import Operation, Use
 from tiercluster.store.parts import Manifest
 from tiercluster.store.steps import Procedure
-from tiercluster.values.keys import Space
+from tiercluster.values.keys import Space, scope_of
 from tiercluster.values.serialization import COSTLY_S, IN_SECTIONS, Large, Metadata
 
 from . import entries, eviction, value_files
@@ -121,7 +122,8 @@ class EmbeddedStore(Store):
                 on_deleted(count)
 
     def namespaces(self) -> Procedure[Namespaces]:
-        return Namespaces({start[1:] for start in (yield from on_database(_starts))}, 0)
+        scopes = map(scope_of, (yield from on_database(_starts)))
+        return Namespaces({name for name in scopes if name is not None}, 0)
 
     # --- large values ---------------------------------------------------------------------------
 
@@ -209,13 +211,12 @@ def _delete_some(
 
 
 def _starts(database: Database) -> list[bytes]:
-    """Return what the keys of each user's namespace begin with."""
+    """Return what the keys of each namespace begin with."""
     found = []
     first = b"\0"
     while keys := entries.keys_between(database, first, end_of(b""), 1):
         start = keys[0][: 1 + keys[0][0]]
-        if not entries.is_internal(start):
-            found.append(start)
+        found.append(start)
         first = max(end_of(start), keys[0] + b"\0")
     return found
 
@@ -223,7 +224,7 @@ def _starts(database: Database) -> list[bytes]:
 def _usage(database: Database) -> Usage:
     state = database.read_state()
     count = 0
-    for start in _starts(database):
+    for start in filterfalse(entries.is_internal, _starts(database)):
         statement = f"SELECT count(*) {entries.LIVE_IN_RANGE}"
         count += database.query(statement, (start, end_of(start), state.time))[0][0]
     [(files,)] = database.query("SELECT count(*) FROM entries WHERE file_id IS NOT NULL")

@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 from math import inf
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
 from tests.cli.conftest import Run
-from tiercluster import Client
+from tiercluster import Client, local
 from tiercluster.calls import scans
 from tiercluster.cli.admin import clear
 from tiercluster.cli.exit_codes import Code
+from tiercluster.cli.main import cli
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.session.operations import DeletePrefixOp
 from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize import catalog
+from tiercluster.store.interface import Namespaces
 from tiercluster.store.operations import Operation
+from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import CATALOG, scope_prefix
 
 
@@ -87,3 +92,25 @@ def test_tags_go_with_their_namespace_but_rate_limits_stay(run: Run, client: Cli
     assert run("clear", "--namespace", client.namespace).err == "entries deleted: 1\n"
     assert keys_in(client, api_of(client).space.tags().name) == []
     assert not client.rate_limit("calls", 1, 600)
+
+
+def test_all_finds_a_local_namespace_of_which_only_tags_are_left(tmp_path: Path) -> None:
+    with local(tmp_path / "cache", namespace="n") as cache:
+        cache.set("k", 1, tags=["t"])
+        cache.delete("k")
+        assert (
+            CliRunner().invoke(cli, ["clear", "--all", f"--local={tmp_path}/cache"]).exit_code == 0
+        )
+        assert keys_in(cache, api_of(cache).space.tags().name) == []
+
+
+def test_all_fails_if_namespaces_stay_unnamed(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def namespaces(self: object) -> Procedure[Namespaces]:
+        yield from ()
+        return Namespaces({b"refilled"}, unnamed_entries=7)
+
+    monkeypatch.setattr(type(api_of(client).store), "namespaces", namespaces)
+    ran = run("clear", "--all")
+    assert (ran.code, "about 7 " in ran.err) == (Code.FAILED, True)

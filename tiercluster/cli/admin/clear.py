@@ -109,7 +109,9 @@ def clear(
         if as_json:
             print_json({"deleted": count})
         print_note(f"entries deleted: {count:,}")
-        _free_space(client, timeout)
+        with progress_bar() as bar:
+            bar.show_fraction("freeing the space", 0)
+            _free_space(client, timeout)
 
 
 def _function(client: Client, name: str, *, everywhere: bool) -> Function:
@@ -147,7 +149,14 @@ def _clear_all(client: Client, timeout_s: float, on_keys: scans.OnKeys) -> int:
         names, unnamed_entries = run(api_of(client).store.namespaces())
         if not cleared:  # a namespace may have records of functions, but no results any more
             names |= {one for one in run(catalog.namespaces(api)) if not one.startswith(b"\0")}
-        if not (names := names - cleared):
+        names -= cleared
+        if unnamed_entries and not names:
+            raise Stop(
+                Code.FAILED,
+                f"about {unnamed_entries:,} entries are left, in namespaces that are too small for "
+                "the nodes to name: stop the writers and try again, or pass --namespace",
+            )
+        if not names:
             return count
         count += sum(_clear_namespace(client, name, on_keys) for name in names)
         cleared |= names
