@@ -80,3 +80,16 @@ def test_a_name_that_the_output_cannot_encode_is_escaped(monkeypatch: pytest.Mon
     monkeypatch.setattr("sys.stdout", io.TextIOWrapper(written, "latin-1"))
     rendering.print_table(["namespace"], [["日"], ["é"]])
     assert written.getvalue().split() == [b"NAMESPACE", b"\\u65e5", b"\xe9"]
+
+
+def test_a_long_table_looks_like_a_short_one_without_being_fitted(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    headings = "name", "#size", "note"
+    rows = [("漢字漢", 1, ""), ("b", 123456, "two words")]
+    rendering.print_table(headings, rows)
+    fitted = capsys.readouterr().out
+    monkeypatch.setattr(rendering, "MAX_FITTED_ROWS", 1)
+    monkeypatch.delattr(rendering, "table")
+    rendering.print_table(headings, rows)
+    assert capsys.readouterr().out == fitted

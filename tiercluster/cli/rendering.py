@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 import click
+from rich.cells import cell_len
 from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
@@ -26,6 +27,7 @@ STYLES = {
 # Without a terminal, lines are never cut or wrapped, so that grep and awk see whole rows.
 _UNLIMITED = 10_000
 GAP = 2  # between two columns
+MAX_FITTED_ROWS = 2000  # a longer table is only aligned: fitting a row takes about a millisecond
 
 
 def print_json(document: Any, *, one_line: bool = False) -> None:
@@ -99,11 +101,24 @@ def styled(value: object) -> Text:
 def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table: fitted to a terminal, with whole lines elsewhere."""
     out, rows = console(), list(rows)
-    if out.is_terminal:
+    if len(rows) > MAX_FITTED_ROWS:
+        _print_aligned(headings, rows)
+    elif out.is_terminal:
         fits = _widest(headings, rows) <= out.width
         out.print(table(headings, rows) if fits else records(headings, rows))
     else:
         print_lines(table(headings, rows))
+
+
+def _print_aligned(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
+    columns = []
+    for heading, *values in zip(headings, *rows, strict=True):
+        texts = [heading.removeprefix("#").upper(), *(styled(value).plain for value in values)]
+        width = max(map(cell_len, texts))
+        pad = str.rjust if heading.startswith("#") else str.ljust
+        columns.append([pad(text, width + len(text) - cell_len(text)) for text in texts])
+    for cells in zip(*columns, strict=True):
+        click.echo((" " * GAP).join(cells).rstrip())
 
 
 def print_lines(shown: RenderableType) -> None:
