@@ -9,6 +9,7 @@ import click
 from click.core import ParameterSource
 
 from tiercluster import Client
+from tiercluster.calls import scans
 from tiercluster.cli.clients import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
