@@ -75,7 +75,7 @@ class Scripts:
             return
         step.until = min(step.until, self._loop.now + CALL_S)
         name = b"-%d" % next(self._steps)  # the other checkers must not compare two of them
-        call = Call(client.name, f"step of a script {step.kind.name}", name)
+        call = Call(client.name, f"step of a script {step.name}", name)
 
         def ended(call: Call) -> None:
             self._loop.after(0.0, self._go_on, client, procedure, call.error)
