@@ -55,6 +55,8 @@ def records_of(client: Client) -> list[bytes]:
 def test_a_clear_that_outlasts_one_timeout_deletes_and_counts_everything(
     run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    is_late = False
+
     def counted_late(self: Pool, operation: Operation, timeout: float) -> None:
         nonlocal is_late
         if is_late and operation.until < inf:
@@ -62,7 +64,6 @@ def test_a_clear_that_outlasts_one_timeout_deletes_and_counts_everything(
         call(self, operation, timeout)
         is_late = is_late or isinstance(operation, DeletePrefixOp)
 
-    is_late = False
     call = Pool.call
     list(map(client.cached(report), range(5)))
     with monkeypatch.context() as patch:
