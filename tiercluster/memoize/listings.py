@@ -119,11 +119,12 @@ class Function:
         """Add the results that these entries describe to its figures, if they are stored."""
         for version, record_keys in (yield from self.identify(keys)).items():
             for batch in in_batches(record_keys):
-                unsized = batch
                 if version in self._default_versions:
                     unsized = yield from self._count_by_keys(version.decode(), batch)
-                records = yield from self._read(unsized)
-                for record in (yield from catalog.stored(self.api, records)):
+                    stored = yield from self._read(unsized)
+                else:
+                    stored = yield from catalog.stored(self.api, (yield from self._read(batch)))
+                for record in stored:
                     self._results += 1
                     self._bytes_by_version[record.version] += record.size_bytes
 
@@ -177,7 +178,7 @@ class Function:
         return records
 
     def _count_by_keys(self, version: str, keys: Sequence[bytes]) -> Procedure[list[bytes]]:
-        """Count the results of these records. Return the keys of those whose size is unknown."""
+        """Count the stored results of these records, but return those whose size is unknown."""
         prefix = self.api.space.starting_with(f"{self.name}:")
         result_keys = [prefix + key[-ENDING_BYTES:] for key in keys]
         peek, are_there = yield from catalog.peek_results(self.api, result_keys)
