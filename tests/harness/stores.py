@@ -12,6 +12,7 @@ from tiercluster import AsyncClient, Client, async_local, local
 
 from .process import WAIT_TIMEOUT_S
 
+LOCAL_SIZE = "256MiB"  # like a node's disk, so that the same values are too large for both
 # For a test that gets the fixture ``store``, but is about something that only a cluster has.
 cluster_only = pytest.mark.parametrize("store", ["cluster"], indirect=True)
 
@@ -36,4 +37,5 @@ class StoreUnderTest:
         return make(str(self.location), **self._with_defaults(options))
 
     def _with_defaults(self, options: dict[str, Any]) -> dict[str, Any]:
-        return {"namespace": self.namespace, "timeout": WAIT_TIMEOUT_S} | options
+        size = {"size": LOCAL_SIZE} if self.is_local else {}
+        return {"namespace": self.namespace, "timeout": WAIT_TIMEOUT_S, **size, **options}

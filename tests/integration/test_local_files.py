@@ -18,7 +18,7 @@ from tiercluster import Client
 from tiercluster.contrib.signing import SignedCodec
 from tiercluster.errors import ValueTooLarge
 
-from .test_local import local, program, said, slow
+from .test_local import local, program, said, slow, store_in, wait_until
 
 MIB = 2**20
 
