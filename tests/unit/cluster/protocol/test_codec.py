@@ -150,12 +150,20 @@ def transactions(draw: st.DrawFn) -> tuple[wire.Transact, bytes]:
 
 
 @st.composite
+def with_worths(draw: st.DrawFn, kind: Kind) -> tuple[wire.Fields, bytes]:
+    plain = draw(messages(KINDS[kind].request))
+    worths = st.tuples(*[st.integers(0, 0xFFFF)] * len(plain.keys))
+    return replace(plain, worths=draw(worths)), b""
+
+
+@st.composite
 def requests(draw: st.DrawFn) -> Request:
     kind = draw(st.sampled_from(list(KINDS)))
     whole = {Kind.STORE: stores(), Kind.REPLICATE: replicates(), Kind.TOUCH: touches()}
     whole[Kind.GET] = gets()
     whole[Kind.RETIRE] = retirements()
     whole |= dict.fromkeys((Kind.TRANSACT, Kind.TRANSACT_READ), transactions())
+    whole |= {offer: with_worths(offer) for offer in (Kind.NOTE_READS, Kind.OFFER_ROWS)}
     others = st.tuples(messages(KINDS[kind].request), st.binary(max_size=9))
     fields, body = draw(whole.get(kind, others))
     prior = draw(st.just(0) | COUNTS)
