@@ -25,6 +25,7 @@ from pathlib import Path
 from random import Random
 from sys import hash_info
 from typing import Any
+from unittest.mock import patch
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -39,6 +40,7 @@ from tests.harness.library_values import SAMPLES, image_file
 from tests.harness.tables import all_values, arrow_values, pandas_values, polars_values
 from tiercluster.errors import SerializationError
 from tiercluster.values import sections
+from tiercluster.values.arrays import of_numpy
 from tiercluster.values.serialization import Encoding, ValueCodec
 from tiercluster.values.shapes import MIN_ROWS
 
@@ -115,8 +117,11 @@ def _head(major: int, number: int) -> bytes:
 
 
 def tree_of(value: Any) -> Any:
-    """The value as the real writer stores it."""
-    buffers, flags = CBOR.encode_buffers([value])
+    """The value as the real writer stores it. The arrays within it are sections, as larger ones
+    would be, so that `_section` changes their elements and dtypes. A bare one may be inline."""
+    most_bytes = of_numpy.MAX_INLINE_BYTES if type(value) is numpy.ndarray else 0
+    with patch.object(of_numpy, "MAX_INLINE_BYTES", most_bytes):
+        buffers, flags = CBOR.encode_buffers([value])
     data = b"".join(buffers)
     files = sections.split(data) if flags == Encoding.CBOR_SECTIONS else iter([memoryview(data)])
 
@@ -230,7 +235,7 @@ def _arrays() -> Iterator[Any]:
     grid = numpy.arange(6).reshape(2, 3)
     record = numpy.dtype([("a", "U2"), ("b", "V2"), ("c", "S2"), ("d", "i2", (2,))], align=True)
     yield from (grid.astype(code) for code in (*DTYPES, "U2", "S2"))
-    yield from (grid.T, grid[:0], grid.astype(object), numpy.full(99, "text"))
+    yield from (grid, grid.T, grid[:0], grid.astype(object), numpy.full(99, "text"))
     yield from (numpy.zeros(2, record), numpy.zeros(0, record), numpy.zeros(1, record)[0])
     yield from (numpy.datetime64(1, "s"), numpy.timedelta64(1, "D"))
 
