@@ -191,7 +191,8 @@ _LONG_INT_HEADS = {tag: re.compile(b"%c[\x59\x5a]" % tag) for tag in (0xC2, 0xC3
 
 def _may_hold_long_int(data: bytes) -> bool:
     """Search for such a head. Ruling out its first byte, as in most text, is far quicker."""
-    return any(tag in data and head.search(data) for tag, head in _LONG_INT_HEADS.items())
+    end = len(data) - MAX_BIG_INT_BYTES  # after it, there is no room for one that is too long
+    return any(tag in data and head.search(data, 0, end) for tag, head in _LONG_INT_HEADS.items())
 
 
 def _big_int(item: Any) -> int:
