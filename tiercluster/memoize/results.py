@@ -47,8 +47,18 @@ class Computed(NamedTuple):
 Computation = Callable[[Sequence[Metadata | None]], Procedure[Sequence[Computed | Outcome]]]
 
 
+class _Encoded(NamedTuple):
+    """A result with the bytes and flags of its entry. ``at``: the position of its call."""
+
+    at: int
+    result: Computed
+    data: bytes | Large
+    flags: int
+    size_bytes: int
+
+
 class _Write(NamedTuple):
-    """An encoded result. It keeps neither the value nor the call's arguments alive."""
+    """All that is stored of a result. It keeps neither the value nor the call's arguments alive."""
 
     entry: Entry
     metadata: Metadata
@@ -124,7 +134,7 @@ class Load:
         previews = ["" if hashed is None else preview(call, hashed) for call in self._calls]
         results = yield from compute((yield from self._prepare()))
         outcomes: dict[int, Outcome] = {}
-        ready: list[tuple[int, Computed, _Write]] = []
+        ready: list[_Encoded] = []
         for at, result in enumerate(results):
             if isinstance(result, Outcome):
                 outcomes[at] = result
@@ -132,14 +142,15 @@ class Load:
             claim = self._claims[at]
             try:
                 if result.call.key == claim.key or (yield from self._move(claim, result.call)):
-                    ready.append((at, result, self._encode(result, claim, previews[at])))
+                    ready.append(self._encode(at, result))
                 else:
                     outcomes[at] = Outcome(result.value, Fate.UNSTORED)
             except TierclusterError as error:
                 outcomes[at] = self._results.failed(result.value, error)
-        for request in claims.in_requests([write.entry for _, _, write in ready]):
-            positions, computed, writes = zip(*[ready[at] for at in request], strict=True)
-            outcomes.update(zip(positions, (yield from self._store(computed, writes)), strict=True))
+        writes = self._with_records(ready, previews)
+        for request in claims.in_requests([write.entry for write in writes]):
+            store = self._store([ready[at] for at in request], [writes[at] for at in request])
+            outcomes |= yield from store
         return [outcomes[at] for at in range(len(results))]
 
     def _prepare(self) -> Procedure[list[Metadata | None]]:
@@ -164,7 +175,8 @@ class Load:
         So the result hits for as long as those stay as the function has left them."""
         return claim.move_to(after.key, is_exclusive=self._turn.is_exclusive)
 
-    def _encode(self, result: Computed, claim: Claim, arguments: str) -> _Write:
+    def _encode(self, at: int, result: Computed) -> _Encoded:
+        claim = self._claims[at]
         api = self._api
         results = self._results
         value, call, metadata = result
@@ -179,38 +191,46 @@ class Load:
             if trace:
                 metadata = metadata._replace(trace=results.trust.signed(call, trace))
         data, flags = api.entry(data, flags, metadata)
-        size_bytes = sum(map(len, buffers))
-        record = results.explainer.record_of(call, arguments, size_bytes, metadata, self._ttl_s)
-        attachment = results.explainer.catalog.attachment(record)
-        return _Write(Entry(claim, data, flags, attachment), metadata, record)
+        return _Encoded(at, result, data, flags, sum(map(len, buffers)))
 
-    def _store(
-        self, computed: Sequence[Computed], writes: Sequence[_Write]
-    ) -> Procedure[list[Outcome]]:
-        """Store the results of one request, and return what has become of each."""
+    def _with_records(self, ready: Sequence[_Encoded], previews: Sequence[str]) -> list[_Write]:
+        # A short loop for each step is quicker than one long loop for all steps.
         explainer = self._results.explainer
-        writer = _Writer(self._api, explainer, explainer.symbols(computed[0].call), self._ttl_s)
-        cost_s = writes[0].metadata.cost_s
-        unanswered: dict[Claim, Outcome] = {}
-        try:
-            yield from self._turn.retrying(self._api, lambda _: writer.now(writes), cost_s)
-        except TierclusterError as error:
-            for result, write in zip(computed, writes, strict=True):
-                if not write.entry.claim.is_taken:
-                    continue
-                if isinstance(error, FAILURES) and writer.keep(write, self._turn.end):
-                    unanswered[write.entry.claim] = Outcome(result.value, Fate.KEPT)
-                else:
-                    unanswered[write.entry.claim] = self._results.failed(result.value, error)
-        yield from writer.note_stored(writes)
+        records = [
+            explainer.record_of(result.call, previews[at], size_bytes, result.metadata, self._ttl_s)
+            for at, result, _, _, size_bytes in ready
+        ]
+        attachments = list(map(explainer.catalog.attachment, records))
+        columns = zip(ready, records, attachments, strict=True)
         return [
-            unanswered.get(write.entry.claim) or Outcome(result.value, _fate_of(write.entry.claim))
-            for result, write in zip(computed, writes, strict=True)
+            _Write(Entry(self._claims[at], data, flags, attachment), result.metadata, record)
+            for (at, result, data, flags, _), record, attachment in columns
         ]
 
-
-def _fate_of(claim: Claim) -> Fate:
-    return Fate.STORED if claim.state is State.STORED else Fate.SUPERSEDED
+    def _store(
+        self, ready: Sequence[_Encoded], writes: Sequence[_Write]
+    ) -> Procedure[dict[int, Outcome]]:
+        """Store the results of one request, and return what has become of each, by its position."""
+        explainer = self._results.explainer
+        _, call, metadata = ready[0].result
+        writer = _Writer(self._api, explainer, explainer.symbols(call), self._ttl_s)
+        outcomes = {}
+        try:
+            yield from self._turn.retrying(self._api, lambda _: writer.now(writes), metadata.cost_s)
+        except TierclusterError as error:
+            for encoded, write in zip(ready, writes, strict=True):
+                if not write.entry.claim.is_taken:  # its owner has answered
+                    continue
+                if isinstance(error, FAILURES) and writer.keep(write, self._turn.end):
+                    outcomes[encoded.at] = Outcome(encoded.result.value, Fate.KEPT)
+                else:
+                    outcomes[encoded.at] = self._results.failed(encoded.result.value, error)
+        yield from writer.note_stored(writes)
+        for encoded in ready:
+            is_stored = self._claims[encoded.at].state is State.STORED
+            fate = Fate.STORED if is_stored else Fate.SUPERSEDED
+            outcomes.setdefault(encoded.at, Outcome(encoded.result.value, fate))
+        return outcomes
 
 
 class _Writer(NamedTuple):

@@ -251,8 +251,9 @@ class Surroundings(NamedTuple):
 
 def holds_path(starts: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:
     """Return whether a result's strings or its encoded form hold a path with such a start."""
-    if not starts or (type(value) is class_named("numpy:ndarray") and value.dtype.kind == "f"):
-        return False
+    kind: type = type(value)
+    if not starts or (kind is class_named("numpy:ndarray") and value.dtype.kind == "f"):
+        return False  # searching an array of floats would take as long as writing it
     if any(start in text or text == start[:-1] for text in strings_in(value) for start in starts):
         return True
     return any(start in sample for sample in _samples(buffers) for start in _encoded(starts))
