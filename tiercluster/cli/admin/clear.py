@@ -17,7 +17,6 @@ from tiercluster.cli.options import Seconds, json_flag, reach_cache
 from tiercluster.cli.progress import progress_bar
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.cluster.scans import free_space
 from tiercluster.common.clock import monotonic
 from tiercluster.memoize import catalog
 from tiercluster.memoize.listings import Function
@@ -168,6 +167,8 @@ def _clear_all(client: Client, timeout_s: float, on_keys: scans.OnKeys) -> int:
 def _free_space(client: Client, timeout_s: float) -> None:
     if api_of(client).store.directory is not None:  # it has freed the space already
         return
+    from tiercluster.cluster.scans import free_space  # noqa: PLC0415 - not for --local
+
     if busy := runner_of(client)(free_space(monotonic() + timeout_s)):
         raise Stop(
             Code.TIMED_OUT,
