@@ -316,7 +316,8 @@ class Engine:
                 self._close()
 
     def __del__(self) -> None:
-        self._close()
+        if self._folders is not None:  # after `_close_all`, this module's globals may be gone
+            self._close()
 
     def _close_database(self) -> None:
         database = self._database
