@@ -57,6 +57,7 @@ def test_joblib_takes_it_and_passes_it_to_workers(tmp_path: Path) -> None:
 def test_fsspec_takes_it(tmp_path: Path) -> None:
     adapter = pytest.importorskip("tiercluster.contrib.fsspec")
     (tmp_path / "file").write_bytes(b"content")
+    os.utime(tmp_path / "file", (1e9, 1e9))  # one that has just changed is not cached
     files = adapter.TierclusterFileSystem(target_protocol="file", nodes=tmp_path)
     assert files.cat_file(str(tmp_path / "file")) == b"content"
     assert keys_in(tmp_path, "fsspec")
