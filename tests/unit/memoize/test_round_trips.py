@@ -92,7 +92,7 @@ def test_a_busy_disk_holds_up_one_result_and_is_tried_again_later(
     memory.api = memory_node.calls(timeout=60)
     calls, began = cached(memory, "noise:{count}"), memory.now
     assert Kind.MOVE_PART in requests_of(memory, calls, CLUSTER_FILE_BYTES + 1)
-    assert memory.now - began == pytest.approx(upload.CLUSTER_WAIT_S, abs=0.2)
+    assert memory.now - began == pytest.approx(upload.DISK_WAIT_S, abs=0.2)
     assert requests_of(memory, calls, CLUSTER_FILE_BYTES + 1) == [Kind.GET]
     assert requests_of(memory, calls, CLUSTER_FILE_BYTES + 2) == [Kind.GET, Kind.STORE]
     memory.now += transfer.STALLED_S
