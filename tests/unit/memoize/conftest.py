@@ -11,7 +11,18 @@ import pytest
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
-from tiercluster import Client
+from tiercluster import Client, local
+
+# These files test what is stored. The others test keys, which are the same for both stores.
+# A test that names the fixture `served` runs only on the cluster.
+ON_BOTH_STORES = ("test_catalog.py", "test_pickled_results.py")
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    uses_only_cache = "cache" in metafunc.fixturenames and "served" not in metafunc.fixturenames
+    if uses_only_cache and metafunc.definition.path.name in ON_BOTH_STORES:
+        stores = ["cluster", pytest.param("local", marks=pytest.mark.slow)]
+        metafunc.parametrize("cache", stores, indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -26,9 +37,17 @@ def shared_client(served: ServedCluster) -> Iterator[Client]:
         yield client
 
 
+@pytest.fixture(scope="module")
+def local_client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+    with local(tmp_path_factory.mktemp("cache"), size="256MiB") as client:
+        yield client
+
+
 @pytest.fixture
-def cache(shared_client: Client) -> Client:
-    return shared_client.namespaced(uuid.uuid4().hex)
+def cache(request: pytest.FixtureRequest) -> Client:
+    is_local = getattr(request, "param", "") == "local"
+    client: Client = request.getfixturevalue("local_client" if is_local else "shared_client")
+    return client.namespaced(uuid.uuid4().hex)
 
 
 @pytest.fixture

@@ -299,6 +299,7 @@ def response_of_an_sdk() -> Response:
 
 
 @pytest.mark.parametrize("make", [object, Text, UserDict, response_of_an_sdk])
+@pytest.mark.usefixtures("served")  # a local client always has a secret
 def test_an_unsupported_result_is_explained_with_its_remedy(cache: Client, make: Any) -> None:
     f = cache.cached(lambda: [make()])
     f()
@@ -342,6 +343,7 @@ def test_a_record_counts_only_under_its_own_key(cache: Client) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("served")  # only a cluster has entries this large
 def test_large_entries_of_the_catalog_are_read_one_reply_at_a_time(cache: Client) -> None:
     """All at once, they would take more than a timeout, and as much memory as a writer likes."""
     cache.cached(lambda: 1)()

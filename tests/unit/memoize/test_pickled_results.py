@@ -163,6 +163,7 @@ def test_without_a_secret_one_warning_names_the_step(
     assert "set TIERCLUSTER_HMAC_KEY" in warning
 
 
+@pytest.mark.usefixtures("served")  # a local client always has a secret
 def test_the_secret_is_not_pickled_and_a_copy_takes_that_of_its_environment(
     cache: Client, monkeypatch: Patch
 ) -> None:
