@@ -131,7 +131,7 @@ def test_the_package_imports_its_clients_on_demand() -> None:
     script = (
         "from tiercluster import *; import tiercluster; Client, AsyncClient, tiercluster.errors"
     )
-    assert {"zmq", "cbor2"} <= modules_after(script)
+    assert {"zmq", "cbor2"} <= modules_after(script + "; Client()")
 
 
 @pytest.mark.slow

@@ -24,8 +24,8 @@ PACKAGE = Path(tiercluster.__file__).parent
 # a reboot, the numbers of Raft sessions (which grow even if it was set back, see
 # raft/test_links), times shown to people, the windows of the limits library, when a tag of
 # cashews may forget a key that has expired (decision 0032), and the age of a file, whose time is a
-# wall clock's: one that fsspec may still be writing, one that a cached function may have changed
-# or made, or the note of a local node's failed start.
+# wall clock's: one that fsspec may still be writing, or one that a cached function may have
+# changed or made. A local cache needs it for expiry across reboots.
 WALL_CLOCK = {
     "node/workers/control.py",
     "node/workers/http.py",
@@ -42,7 +42,7 @@ WALL_CLOCK = {
     "contrib/fsspec.py",
     "client/archives/container.py",
     "client/archives/exports.py",
-    "client/local/node.py",
+    "embedded/database.py",
     "common/file_stamps.py",
     "memoize/catalog.py",
     "memoize/recording.py",
@@ -50,7 +50,7 @@ WALL_CLOCK = {
     "memoize/result_codec.py",
     "memoize/runs.py",
     "values/classes.py",
-    "memoize/results.py",
+    "memoize/explanations.py",
 }
 
 
