@@ -39,6 +39,7 @@ COMPRESSION_TRIES: Final = (
     4  # after so many failures in a row, a transaction tries only some values
 )
 COMPRESSION_RETRY: Final = 32  # one in so many
+ATTACHED: Final = 2**56  # how far an attachment is before its entry; rows of one size fill pages
 DRAWS: Final = 8  # see `gain_of`; with few values, a batch changes few pages of the index
 REPORT_S: Final = 2.0  # for which the hits of a process may stay uncounted
 MAX_UNREPORTED: Final = 10_000  # entries with such hits
@@ -262,7 +263,7 @@ class Transaction:
 
     def _attach(self, owner: Head, attached: Attachment) -> None:
         key, value, ttl_s = attached
-        position = owner.position + 1
+        position = owner.position - ATTACHED
         expires = self.expiry(ttl_s)
         flags = RAW | owner.flags & ~ENCODING
         facts = position, owner.version, expires, flags, len(value), xxh3_64_intdigest(value)
@@ -336,10 +337,10 @@ class Transaction:
         owners = [head for head in self._removed.values() if head.has_attachment]
         if owners:
             self.database.sql.executemany(
-                "INSERT INTO ranks SELECT ?1 + 1, max(priority, ?2) + cost / 2, cost,"
+                "INSERT INTO ranks SELECT ?3, max(priority, ?2) + cost / 2, cost,"
                 f" {ROW_BYTES} + length(body), 0, 0, 0 FROM ranks, entries"
-                " WHERE ranks.position = ?1 AND entries.position = ?1 + 1",
-                [(head.position, self.state.clock) for head in owners],
+                " WHERE ranks.position = ?1 AND entries.position = ?3",
+                [(head.position, self.state.clock, head.position - ATTACHED) for head in owners],
             )
 
 

@@ -61,7 +61,7 @@ class Head(NamedTuple):
         expires: By the store's time (`State.time_at`); infinite if it never does.
         size_bytes: Of the value. A shorter body is compressed.
         file_bytes: What the files of a large value take.
-        has_attachment: One was stored with this entry, at the next position.
+        has_attachment: One was stored with this entry.
         front: The `head_of` the value.
     """
 
