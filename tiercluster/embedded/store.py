@@ -207,6 +207,7 @@ def _delete_some(
     if following is None:
         engine.write(lambda _: None, wait_s)
         engine.shrink(wait_s)
+        engine.sweep(wait_s)
     return count, following
 
 

@@ -1,0 +1,143 @@
+"""A damaged database gives no wrong value and no error: it is set aside, with one warning."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+import tiercluster
+from tiercluster import Client
+from tiercluster.embedded.database import PAGE_BYTES
+
+from .places import store_of
+
+KEYS = [f"key {number:03}" for number in range(300)]
+Truth = dict[str, bytes]
+
+
+def change(cache: Client, truth: Truth, chance: Random) -> None:
+    sizes = 5, 50, 700, 700, 5000
+    new = {key: chance.randbytes(chance.choice(sizes)) for key in chance.sample(KEYS, 80)}
+    assert not cache.set_many(new, ttl=chance.choice([None, 10**6]))
+    truth.update(new)
+    deleted = chance.sample(KEYS, 20)
+    cache.delete_many(deleted)
+    cache.delete_prefix(prefix := chance.choice(KEYS)[:-1])
+    for key in [key for key in truth if key in deleted or key.startswith(prefix)]:
+        del truth[key]
+
+
+@pytest.fixture(scope="module")
+def origins(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Truth]:
+    """One cache in three states: ``earlier``, ``crashed`` with its log, and ``closed``."""
+    top = tmp_path_factory.mktemp("origins")
+    truth: Truth = {}
+    chance = Random(0)
+    for name in "earlier", "crashed":
+        with tiercluster.local(top / "closed") as cache:
+            for _ in range(3):
+                change(cache, truth, chance)
+            for key in chance.sample(KEYS, 20):  # a prefix delete may have emptied the log
+                truth[key] = chance.randbytes(700)
+                cache.set(key, truth[key])
+            (store_of(top / "closed") / "reserve").write_bytes(b"")
+            shutil.copytree(top / "closed", top / name)
+        if name == "earlier":
+            shutil.copy(store_of(top / "closed") / "cache.db", store_of(top / name))
+    return top, truth
+
+
+def damage(path: Path, earlier: bytes, chance: Random) -> None:
+    data = bytearray(path.read_bytes())
+    at = chance.randrange(len(data))
+    page = slice(start := at - at % PAGE_BYTES, start + PAGE_BYTES)
+    match chance.randrange(10):
+        case 0:
+            for _ in range(chance.choice([1, 30])):
+                data[chance.randrange(len(data))] ^= 1 << chance.randrange(8)
+        case 1:  # the header of the file
+            data[at % 100] = chance.randrange(256)
+        case 2:  # the header of a page, and its pointers
+            data[start + (at - start) % 24] = chance.randrange(256)
+        case 3:  # the schema, the state and the roots
+            for _ in range(20):
+                data[chance.randrange(len(data)) % (9 * PAGE_BYTES)] = chance.randrange(256)
+        case 4:
+            data[page] = chance.choice([bytes, chance.randbytes])(PAGE_BYTES)
+        case 5:  # a write that the disk has lost
+            data[page] = earlier[page] or data[page]
+        case 6:  # one that it has put in the wrong place
+            data[page] = data[chance.randrange(0, len(data), PAGE_BYTES) :][:PAGE_BYTES]
+        case 7:
+            del data[chance.choice([0, start, at]) :]
+        case 8:
+            data = bytearray(earlier)
+        case _:
+            return path.unlink()
+    path.write_bytes(data)
+    return None
+
+
+@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 506), marks=pytest.mark.slow)])
+def test_no_damage_gives_a_wrong_value_or_an_error(
+    origins: tuple[Path, Truth], place: Path, seeds: range, caplog: pytest.LogCaptureFixture
+) -> None:
+    top, first_truth = origins
+    targets = [("closed", "cache.db")] * 5 + [("crashed", "cache.db-wal")] * 3
+    targets += [("crashed", name) for name in ("cache.db", "cache.db-shm", "synced")]
+    for seed in seeds:
+        chance = Random(seed)
+        origin, name = chance.choice(targets)
+        shutil.copytree(top / origin, place)
+        damage(store_of(place) / name, (store_of(top / "earlier") / name).read_bytes(), chance)
+        truth = dict(first_truth)
+        caplog.clear()
+        with tiercluster.local(place, on_error="raise") as cache:
+            for round in range(3):
+                if round or seed % 2:  # changes may come before a read has met the damage
+                    change(cache, truth, chance)
+                list(cache.scan())
+                assert cache.get_many(KEYS).items() <= truth.items(), seed
+            assert cache.set("new", 1)
+            assert cache.get("new") == 1, seed
+        was_set_aside = store_of(place).with_name("damaged").exists()
+        assert len(caplog.messages) == (1 if was_set_aside else 0), seed
+        shutil.rmtree(place)
+
+
+def test_a_damaged_log_brings_no_old_value_back(
+    cache: Client, place: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    cache.set("key", b"old value")
+    cache.set("key", b"new value")
+    copy = shutil.copytree(place, place.with_name("copy"))
+    log = store_of(copy) / "cache.db-wal"
+    log.write_bytes(log.read_bytes().replace(b"new value", b"bad value"))
+    with tiercluster.local(copy) as damaged:
+        assert damaged.get("key") is None
+    (warning,) = caplog.messages
+    assert "has lost changes" in warning
+
+
+def test_a_delete_is_not_led_astray_by_a_damaged_key(place: Path) -> None:
+    with tiercluster.local(place) as cache:
+        cache.set_many(dict.fromkeys(["key a", "key b", "key c"], "old"))
+    file = store_of(place) / "cache.db"
+    file.write_bytes(file.read_bytes().replace(b"key b", b"key z"))
+    with tiercluster.local(place) as cache:
+        cache.delete("key c")
+    assert b"key c" not in file.read_bytes()
+
+
+def test_a_planted_trigger_never_runs(place: Path) -> None:
+    tiercluster.local(place, on_error="raise").close()
+    with closing(sqlite3.connect(store_of(place) / "cache.db")) as sql:
+        sql.execute("CREATE TRIGGER t BEFORE INSERT ON entries BEGIN SELECT RAISE(IGNORE); END")
+    with tiercluster.local(place) as cache:
+        assert cache.set("key", 1)
+        assert cache.get("key") == 1

@@ -1,0 +1,142 @@
+"""A full cache keeps its size, and the values that are worth the most."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+import tiercluster
+from tiercluster import Client
+from tiercluster.embedded import entries, eviction, transfers, verbs
+from tiercluster.embedded.engine import engine_of
+from tiercluster.errors import ValueTooLarge
+
+from .places import size_of, store_of
+
+SIZE_BYTES = 8 * 2**20
+
+
+def flood(cache: Client, size: int = 300_000, times: float = 1.5) -> None:
+    value = os.urandom(size)
+    for _ in range(int(times * SIZE_BYTES / size)):
+        assert cache.set(key := os.urandom(8).hex(), value)
+    assert key in cache
+
+
+def commits(place: Path) -> int:
+    return engine_of(place).read(lambda database: database.read_state().commit, 1)
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("size", [300_000, 30_000, 8000])
+def test_costly_tagged_and_much_read_values_outlast_cheap_ones(
+    cache: Client, place: Path, size: int
+) -> None:
+    cache.set("cheap", os.urandom(size))
+    cache.set("costly", os.urandom(size), cost=60, tags=["tag"])
+    cache.set("read", os.urandom(size))
+    for _ in range(20):
+        cache.get("read")
+    with cache.lock("held", ttl=600):
+        flood(cache, size, times=4)
+    assert set(cache.get_many(["cheap", "costly", "read"])) == {"costly", "read"}
+    assert 0.75 * SIZE_BYTES < size_of(place) <= SIZE_BYTES
+
+
+@pytest.mark.parametrize("has_dead_result", [False, True])
+def test_a_claim_outlasts_a_flood(cache: Client, has_dead_result: bool) -> None:
+    @cache.cached(key="result", tags=["tag"])
+    def result(times: int) -> int:
+        flood(cache, times=times or 0.1)
+        return times
+
+    if has_dead_result:
+        result(0)
+        cache.invalidate_tag("tag")
+    assert result(4) == result(0) == 4
+
+
+def test_a_record_lasts_as_long_as_its_result(cache: Client) -> None:
+    square = cache.cached(lambda number: number**2)
+    for _ in range(30):
+        square(3)
+    flood(cache, times=3)
+    assert len(square.results()) == 1
+
+
+@pytest.mark.slow
+def test_unused_tokens_do_not_crowd_out_the_values(cache: Client) -> None:
+    cache.set("costly", 1, cost=60)
+    for number in range(2000):
+        cache.set(f"{number}", 1, tags=[f"{number} {tag}" for tag in range(32)])
+    assert "costly" in cache
+
+
+def test_a_huge_cheap_result_evicts_nothing_costly(cache: Client) -> None:
+    for number in range(6):
+        cache.set(f"costly {number}", os.urandom(2**20), cost=3600)
+    huge = os.urandom(4 * 2**20)
+    assert cache.cached(key="huge")(lambda: huge)() == huge
+    assert len(list(cache.scan("costly"))) == 6
+    with pytest.raises(ValueTooLarge, match="larger size"):
+        cache.set("huge", huge * 2)
+
+
+def test_a_smaller_size_takes_effect_at_once_and_is_remembered(cache: Client, place: Path) -> None:
+    flood(cache)
+    tiercluster.local(place, size="4MiB", on_error="raise").close()
+    assert size_of(place) <= SIZE_BYTES / 2
+    flood(cache)
+    assert size_of(place) <= SIZE_BYTES / 2
+    with pytest.raises(ValueError, match="at least 4MiB"):
+        tiercluster.local(place, size="3MiB")
+
+
+@pytest.mark.parametrize("size", [50_000, 500_000, 3_000_000])
+def test_text_is_compressed(cache: Client, place: Path, size: int) -> None:
+    values = {f"{number}": f"word {number} " * (size // 7) for number in range(3_000_000 // size)}
+    cache.set_many(values)
+    assert cache.get_many(values) == values
+    assert size_of(place) < 2**20
+
+
+def test_a_batch_is_one_transaction_and_a_clear_takes_steps_and_frees_the_space(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(eviction, "STEP_ENTRIES", 100)
+    monkeypatch.setattr(verbs, "MAX_CHANGED_KEYS", 500)
+    with tiercluster.local(place) as cache:
+        cache.set_many({f"{number}": os.urandom(1000) for number in range(1000)})
+        assert commits(place) == 2 + 1  # and one check of the size
+        assert cache.clear() == 1000
+        assert commits(place) > 12
+        assert size_of(place) < 700_000
+
+
+def test_files_without_an_entry_are_swept_unless_they_are_being_written(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tiercluster.local(place) as cache, cache.open("stream", "wb") as stream:
+        cache.set("stored", bytes(2**21))
+        stream.write(bytes(17 * 2**20))
+        (orphan := store_of(place) / "files" / f"{'a' * 32}-0.part").touch()
+        engine_of(place).sweep(1)
+        assert not orphan.exists()
+        stream.close()
+        monkeypatch.setattr(transfers, "MAX_OPEN_PARTS", 1)
+        assert len(cache.get_many(["stored", "stream"])) == 2
+
+
+def test_reads_alone_report_their_hits(
+    cache: Client, place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(entries, "MAX_UNREPORTED", 3)
+    monkeypatch.setattr(entries, "REPORT_S", 3600)
+    cache.set_many(dict.fromkeys("abc", 1))
+    before = commits(place)
+    cache.get_many("ab")
+    assert commits(place) == before
+    cache.get("c")
+    assert commits(place) == before + 1

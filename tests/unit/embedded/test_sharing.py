@@ -1,0 +1,167 @@
+"""Other processes, other hosts, copies of the folder, and clocks."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+
+import pytest
+
+import tiercluster
+from tiercluster import Client
+from tiercluster.embedded import database, directory, engine
+from tiercluster.embedded.directory import User
+from tiercluster.embedded.rows import UNKNOWN_BOOT, State
+from tiercluster.errors import Unavailable
+
+from .places import elsewhere, store_of
+
+
+@contextmanager
+def stopped_writer(place: Path) -> Iterator[None]:
+    with open(store_of(place).with_name("lock")) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+@pytest.fixture
+def waits(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """One element for each second that the store has waited, which takes no time."""
+    seconds: list[int] = []
+    monkeypatch.setattr(engine, "awake_time", seconds.__len__)
+    monkeypatch.setattr("tiercluster.embedded.engine._Wait.pause", lambda _: seconds.append(1))
+    return seconds
+
+
+def test_a_stopped_writer_costs_one_timeout_and_no_hit(place: Path, waits: list[int]) -> None:
+    with tiercluster.local(place) as cache:
+        cache.set("0", "stored")
+    with tiercluster.local(place, timeout=10) as cache:
+        with stopped_writer(place):
+            function = cache.cached(key="{number}")(lambda number: "computed")
+            assert [function(number) for number in (1, 2, 3, 0)] == ["computed"] * 3 + ["stored"]
+            with pytest.raises(Unavailable, match="Ctrl-Z"):
+                cache.delete("0")
+            assert sum(waits) == 10
+        assert cache.delete("0")
+
+
+@pytest.mark.slow
+def test_a_costly_result_is_stored_when_the_stopped_writer_goes_on(place: Path) -> None:
+    stop = stopped_writer(place)
+    with tiercluster.local(place, timeout=0.1) as cache:
+        assert cache.cached(key="key", persist=True)(lambda: stop.__enter__() or 7)() == 7
+        stop.__exit__(None, None, None)
+        until = time.monotonic() + 30
+        while cache.get("key") != 7:
+            assert time.monotonic() < until
+            time.sleep(0.02)
+
+
+@pytest.mark.parametrize("has_pins", [pytest.param(True, marks=pytest.mark.linux), False])
+def test_a_program_that_copies_its_folder_sees_the_changes_of_others(
+    place: Path, monkeypatch: pytest.MonkeyPatch, has_pins: bool
+) -> None:
+    if not has_pins:
+        monkeypatch.setattr(database, "pin", lambda *_: nullcontext())
+    with tiercluster.local(place) as cache:
+        cache.set("key", "old")
+        shutil.copytree(place, place.with_name("copy"))
+        elsewhere(place, "cache.set('key', 'new')")
+        assert (store_of(place) / "cache.db-wal").exists() == has_pins
+        assert cache.get("key") == "new"
+
+
+def test_a_removed_folder_is_an_empty_cache_of_the_same_size(cache: Client, place: Path) -> None:
+    cache.set("key", "old")
+    version = cache.gets("key").version
+    shutil.rmtree(place)
+    assert cache.get("key") is None
+    assert cache.set("key", "new")
+    assert not cache.cas("key", "older", version)
+    assert engine.engine_of(place).read(lambda db: db.state.limit_bytes, 1) == 8 * 2**20
+
+
+def test_a_call_within_a_call_is_refused(cache: Client, place: Path) -> None:
+    with pytest.raises(Unavailable, match="signal handler"):
+        engine.engine_of(place).write(lambda _: cache.set("key", 1), 1)
+    assert cache.set("key", 2)
+
+
+def test_an_older_cache_is_left_alone_and_named_once(
+    place: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (old := store_of(place).with_name("data")).mkdir(parents=True)
+    old.parent.chmod(0o700)
+    os.symlink("nowhere", old / "link")
+    for _ in range(2):
+        tiercluster.local(place, on_error="raise").close()
+    (warning,) = caplog.messages
+    assert f"to free its space, remove {old}" in warning
+    assert (old / "link").is_symlink()
+
+
+@pytest.mark.parametrize(
+    ("is_own_disk", "other", "is_refused"),
+    [
+        (False, {"machine": "b", "boot": "b"}, True),
+        (False, {}, True),  # another mount on this host, which caches other pages
+        (False, {"machine": "b", "boot": "b", "disk": "own"}, True),  # the file server
+        (True, {"machine": "b", "boot": "b", "disk": "unknown"}, True),  # its client
+        (True, {"machine": "b", "boot": "b"}, False),  # a restored archive
+        (False, {"boot": "b"}, False),  # before a restart
+    ],
+)
+def test_the_user_on_another_host_keeps_this_one_out(
+    place: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_own_disk: bool,
+    other: dict[str, str],
+    is_refused: bool,
+) -> None:
+    monkeypatch.setattr(directory, "is_own_disk", lambda _: is_own_disk)
+    tiercluster.local(place, on_error="raise").close()
+    users = store_of(place).with_name("users")
+    marker = users / ".".join(User.here(place)._replace(host="far", view="b", **other))
+    marker.touch()
+    with pytest.raises(Unavailable, match="on the host far") if is_refused else nullcontext():
+        tiercluster.local(place, on_error="raise").close()
+    assert list(users.iterdir()) == ([marker] if is_refused else [])
+
+
+@pytest.mark.parametrize(
+    ("boots", "uptime", "unix_time", "passed_s"),
+    [
+        ((1, 1), 110, 0, 10),
+        ((1, 1), 110, 9000, 10),
+        ((1, 2), 5, 1500, 500),
+        ((1, 2), 5, 0, 0),
+        ((UNKNOWN_BOOT, UNKNOWN_BOOT), 110, 0, 10),
+        ((UNKNOWN_BOOT, UNKNOWN_BOOT), 110, 1010.5, 10),
+        ((UNKNOWN_BOOT, UNKNOWN_BOOT), 110, 1500, 500),
+    ],
+)
+def test_time_never_goes_back(
+    boots: tuple[int, int], uptime: float, unix_time: float, passed_s: float
+) -> None:
+    state = State(b"", 0, boots[0], uptime=100, unix_time=1000, time=50)
+    assert state.time_at(boots[1], uptime, unix_time) == 50 + passed_s
+
+
+def test_an_expired_value_stays_so_after_a_restart_with_the_clock_set_back(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(database, "monotonic", lambda: 100.0)
+    with tiercluster.local(place) as cache:
+        cache.set("key", 1, ttl=500)
+        monkeypatch.setattr(database, "monotonic", lambda: 700.0)
+        assert cache.get("key") is None
+    monkeypatch.setattr(database, "monotonic", lambda: 5.0)
+    monkeypatch.setattr(database, "boot_id", lambda: "another")
+    with tiercluster.local(place) as cache:
+        assert cache.get("key") is None
