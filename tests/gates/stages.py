@@ -81,6 +81,10 @@ EACH_FAULT_ONCE = (
         "chaos/crashes/test_crashes.py::test_nothing_is_stale_or_lost",
         *("node-kill-8-0", "cluster-power-3-0"),
     ),
+    "chaos/embedded/test_crowd.py::test_a_full_disk",
+    "chaos/embedded/test_crowd.py::test_kills[100]",
+    "chaos/embedded/test_crowd.py::test_power_cuts[5]",
+    "chaos/embedded/test_crowd.py::test_the_last_call",
     "chaos/test_demo_disk.py",
     "chaos/test_hostile.py::test_noise_on_every_port",
     "chaos/test_linearizable.py::test_the_history_is_linearizable_with_one_fault_at_a_time",
@@ -141,6 +145,9 @@ WEEKLY = [
     Stage("all-faults", ("chaos/",), timeout_s=LONG_S, subject=REAL_NODES),
     Stage("network", ("chaos/test_network.py", "chaos/test_slow_links.py"), subject=REAL_NODES),
     Stage("full-disks", ("chaos/test_full_cluster.py", "chaos/crashes/"), subject=REAL_NODES),
+    Stage(
+        "embedded", ("chaos/embedded/",), subject=("tiercluster/embedded/", "tiercluster/store/")
+    ),
     Stage("all-budgets", ("integration/test_budgets.py",), subject=NODES),
     Stage("fuzzers", ("fuzz/",), subject=(*NODES, "tiercluster/values/")),
     Stage(

@@ -42,10 +42,12 @@ CACHED_BYTES: Final = 64 * 2**20  # of pages, in each process
 FREE_SHARE: Final = 4
 MIN_DEFAULT_BYTES: Final = 256 * 2**20
 MAX_DEFAULT_BYTES: Final = 16 * 2**30
-# The log grows to a share of the cache's size. A longer one needs fewer checkpoints.
+# The log grows to a share of the cache's size. A longer one needs fewer checkpoints, each of which
+# writes pages all over a large index. A short one is reused sooner, which is quicker than growing.
 LOG_SHARE: Final = 32
+SHORT_LOG_BYTES: Final = 4 * 2**20
 MIN_LOG_BYTES: Final = 2**17
-MAX_LOG_BYTES: Final = 32 * 2**20
+MAX_LOG_BYTES: Final = 128 * 2**20
 
 # By the ending of a file's name, the byte on which a lock tells SQLite that the file is in use.
 # https://www.sqlite.org/walformat.html#locking_matrix
@@ -54,6 +56,7 @@ _SETTINGS = f"""
     PRAGMA trusted_schema = OFF; PRAGMA cell_size_check = ON; PRAGMA secure_delete = OFF;
     PRAGMA synchronous = NORMAL; PRAGMA checkpoint_fullfsync = ON; PRAGMA temp_store = MEMORY;
     PRAGMA mmap_size = 0; PRAGMA cache_size = {CACHED_BYTES // PAGE_BYTES};
+    PRAGMA max_page_count = {2**32 - 2};  -- a damaged page number above it reads as a full disk
 """
 
 
@@ -103,7 +106,7 @@ class Database:
             raise Damaged("it has other tables")  # so a planted view or trigger never runs
         if self.read_state().commit < synced:
             raise Damaged("it has lost changes that were on disk")
-        self.fit_log(min(self.state.limit_bytes, self.used_bytes() + free_bytes(store)))
+        self.fit_log()
 
     def close(self) -> None:
         """Close it. The last user's SQLite moves the log into the database, and syncs that."""
@@ -139,8 +142,16 @@ class Database:
 
     def used_bytes(self) -> int:
         """Return what the entries take on disk."""
+        return self._paged_bytes() + self.state.file_bytes
+
+    def _paged_bytes(self) -> int:
         [(pages,)] = self.query("PRAGMA page_count")
-        return int(pages) * PAGE_BYTES + self.state.file_bytes
+        return int(pages) * PAGE_BYTES
+
+    def keep_reserve(self) -> None:
+        """Reserve the space by which the next checkpoint will grow the database. Otherwise, on a
+        disk that others have filled, the log could neither be emptied nor take an eviction."""
+        self.folders.keep_reserve(max(self._paged_bytes() - self._path.stat().st_size, 0))
 
     # --- the log --------------------------------------------------------------------------------
 
@@ -158,9 +169,14 @@ class Database:
             self._mark.seek(0)
             self._mark.write(_mark_of(state.commit))
 
-    def fit_log(self, capacity_bytes: int) -> None:
-        """Choose `log_bytes` for a cache that can hold so much."""
-        size_bytes = min(max(capacity_bytes // LOG_SHARE, MIN_LOG_BYTES), MAX_LOG_BYTES)
+    def fit_log(self) -> None:
+        """Choose `log_bytes` by the sizes of the cache, of the database and of the free space."""
+        size_bytes = min(
+            self.state.limit_bytes // LOG_SHARE,
+            max(self._paged_bytes(), SHORT_LOG_BYTES),
+            max(free_bytes(self.folders.store) // FREE_SHARE, MIN_LOG_BYTES),
+            MAX_LOG_BYTES,
+        )
         if size_bytes != self.log_bytes:
             self.query(f"PRAGMA wal_autocheckpoint = {size_bytes // PAGE_BYTES}")
             self.query(f"PRAGMA journal_size_limit = {size_bytes * 5 // 4}")
@@ -172,6 +188,7 @@ class Database:
         This needs the directory's lock: before SQLite 3.51.3, a checkpoint beside a write could
         corrupt the database."""
         self.query("PRAGMA wal_checkpoint(TRUNCATE)")
+        self.keep_reserve()
 
 
 def create_database(folder: Path) -> None:

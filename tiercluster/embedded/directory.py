@@ -236,19 +236,21 @@ class Folders:
         _log.warning(
             "the local cache is damaged (%s), so it begins anew; its database was moved to %s, "
             "which you can remove",
-            why,
+            str(why),
             self.directory.name / DAMAGED,
         )
         shutil.rmtree(aside / self.files.name, ignore_errors=True)
 
-    def keep_reserve(self) -> None:
-        """Create the reserve if it is missing, and the disk can spare it."""
-        path = self.store / "reserve"
-        with suppress(OSError):
-            if not path.exists() and free_bytes(self.store) > 2 * RESERVE_BYTES:
-                with FileIO(path, "x") as file:
-                    if not allocate(file.fileno(), 0, RESERVE_BYTES):
-                        file.write(bytes(RESERVE_BYTES))
+    def keep_reserve(self, more_bytes: int = 0) -> None:
+        """Give the reserve its usual size and so much more, if the disk can spare that."""
+        size_bytes = RESERVE_BYTES + more_bytes
+        with suppress(OSError), FileIO(self.store / "reserve", "a") as file:
+            missing_bytes = size_bytes - file.tell()
+            if missing_bytes < 0:
+                file.truncate(size_bytes)
+            elif 0 < 2 * missing_bytes < free_bytes(self.store):
+                if not allocate(file.fileno(), 0, size_bytes):
+                    file.write(bytes(missing_bytes))
 
     def use_reserve(self) -> None:
         """Free the space that takes no transaction to free."""

@@ -330,7 +330,8 @@ class Engine:
         if self._folders and self._marker and self._pid == os.getpid():
             self._marker.remove()
             with suppress(OSError):  # the markers of killed workers would keep other hosts out
-                self._folders.count_users()
+                if not self._folders.count_users():
+                    self._folders.keep_reserve()
         self._marker = None
         self._folders = None
         self._pid = os.getpid()

@@ -35,10 +35,9 @@ T = TypeVar("T")
 QUERY_KEYS: Final = 128  # in one statement
 ROW_BYTES: Final = 100  # that an entry takes besides its key and its body
 MIN_COMPRESSED_BYTES: Final = 512
-COMPRESSION_TRIES: Final = (
-    4  # after so many failures in a row, a transaction tries only some values
-)
-COMPRESSION_RETRY: Final = 32  # one in so many
+# After so many failures in a row, a transaction tries to compress only one value in so many.
+COMPRESSION_TRIES: Final = 4
+COMPRESSION_RETRY: Final = 32
 ATTACHED: Final = 2**56  # how far an attachment is before its entry; rows of one size fill pages
 DRAWS: Final = 8  # see `gain_of`; with few values, a batch changes few pages of the index
 REPORT_S: Final = 2.0  # for which the hits of a process may stay uncounted

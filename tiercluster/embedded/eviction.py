@@ -20,7 +20,7 @@ from tiercluster.store.ranking import (
 from tiercluster.values.keys import LOCKS_MARK
 
 from . import value_files
-from .database import Database
+from .database import PAGE_BYTES, Database
 from .directory import RESERVE_BYTES, free_bytes
 from .entries import ROW_BYTES, Transaction, heads_where
 from .rows import Head, read_head
@@ -31,14 +31,20 @@ STEP_BYTES: Final = 16 * 2**20  # of their values in the database
 MIN_EVICTED_BYTES: Final = 2**15  # rows share their pages, so a few would often free none
 STEP_SETTLED: Final = 10_000  # newcomers that one transaction ranks
 TIDY_S: Final = 60.0  # between two searches for expired entries, if little is written
-SPARE_LOGS: Final = 3  # the free space to leave on the disk, in sizes of the log
-CHECKS_A_LOG: Final = 4  # how often the size is checked while so much is written
+MAX_UNCHECKED_BYTES: Final = 2**20  # that are written between two checks of the size
+# The cache leaves a share of the space that it could take on its disk, within these bounds.
+SPARE_SHARE: Final = 10
+MIN_SPARE_BYTES: Final = 2 * 2**20
+MAX_SPARE_BYTES: Final = 256 * 2**20
+LOGS_OF_OVERHEAD: Final = 3  # for the log, its reserve, and what is written before the next check
+CHECKS_A_LOG: Final = 4  # how often, at least, the size is checked while the log fills
 
 
 def is_due(database: Database) -> bool:
     """Return whether enough was written, or enough time has passed, to check the size."""
     state = database.state
-    has_grown = state.position - state.tidied > database.log_bytes // CHECKS_A_LOG
+    unchecked_bytes = min(database.log_bytes // CHECKS_A_LOG, MAX_UNCHECKED_BYTES)
+    has_grown = state.position - state.tidied > unchecked_bytes
     return has_grown or state.time > state.tidied_at + TIDY_S
 
 
@@ -50,23 +56,23 @@ def capacity(database: Database, written_bytes: int = 0) -> int:
     state = database.read_state()
     used_bytes = database.used_bytes()
     disk_bytes = used_bytes + written_bytes + free_bytes(database.folders.store)
-    database.fit_log(min(state.limit_bytes, disk_bytes))
+    database.fit_log()
     earlier_bytes = used_bytes - (state.position - state.tidied)
-    spare_bytes = SPARE_LOGS * database.log_bytes
+    spare_bytes = min(max(disk_bytes // SPARE_SHARE, MIN_SPARE_BYTES), MAX_SPARE_BYTES)
     on_disk = max(disk_bytes - spare_bytes, earlier_bytes, MIN_SIZE_BYTES)
-    return min(on_disk, state.limit_bytes - database.log_bytes * 3 // 2 - RESERVE_BYTES)
+    return min(on_disk, state.limit_bytes - LOGS_OF_OVERHEAD * database.log_bytes - RESERVE_BYTES)
 
 
 def has_spare_room(database: Database) -> bool:
-    return free_bytes(database.folders.store) > SPARE_LOGS * database.log_bytes + RESERVE_BYTES
+    return free_bytes(database.folders.store) > MIN_SPARE_BYTES
 
 
 def room_on_full_disk(size_bytes: int, database: Database) -> int:
     """Return the bytes that the entries may keep, after the disk has refused a write of this size.
     All of them may stay if evicting them would not be enough."""
-    capacity(database)  # which shortens the log
+    database.fit_log()
     used_bytes = database.used_bytes()
-    needed_bytes = size_bytes + database.log_bytes
+    needed_bytes = size_bytes + MIN_SPARE_BYTES
     if not has_spare_room(database):  # else a quota is exceeded, and the free space means nothing
         needed_bytes -= free_bytes(database.folders.store)
     return used_bytes - needed_bytes if needed_bytes < used_bytes else used_bytes
@@ -101,7 +107,7 @@ def step(room_bytes: int, coming_bytes: int, change: Transaction) -> bool:
             return True
     change.state.tidied = change.state.position
     change.state.tidied_at = change.now
-    database.folders.keep_reserve()
+    database.keep_reserve()
     return False
 
 
@@ -112,7 +118,7 @@ def remove_some(change: Transaction, heads: Iterable[Head]) -> list[Head]:
     for head in heads:
         change.remove(head)
         removed.append(head)
-        left_bytes -= ROW_BYTES + head.size_bytes
+        left_bytes -= PAGE_BYTES + head.size_bytes  # what it may add to the log
         if left_bytes <= 0:
             break
     return removed
@@ -173,6 +179,7 @@ def sweep(database: Database) -> None:
     database.folders.files.mkdir(exist_ok=True)
     if suspects := value_files.unmarked(database.folders, known()):
         stored = known()  # again: a writer stores its entry, and only then removes its marker
+        database.sync()  # or a power cut could bring back a costly entry without its file
         for path in [path for path, id in suspects.items() if id not in stored]:
             with suppress(OSError):
                 path.unlink()

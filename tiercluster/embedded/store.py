@@ -32,6 +32,7 @@ from .verbs import on_database, on_engine
 
 FILE_BYTES: Final = 128 * 2**10  # above this, a file is quicker than a row
 LARGE_COSTLY_S: Final = 1.0  # a large value that took less could take longer to sync than to make
+MANY_DELETED: Final = 10  # fewer are not worth a checkpoint
 
 _log = logging.getLogger("tiercluster")
 
@@ -116,10 +117,13 @@ class EmbeddedStore(Store):
         self, prefix: bytes, on_deleted: Callable[[int], object] | None
     ) -> Procedure[None]:
         first: bytes | None = prefix
+        total = 0
         while first is not None:
             count, first = yield from on_engine(partial(_delete_some, first, end_of(prefix)))
             if on_deleted is not None:
                 on_deleted(count)
+            total += count
+        yield from on_engine(partial(_finish_delete, total))
 
     def namespaces(self) -> Procedure[Namespaces]:
         scopes = map(scope_of, (yield from on_database(_starts)))
@@ -193,7 +197,7 @@ def _delete_some(
     first: bytes, end: bytes, engine: Engine, wait_s: float
 ) -> tuple[int, bytes | None]:
     """Delete the first keys in a range. Return how many were live, and where to go on; None if all
-    are gone, that is on disk, and their space is free."""
+    are gone."""
 
     def step(change: Transaction) -> tuple[int, bytes | None]:
         condition = "key >= ? AND key < ? ORDER BY key LIMIT ?"
@@ -203,12 +207,15 @@ def _delete_some(
         live = [head for head in removed if head.expires > change.now]
         return len(live), removed[-1].key + b"\0" if removed else None
 
-    count, following = engine.with_room(partial(engine.in_turns, step, wait_s), 0, wait_s)
-    if following is None:
-        engine.write(lambda _: None, wait_s)
+    return engine.with_room(partial(engine.in_turns, step, wait_s), 0, wait_s)
+
+
+def _finish_delete(count: int, engine: Engine, wait_s: float) -> None:
+    """Wait until the deletes are on disk. After many, also give their space back at once."""
+    engine.write(lambda _: None, wait_s)
+    if count >= MANY_DELETED:
         engine.shrink(wait_s)
         engine.sweep(wait_s)
-    return count, following
 
 
 def _starts(database: Database) -> list[bytes]:

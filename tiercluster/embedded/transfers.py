@@ -11,7 +11,7 @@ import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
 from tiercluster.common.clock import monotonic
@@ -121,7 +121,7 @@ class FileUpload:
 
         room_bytes, added_bytes, used_bytes, folders = engine.read(plan, wait_s)
         if used_bytes + added_bytes > room_bytes:
-            engine.evict(room_bytes, added_bytes, wait_s)
+            engine.with_room(partial(engine.evict, room_bytes, added_bytes, wait_s), 0, wait_s)
         return engine, wait_s, folders
 
     def _write(
@@ -207,14 +207,19 @@ class FileDownload(Download):
         absent for all other calls, too."""
         try:
             content: Buffer = yield work
-        except DamagedFile as error:
-            _log.warning("a value in the local cache is damaged, and counts as a miss: %s", error)
+        except DamagedFile:
+            _warn_once("its file is damaged, as after a power cut")
             yield from on_database(lambda db: value_files.remove(db.folders, self.manifest))
             raise PartGone(GONE) from None
         except OSError as error:
-            _log.warning("a value in the local cache cannot be read: %s", error)
+            _warn_once(f"its file cannot be read: {error.strerror}")
             raise PartGone(GONE) from None
         return content
+
+
+@lru_cache(maxsize=16)
+def _warn_once(why: str) -> None:
+    _log.warning("a value in the local cache counts as a miss, because %s", why)
 
 
 def _read_piece(reader: PartReader, start: int, into: memoryview, at: int) -> None:

@@ -17,6 +17,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from multiprocessing import forkserver
 from pathlib import Path
 from random import Random
 
@@ -184,6 +185,7 @@ class Crowd:
         self._arguments = place, ledger.folder
         self._ledger = ledger
         self._chance = chance
+        forkserver._forkserver._stop()  # noqa: SLF001 - an earlier one does not see our mounts
         self._context = multiprocessing.get_context("forkserver")
         self._context.set_forkserver_preload([__name__, "tiercluster.client.local"])
         self._processes: list[multiprocessing.process.BaseProcess] = []
