@@ -31,6 +31,7 @@ FORMATS: Final[Mapping[str, int]] = {
     "shards": 1,  # cli/run/machine.py
     "values": 1,  # values/, store/parts.py: keys and their slots, encodings, envelopes, manifests
 }
+OF_NODES: Final = tuple(name for name in FORMATS if name != "embedded")
 # The oldest versions that can be read. No release wrote the ones before them.
 OLDEST_FORMATS: Final[Mapping[str, int]] = {"index": 3, "ledger": 2}
 FORMATS_FILE: Final = "formats"
@@ -62,7 +63,7 @@ def check_formats(directory: str | os.PathLike[str]) -> Mapping[str, int]:
     return found
 
 
-def record_formats(directory: str | os.PathLike[str], names: Iterable[str] = FORMATS) -> None:
+def record_formats(directory: str | os.PathLike[str], names: Iterable[str] = OF_NODES) -> None:
     """`check_formats`, then record this release's versions durably. Call it with the directory's
     lock, before writing anything else there."""
     ours = {name: FORMATS[name] for name in names}

@@ -10,6 +10,7 @@ from tiercluster.common.formats import (
     FORMATS,
     FORMATS_FILE,
     MAX_FILE_BYTES,
+    OF_NODES,
     UnreadableFormat,
     check_formats,
     record_formats,
@@ -40,7 +41,7 @@ def test_a_format_that_was_never_released_is_refused(tmp_path: Path) -> None:
 def test_an_older_or_a_damaged_record_is_replaced(tmp_path: Path, data: bytes) -> None:
     (tmp_path / FORMATS_FILE).write_bytes(data)
     record_formats(tmp_path)
-    assert check_formats(tmp_path) == FORMATS
+    assert check_formats(tmp_path) == {name: FORMATS[name] for name in OF_NODES}
 
 
 def test_a_current_record_needs_no_room_on_the_disk(tmp_path: Path) -> None:
