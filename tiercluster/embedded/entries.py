@@ -44,6 +44,8 @@ REPORT_S: Final = 2.0  # for which the hits of a process may stay uncounted
 MAX_UNREPORTED: Final = 10_000  # entries with such hits
 
 LIVE_IN_RANGE: Final = "FROM entries WHERE key >= ? AND key < ? AND ifnull(expires > ?, TRUE)"
+_EXPIRES: Final = "nullif(?, 9e999)"  # NULL for infinity
+_INSERT: Final = f"INSERT INTO entries VALUES (?, ?, {_EXPIRES}, nullif(?, 0), ?, ?)"
 _AFTER_ALL: Final = b"\xff" * (MAX_NAMESPACE_BYTES + MAX_KEY_BYTES + 2)
 
 
@@ -62,7 +64,7 @@ def is_internal(key: bytes, mark: bytes = b"\0") -> bool:
 
 def _rows(database: Database, columns: str, keys: Sequence[bytes]) -> Iterator[Any]:
     for start in range(0, len(keys), QUERY_KEYS):
-        some = tuple(keys[start : start + QUERY_KEYS])
+        some = list(map(bytearray, keys[start : start + QUERY_KEYS]))  # see `_row`
         marks = "?" + ",?" * (len(some) - 1)
         yield from database.query(f"SELECT {columns} FROM entries WHERE key IN ({marks})", some)
 
@@ -217,8 +219,8 @@ class Transaction:
             self._note_removal(head.key)
         self.needs_sync |= bool(head.flags & PERSISTENT)
         self.database.query(
-            "UPDATE entries SET expires = ?, head = ? WHERE position = ?",
-            (_or_null(expires), head._replace(expires=expires).pack(), head.position),
+            f"UPDATE entries SET expires = {_EXPIRES}, head = ? WHERE position = ?",
+            (expires, head._replace(expires=expires).pack(), head.position),
         )
 
     def pin(self, head: Head, until: float) -> None:
@@ -253,8 +255,7 @@ class Transaction:
         position = state.position - counted_bytes(size_bytes, state.limit_bytes) + 1
         facts = position, state.version, expires, flags, len(value), xxh3_64_intdigest(body)
         head = Head(*facts, file_bytes, attached is not None, front, key)
-        file_id = manifest and manifest.id
-        self._rows.append((position, key, _or_null(expires), file_id, head.pack(), body))
+        self._rows.append(_row(head, body, manifest.id if manifest else 0))
         self._rank(head, size_bytes)
         if attached is not None:
             self._attach(head, attached)
@@ -266,8 +267,7 @@ class Transaction:
         expires = self.expiry(ttl_s)
         flags = RAW | owner.flags & ~ENCODING
         facts = position, owner.version, expires, flags, len(value), xxh3_64_intdigest(value)
-        head = Head(*facts, 0, False, b"", key)
-        self._rows.append((position, key, _or_null(expires), None, head.pack(), value))
+        self._rows.append(_row(Head(*facts, 0, False, b"", key), value, 0))
         self.state.position += ROW_BYTES + 2 * len(key) + len(value)
 
     def _compressed(self, value: bytes) -> bytes:
@@ -326,7 +326,7 @@ class Transaction:
             self._release_attachments()
             sql.executemany("DELETE FROM ranks WHERE position = ?", positions)
         if self._rows:
-            sql.executemany("INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)", self._rows)
+            sql.executemany(_INSERT, self._rows)
         if self._ranks:
             sql.executemany("INSERT INTO ranks VALUES (?, ?, ?, ?, ?, 0, 0)", self._ranks)
 
@@ -343,5 +343,8 @@ class Transaction:
             )
 
 
-def _or_null(expires: float) -> float | None:
-    return None if expires == inf else expires
+def _row(head: Head, body: bytes, file_id: bytes | int) -> tuple[object, ...]:
+    """Return the parameters of `_INSERT`. For bytes and None, sqlite3 would look for an adapter,
+    which takes longer than a copy."""
+    packed = bytearray(head.pack())
+    return head.position, bytearray(head.key), head.expires, file_id, packed, bytearray(body)
