@@ -130,7 +130,7 @@ LISTED_SKIPS = (
     "the same script",
 )
 
-NODES = ("tiercluster/node/", "tiercluster/tiermap/", "tiercluster/cluster/", "tiercluster/large/")
+NODES = ("tiercluster/node/", "tiercluster/tiermap/", "tiercluster/cluster/", "tiercluster/store/")
 FUNCTIONS = ("tiercluster/memoize/", "tiercluster/values/", "tiercluster/client/")
 REAL_NODES = (*NODES, "tiercluster/calls/", "tests/harness/")
 LONG_S = 2 * 3600

@@ -246,11 +246,11 @@ class Folders:
         size_bytes = RESERVE_BYTES + more_bytes
         with suppress(OSError), FileIO(self.store / "reserve", "a") as file:
             missing_bytes = size_bytes - file.tell()
-            if missing_bytes < 0:
+            may_grow = 0 < 2 * missing_bytes < free_bytes(self.store)
+            if may_grow and not allocate(file.fileno(), 0, size_bytes):
+                file.write(bytes(missing_bytes))
+            elif missing_bytes < 0:
                 file.truncate(size_bytes)
-            elif 0 < 2 * missing_bytes < free_bytes(self.store):
-                if not allocate(file.fileno(), 0, size_bytes):
-                    file.write(bytes(missing_bytes))
 
     def use_reserve(self) -> None:
         """Free the space that takes no transaction to free."""

@@ -326,11 +326,12 @@ class Engine:
             database.close()
 
     def _close(self) -> None:
+        was_open = self._database is not None
         self._close_database()
         if self._folders and self._marker and self._pid == os.getpid():
             self._marker.remove()
             with suppress(OSError):  # the markers of killed workers would keep other hosts out
-                if not self._folders.count_users():
+                if not self._folders.count_users() and was_open:
                     self._folders.keep_reserve()
         self._marker = None
         self._folders = None

@@ -32,7 +32,6 @@ from .verbs import on_database, on_engine
 
 FILE_BYTES: Final = 128 * 2**10  # above this, a file is quicker than a row
 LARGE_COSTLY_S: Final = 1.0  # a large value that took less could take longer to sync than to make
-MANY_DELETED: Final = 10  # fewer are not worth a checkpoint
 
 _log = logging.getLogger("tiercluster")
 
@@ -123,7 +122,7 @@ class EmbeddedStore(Store):
             if on_deleted is not None:
                 on_deleted(count)
             total += count
-        yield from on_engine(partial(_finish_delete, total))
+        yield from on_engine(partial(_finish_delete, prefix, total))
 
     def namespaces(self) -> Procedure[Namespaces]:
         scopes = map(scope_of, (yield from on_database(_starts)))
@@ -210,11 +209,12 @@ def _delete_some(
     return engine.with_room(partial(engine.in_turns, step, wait_s), 0, wait_s)
 
 
-def _finish_delete(count: int, engine: Engine, wait_s: float) -> None:
-    """Wait until the deletes are on disk. After many, also give their space back at once."""
+def _finish_delete(prefix: bytes, count: int, engine: Engine, wait_s: float) -> None:
+    """Wait until the deletes are on disk, and give their space back."""
     engine.write(lambda _: None, wait_s)
-    if count >= MANY_DELETED:
+    if count:
         engine.shrink(wait_s)
+    if len(prefix) == 1 + prefix[0]:  # a whole namespace, which is worth listing all files
         engine.sweep(wait_s)
 
 
