@@ -45,6 +45,7 @@ MAX_DEFAULT_BYTES: Final = 16 * 2**30
 # The log grows to a share of the cache's size. A longer one needs fewer checkpoints, each of which
 # writes pages all over a large index. A short one is reused sooner, which is quicker than growing.
 LOG_SHARE: Final = 32
+LONGEST_LOG_SHARE: Final = 8  # while readers keep it from being reused; then writers wait
 SHORT_LOG_BYTES: Final = 4 * 2**20
 MIN_LOG_BYTES: Final = 2**17
 MAX_LOG_BYTES: Final = 128 * 2**20
@@ -68,6 +69,7 @@ class Database:
         hits: The reads that no transaction has counted yet, by position.
         report_at: When they are worth a transaction of their own, by the store's time.
         log_bytes: The size at which the log is moved into the database.
+        is_log_too_long: As `is_current` has last found it.
     """
 
     def __init__(self, folders: Folders) -> None:
@@ -79,6 +81,7 @@ class Database:
         self._path = folders.directory.name / STORE / NAME
         self._log_path = f"{self._path}-wal"
         self.log_bytes = 0
+        self.is_log_too_long = False
         with ExitStack() as opened:
             self._open(opened)
             self._opened = opened.pop_all()
@@ -105,7 +108,7 @@ class Database:
         if self.query("SELECT sql FROM sqlite_master") != [(text,) for text in SCHEMA]:
             raise Damaged("it has other tables")  # so a planted view or trigger never runs
         if self.read_state().commit < synced:
-            raise Damaged("it has lost changes that were on disk")
+            raise Damaged("it has lost changes that were on disk, or was copied during a write")
         self.fit_log()
 
     def close(self) -> None:
@@ -116,9 +119,11 @@ class Database:
     def is_current(self) -> bool:
         """Return False if the store has been removed, moved or set aside."""
         try:
-            return os.path.samestat(os.stat(self._log_path), self._log_status)
-        except OSError:
+            status = os.stat(self._log_path)
+        except FileNotFoundError:
             return False
+        self.is_log_too_long = status.st_size > self.state.limit_bytes // LONGEST_LOG_SHARE
+        return os.path.samestat(status, self._log_status)
 
     def query(self, statement: str, parameters: Sequence[object] = ()) -> list[Any]:
         """Return all rows: a cursor that is left open would go on showing the old values."""
@@ -182,13 +187,14 @@ class Database:
             self.query(f"PRAGMA journal_size_limit = {size_bytes * 5 // 4}")
             self.log_bytes = size_bytes
 
-    def shrink(self) -> None:
-        """Give the space of deleted rows and of the log back, unless a reader still needs them.
+    def shrink(self) -> bool:
+        """Give the space of deleted rows and of the log back; False if a reader still needs them.
 
         This needs the directory's lock: before SQLite 3.51.3, a checkpoint beside a write could
         corrupt the database."""
-        self.query("PRAGMA wal_checkpoint(TRUNCATE)")
+        [(is_busy, _, _)] = self.query("PRAGMA wal_checkpoint(TRUNCATE)")
         self.keep_reserve()
+        return not is_busy
 
 
 def create_database(folder: Path) -> None:

@@ -231,7 +231,7 @@ class Folders:
         """Make way for a new store. This needs the lock."""
         aside = self._top / DAMAGED
         shutil.rmtree(aside, ignore_errors=True)
-        self.store.rename(aside)
+        shutil.move(self.store, aside)  # a folder in the image of a container cannot be renamed
         sync_directory(self._top)
         _log.warning(
             "the local cache is damaged (%s), so it begins anew; its database was moved to %s, "
@@ -241,13 +241,14 @@ class Folders:
         )
         shutil.rmtree(aside / self.files.name, ignore_errors=True)
 
-    def keep_reserve(self, more_bytes: int = 0) -> None:
-        """Give the reserve its usual size and so much more, if the disk can spare that."""
-        size_bytes = RESERVE_BYTES + more_bytes
+    def keep_reserve(self, more_bytes: int = 0, *, is_last: bool = False) -> None:
+        """Give the reserve its usual size and so much more, if the disk can spare that.
+        ``is_last``: no process needs any room now, so the reserve takes as much as there is."""
         with suppress(OSError), FileIO(self.store / "reserve", "a") as file:
-            missing_bytes = size_bytes - file.tell()
-            may_grow = 0 < 2 * missing_bytes < free_bytes(self.store)
-            if may_grow and not allocate(file.fileno(), 0, size_bytes):
+            spare_bytes = free_bytes(self.store) - (0 if is_last else 2 * RESERVE_BYTES)
+            missing_bytes = min(RESERVE_BYTES + more_bytes - file.tell(), max(spare_bytes, 0))
+            size_bytes = file.tell() + missing_bytes
+            if missing_bytes > 0 and not allocate(file.fileno(), 0, size_bytes):
                 file.write(bytes(missing_bytes))
             elif missing_bytes < 0:
                 file.truncate(size_bytes)
@@ -256,6 +257,13 @@ class Folders:
         """Free the space that takes no transaction to free."""
         shutil.rmtree(self._top / DAMAGED, ignore_errors=True)
         (self.store / "reserve").unlink(missing_ok=True)
+
+
+def forget_dead_users(directory: LocalDirectory) -> None:
+    """Remove the markers of ended workers, for a program that has not opened the store itself."""
+    with suppress(OSError, Locked):
+        if os.listdir(directory.name / "users"):
+            Folders(directory).count_users()
 
 
 def free_bytes(folder: Path) -> int:

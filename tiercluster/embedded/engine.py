@@ -22,6 +22,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Final, TypeVar, assert_never
 from weakref import WeakSet, WeakValueDictionary
@@ -34,7 +35,7 @@ from tiercluster.store.local_directory import LocalDirectory
 
 from . import eviction, value_files
 from .database import Database, create_database
-from .directory import Folders, Locked, Marker
+from .directory import Folders, Locked, Marker, forget_dead_users
 from .entries import MAX_UNREPORTED, Transaction
 from .rows import Damaged
 
@@ -43,6 +44,9 @@ T = TypeVar("T")
 MIN_POLL_S: Final = 0.0001  # between two tries for a lock
 MAX_POLL_S: Final = 0.002
 SAME_WAIT_SHARE: Final = 0.9  # of a wait that was in vain; one that is hardly longer is skipped
+VAIN_EVICTION_S: Final = 60.0  # between two evictions that give a full disk no room
+MIN_SWEEP_PAUSE_S: Final = 1.0
+SWEEP_PAUSE_FACTOR: Final = 200  # the pause after a sweep, in multiples of its duration
 MAX_TRIES: Final = 4  # of one piece of work, not counting waits
 
 # SQLite's messages may quote damaged text, and a forged checksum lets anything reach a decoder.
@@ -78,7 +82,14 @@ _FAILURES = {
 }
 
 
+def raise_if_interruption(error: BaseException) -> None:
+    """Pass on the timeout of the program's own signal handler. It is an OSError, too."""
+    if isinstance(error, TimeoutError) and error.errno is None:
+        raise error
+
+
 def failure_of(error: BaseException) -> Failure:
+    raise_if_interruption(error)
     if isinstance(error, Locked):
         return Failure.BUSY
     if isinstance(error, OSError):
@@ -107,7 +118,7 @@ class Engine:
         self._marker: Marker | None = None
         self._database: Database | None = None
         self._vain_wait = -1, 0.0  # the commit that the store has stayed at, and for how long
-        self._has_evicted_in_vain = False
+        self._evicted_in_vain_at = -inf
 
     def read(self, work: Callable[[Database], T], wait_s: float) -> T:
         """Do some work on the open database. It may be repeated."""
@@ -152,7 +163,8 @@ class Engine:
             _remove_files(done)
         if eviction.is_due(done.database):
             with suppress(TierclusterError):  # the next change goes on with it
-                self.evict(self.read(eviction.capacity, wait_s), 0, wait_s)
+                self.sweep_if_due(wait_s)
+                self.evict(self.read(eviction.capacity, wait_s), wait_s)
         return result
 
     def write_unsynced(self, change: Callable[[Transaction], T], wait_s: float) -> T:
@@ -163,6 +175,8 @@ class Engine:
 
     def _commit(self, change: Callable[[Transaction], T], wait_s: float) -> tuple[T, Transaction]:
         def commit(database: Database) -> tuple[T, Transaction]:
+            if database.is_log_too_long and not database.shrink():
+                raise Locked  # readers need the log, and without a pause there would always be one
             transaction = Transaction(database)
             return transaction.run(change), transaction
 
@@ -175,15 +189,15 @@ class Engine:
             try:
                 self.write_unsynced(lambda _: None, 0.0)
             except TierclusterError:
-                database.report_at = float("inf")
+                database.report_at = inf
                 if len(database.hits) >= MAX_UNREPORTED:
                     database.hits = {}
 
     # --- room -----------------------------------------------------------------------------------
 
-    def evict(self, room_bytes: int, coming_bytes: int, wait_s: float) -> None:
-        """Evict until the entries and a coming value fit into ``room_bytes``."""
-        step = partial(eviction.step, room_bytes, coming_bytes)
+    def evict(self, room_bytes: int, wait_s: float) -> None:
+        """Evict until the entries fit into ``room_bytes``."""
+        step = partial(eviction.step, room_bytes)
         while self.in_turns(step, wait_s):
             pass
 
@@ -198,20 +212,20 @@ class Engine:
     def with_room(self, work: Callable[[], T], size_bytes: int, wait_s: float) -> T:
         """Do some work. If the disk is full, evict for so many bytes, and do it again.
 
-        If that does not help, something else takes the space that we free. Nothing more is evicted
-        for it then, until the disk has room again."""
+        If that does not help, another program takes the space that we free, or the evicted files
+        are still mapped. Evicting for each write would then empty the cache."""
         try:
             return work()
         except DiskFull:
-            if self._has_evicted_in_vain and not self.read(eviction.has_spare_room, wait_s):
+            if awake_time() < self._evicted_in_vain_at + VAIN_EVICTION_S:
                 raise
-        self._has_evicted_in_vain = True
+        self._evicted_in_vain_at = awake_time()
         self.sweep(wait_s)
         self.shrink(wait_s)
-        self.evict(self.read(partial(eviction.room_on_full_disk, size_bytes), wait_s), 0, wait_s)
+        self.evict(self.read(partial(eviction.room_on_full_disk, size_bytes), wait_s), wait_s)
         self.shrink(wait_s)
         result = work()
-        self._has_evicted_in_vain = False
+        self._evicted_in_vain_at = -inf
         return result
 
     def shrink(self, wait_s: float) -> None:
@@ -220,6 +234,19 @@ class Engine:
 
     def sweep(self, wait_s: float) -> None:
         self.read(eviction.sweep, wait_s)
+
+    def sweep_if_due(self, wait_s: float) -> None:
+        if self.read(lambda database: database.now() < database.state.sweep_at, wait_s):
+            return
+        began = awake_time()
+        self.sweep(wait_s)
+        pause_s = max(SWEEP_PAUSE_FACTOR * (awake_time() - began), MIN_SWEEP_PAUSE_S)
+
+        def postpone(change: Transaction) -> None:
+            change.state.sweep_at = change.now + min(pause_s, eviction.TIDY_S)
+
+        with suppress(Overloaded):
+            self.write_unsynced(postpone, 0.0)
 
     # --- failures -------------------------------------------------------------------------------
 
@@ -269,7 +296,10 @@ class Engine:
     def public_error(self, error: Exception) -> Unavailable:
         why = getattr(error, "strerror", None) or error
         if failure_of(error) is Failure.FULL:
-            return DiskFull(f"cannot write to {self._directory.name}: {why}; free some disk space")
+            return DiskFull(
+                f"cannot write to {self._directory.name}: {why}; free some disk space, or remove "
+                "that directory to empty the cache"
+            )
         return Unavailable(f"cannot use the local cache in {self._directory.name}: {why}")
 
     def _check_patience(self, wait: _Wait) -> None:
@@ -311,8 +341,9 @@ class Engine:
         """Close the store until the next use."""
         with self._mutex:
             if not self._is_working:
-                if self._database is not None and self._database.is_current():
-                    self.report_hits(at_once=True)
+                with suppress(OSError):
+                    if self._database is not None and self._database.is_current():
+                        self.report_hits(at_once=True)
                 self._close()
 
     def __del__(self) -> None:
@@ -332,7 +363,7 @@ class Engine:
             self._marker.remove()
             with suppress(OSError):  # the markers of killed workers would keep other hosts out
                 if not self._folders.count_users() and was_open:
-                    self._folders.keep_reserve()
+                    self._folders.keep_reserve(is_last=True)
         self._marker = None
         self._folders = None
         self._pid = os.getpid()
@@ -382,6 +413,7 @@ def _close_all() -> None:
         engines = list(_engines.values())
     for engine in engines:
         engine.close()
+        forget_dead_users(engine._directory)
 
 
 def _before_fork() -> None:

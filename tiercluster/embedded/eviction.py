@@ -5,6 +5,8 @@ Sizes are those on disk: the pages of the database, its log, and the files of la
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final
@@ -21,7 +23,7 @@ from tiercluster.values.keys import LOCKS_MARK
 
 from . import value_files
 from .database import PAGE_BYTES, Database
-from .directory import RESERVE_BYTES, free_bytes
+from .directory import RESERVE_BYTES, Folders, free_bytes
 from .entries import ROW_BYTES, Transaction, heads_where
 from .rows import Head, read_head
 
@@ -63,8 +65,10 @@ def capacity(database: Database, written_bytes: int = 0) -> int:
     return min(on_disk, state.limit_bytes - LOGS_OF_OVERHEAD * database.log_bytes - RESERVE_BYTES)
 
 
-def has_spare_room(database: Database) -> bool:
-    return free_bytes(database.folders.store) > MIN_SPARE_BYTES
+def check_space(folders: Folders, size_bytes: int) -> None:
+    """Raise OSError if a file of this size would leave no room for the commit of its entry."""
+    if free_bytes(folders.store) < size_bytes + MIN_SPARE_BYTES // 2:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 def room_on_full_disk(size_bytes: int, database: Database) -> int:
@@ -73,8 +77,9 @@ def room_on_full_disk(size_bytes: int, database: Database) -> int:
     database.fit_log()
     used_bytes = database.used_bytes()
     needed_bytes = size_bytes + MIN_SPARE_BYTES
-    if not has_spare_room(database):  # else a quota is exceeded, and the free space means nothing
-        needed_bytes -= free_bytes(database.folders.store)
+    left_bytes = free_bytes(database.folders.store)
+    if left_bytes < needed_bytes:  # else a quota is exceeded, and the free space means nothing
+        needed_bytes -= left_bytes
     return used_bytes - needed_bytes if needed_bytes < used_bytes else used_bytes
 
 
@@ -92,13 +97,12 @@ def is_worth_it(database: Database, size_bytes: int, cost_s: float, room_bytes: 
     return bool(dearer_bytes + size_bytes <= room_bytes)
 
 
-def step(room_bytes: int, coming_bytes: int, change: Transaction) -> bool:
-    """Do some of the work by which the entries and a coming value fit into ``room_bytes``. Return
-    whether more is to be done."""
+def step(room_bytes: int, change: Transaction) -> bool:
+    """Do some of the work by which the entries fit into ``room_bytes``; True if more is left."""
     database = change.database
-    if not _settle(change, coming_bytes):
+    if not _settle(change):
         return True
-    excess_bytes = database.used_bytes() + coming_bytes - room_bytes
+    excess_bytes = database.used_bytes() - room_bytes
     expired = heads_where(database, "expires <= ? LIMIT ?", change.now, STEP_ENTRIES)
     remove_some(change, expired)
     if excess_bytes > 0:
@@ -124,12 +128,12 @@ def remove_some(change: Transaction, heads: Iterable[Head]) -> list[Head]:
     return removed
 
 
-def _settle(change: Transaction, coming_bytes: int) -> bool:
+def _settle(change: Transaction) -> bool:
     """Rank the entries that have ceased to be newcomers. Return whether all were reached."""
     state = change.state
     disk_bytes = change.database.used_bytes() + free_bytes(change.database.folders.store)
     share_bytes = min(state.limit_bytes, disk_bytes) // NEWCOMERS_SHARE
-    last = state.position - max(share_bytes - coming_bytes, 0)
+    last = state.position - share_bytes
     if last <= state.settled:
         return True
     beyond = change.database.query(

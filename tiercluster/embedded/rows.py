@@ -132,9 +132,9 @@ class State:
         The wall clock counts only if the machine may have restarted, and only forwards. So setting
         it back revives no value, and prolongs no lock."""
         passed_s = max(uptime - self.uptime, 0.0)
-        is_same_boot = boot == self.boot and boot != UNKNOWN_BOOT
-        if not is_same_boot and unix_time - self.unix_time > passed_s + CLOCK_JITTER_S:
-            passed_s = unix_time - self.unix_time
+        by_wall_s = max(unix_time - self.unix_time, 0.0)
+        if boot != self.boot or (boot == UNKNOWN_BOOT and by_wall_s > passed_s + CLOCK_JITTER_S):
+            passed_s = by_wall_s
         return self.time + passed_s
 
     def pack(self) -> bytes:

@@ -1,7 +1,8 @@
 """Large values on their way to and from their files, which the caller's own thread writes and maps.
 
-    make room --> write the files --> store the manifest, as any entry
+    write the files --> store the manifest, as any entry --> evict
 
+Nothing is evicted before that unless the disk is full, since the value may shrink or be abandoned.
 A value that is written at once is one part, so that it can be mapped.
 """
 
@@ -14,7 +15,6 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Final
 
-from tiercluster.common.clock import monotonic
 from tiercluster.common.units import short_size
 from tiercluster.errors import TierclusterError, ValueTooLarge
 from tiercluster.store.buffers import filled
@@ -28,15 +28,12 @@ from tiercluster.values.serialization import MANIFEST, Metadata, in_envelope
 from . import entries, eviction, value_files
 from .database import Database
 from .directory import Folders, Marker
-from .engine import DiskFull, Engine
-from .entries import Transaction
+from .engine import DiskFull, Engine, raise_if_interruption
 from .value_files import PartReader
 from .verbs import on_database, on_engine
 
 MAX_SHARE: Final = 0.8  # of the cache, the most that one value may take
 MAX_OPEN_PARTS: Final = 16  # that a reader has open ahead of its position
-MIN_SWEEP_PAUSE_S: Final = 1.0
-SWEEP_PAUSE_FACTOR: Final = 200  # the pause after a sweep, in multiples of its duration
 
 NO_SPACE = "the disk has too little space for the value"
 NOT_WORTH = "the cache is full of values that would take much longer to compute again"
@@ -68,7 +65,7 @@ class FileUpload:
         )
         part = manifest.part(self._key, manifest.numbers[-1])
         try:
-            engine, wait_s, folders = yield from on_engine(self._make_room)
+            engine, wait_s, folders = yield from on_engine(self._prepare)
             write = partial(self._write, engine, folders, part, buffers)
             yield FileWork(partial(engine.with_room, write, size_bytes, wait_s))
         except BaseException as error:
@@ -89,8 +86,8 @@ class FileUpload:
     def abandon(self) -> Procedure[None]:
         yield FileWork(partial(self._end, is_stored=False))
 
-    def _admit(self, size_bytes: int, database: Database) -> tuple[int, int]:
-        """Return the cache's room, and by how many bytes this value adds to it; or refuse it."""
+    def _admit(self, size_bytes: int, database: Database) -> Folders:
+        """Return where to write the value, or refuse it."""
         room_bytes = eviction.capacity(database, self._written_bytes)
         limit_bytes = database.state.limit_bytes
         if size_bytes > MAX_SHARE * limit_bytes:
@@ -105,29 +102,22 @@ class FileUpload:
         is_worth_it = partial(eviction.is_worth_it, database, added_bytes, self._metadata.cost_s)
         if self._metadata.is_optional and not is_worth_it(room_bytes):
             raise NotKept(NOT_WORTH)
-        return room_bytes, added_bytes
+        return database.folders
 
     @property
     def _written_bytes(self) -> int:
         """The size of the parts before the last one."""
         return self._manifest.numbers[-1] * self._manifest.part_bytes if self._begun else 0
 
-    def _make_room(self, engine: Engine, wait_s: float) -> tuple[Engine, float, Folders]:
-        _sweep_if_due(engine, wait_s)
-
-        def plan(database: Database) -> tuple[int, int, int, Folders]:
-            admitted = self._admit(self._manifest.size_bytes, database)
-            return *admitted, database.used_bytes(), database.folders
-
-        room_bytes, added_bytes, used_bytes, folders = engine.read(plan, wait_s)
-        if used_bytes + added_bytes > room_bytes:
-            engine.with_room(partial(engine.evict, room_bytes, added_bytes, wait_s), 0, wait_s)
-        return engine, wait_s, folders
+    def _prepare(self, engine: Engine, wait_s: float) -> tuple[Engine, float, Folders]:
+        engine.sweep_if_due(wait_s)
+        return engine, wait_s, engine.read(partial(self._admit, self._manifest.size_bytes), wait_s)
 
     def _write(
         self, engine: Engine, folders: Folders, part: Part, buffers: Sequence[Buffer]
     ) -> None:
         try:
+            eviction.check_space(folders, part.size_bytes)
             if self._begun is None:
                 self._begun = folders, Marker(value_files.marker_path(folders, part.id))
             value_files.write_part(folders, part, buffers, is_mapped=self._is_mapped)
@@ -143,20 +133,6 @@ class FileUpload:
             if not is_stored:
                 value_files.remove(folders, self._manifest)
             marker.remove()
-
-
-def _sweep_if_due(engine: Engine, wait_s: float) -> None:
-    if engine.read(lambda database: database.now() < database.state.sweep_at, wait_s):
-        return
-    began = monotonic()
-    engine.sweep(wait_s)
-    pause_s = max(SWEEP_PAUSE_FACTOR * (monotonic() - began), MIN_SWEEP_PAUSE_S)
-
-    def postpone(change: Transaction) -> None:
-        change.state.sweep_at = change.now + pause_s
-
-    with suppress(TierclusterError):
-        engine.write_unsynced(postpone, 0.0)
 
 
 class FileDownload(Download):
@@ -212,6 +188,7 @@ class FileDownload(Download):
             yield from on_database(lambda db: value_files.remove(db.folders, self.manifest))
             raise PartGone(GONE) from None
         except OSError as error:
+            raise_if_interruption(error)
             _warn_once(f"its file cannot be read: {error.strerror}")
             raise PartGone(GONE) from None
         return content

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import sys
 import time
 from pathlib import Path
 
@@ -11,8 +13,20 @@ CLOCK_WITH_SLEEP: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 def boot_id() -> str:
     """A name for this boot of the machine, and so for the origin of that clock. Empty where the
-    system has none (macOS)."""
+    system has none."""
+    if sys.platform == "darwin":
+        return _system_text(b"kern.bootsessionuuid")
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
         return ""
+
+
+def _system_text(name: bytes) -> str:
+    """Return a short value of sysctl(3), or an empty text."""
+    read = getattr(ctypes.CDLL(None), "sysctlbyname", None)
+    text = ctypes.create_string_buffer(64)
+    size = ctypes.c_size_t(len(text))
+    if read is None or read(name, text, ctypes.byref(size), None, ctypes.c_size_t(0)):
+        return ""
+    return text.value.decode()

@@ -97,7 +97,9 @@ class LocalDirectory:
         so; otherwise empty."""
         if os.path.lexists(self.name):
             return ""
-        if not (others := glob.glob("tiercluster-[0-9]*", root_dir=self.parent)):
+        others = set(glob.glob("tiercluster-[0-9]*", root_dir=self.parent))
+        others.discard(self.name.name)  # which another process may just have created
+        if not others:
             return ""
         other, uid = self.parent / min(others), os.geteuid()
         return (

@@ -84,7 +84,7 @@ LAST_CALLS = {
     "cache.clear()": None,
     "cache.delete('key'); cache.set('key', 'costly', cost=0.1)": "costly",
     "cache.delete('key'); cache.set('key', 'x' * 2**21, cost=1)": "x" * 2**21,
-    "engine_of(Path(place)).evict(0, 0, 9); cache.set('key', 'new')": "new",
+    "engine_of(Path(place)).evict(0, 9); cache.set('key', 'new')": "new",
 }
 
 
@@ -125,3 +125,29 @@ def test_a_full_disk_evicts_the_cheap_values(
         if others_fill_it and round == 1:
             fill(disk).rename(disk / "between two runs")
     subprocess.check_call(["umount", disk])
+
+
+@pytest.mark.root
+def test_a_full_disk_that_stays_full_is_still_read_and_cleared(tmp_path: Path) -> None:
+    mount_tmpfs(disk := tmp_path / "disk", "32m")
+    with tiercluster.local(disk) as cache:
+        cache.set("key", value := Random(0).randbytes(2**22))
+    for round in range(3):
+        fill(disk).rename(disk / f"filler {round}")
+        with tiercluster.local(disk) as cache:
+            assert cache.get("key") == value
+    with tiercluster.local(disk) as cache:
+        assert cache.clear() == 1
+    subprocess.check_call(["umount", disk])
+
+
+@pytest.mark.root
+def test_a_full_disk_does_not_empty_a_cache_whose_files_are_mapped(tmp_path: Path) -> None:
+    mount_tmpfs(disk := tmp_path / "disk", "64m")
+    array = pytest.importorskip("numpy").ones(2**18)
+    with tiercluster.local(disk) as cache:
+        mapped = []
+        for number in range(80):
+            cache.set(f"{number}", array)
+            mapped.append(cache.get(f"{number}"))
+        assert len(list(cache.scan())) > 20

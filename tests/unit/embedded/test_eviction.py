@@ -84,6 +84,12 @@ def test_a_huge_cheap_result_evicts_nothing_costly(cache: Client) -> None:
         cache.set("huge", huge * 2)
 
 
+def test_a_value_evicts_only_for_what_it_takes_on_disk(cache: Client) -> None:
+    cache.set_many({f"{number}": os.urandom(2**20 + 1) for number in range(5)})
+    assert cache.set("text", "word " * 2**20)
+    assert len(list(cache.scan())) == 6
+
+
 def test_a_smaller_size_takes_effect_at_once_and_is_remembered(cache: Client, place: Path) -> None:
     flood(cache)
     tiercluster.local(place, size="4MiB", on_error="raise").close()
@@ -109,7 +115,7 @@ def test_a_batch_is_one_transaction_and_a_clear_takes_steps_and_frees_the_space(
     monkeypatch.setattr(verbs, "MAX_CHANGED_KEYS", 500)
     with tiercluster.local(place) as cache:
         cache.set_many({f"{number}": os.urandom(1000) for number in range(1000)})
-        assert commits(place) == 2 + 1  # and one check of the size
+        assert commits(place) == 2 + 2  # with one sweep, and one check of the size
         assert cache.clear() == 1000
         assert commits(place) > 12
         assert size_of(place) < 700_000

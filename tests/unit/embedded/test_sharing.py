@@ -5,9 +5,10 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
+import sqlite3
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from tiercluster import Client
 from tiercluster.embedded import database, directory, engine
 from tiercluster.embedded.directory import User
 from tiercluster.embedded.rows import UNKNOWN_BOOT, State
-from tiercluster.errors import Unavailable
+from tiercluster.errors import NeedsCluster, Unavailable
 
 from .places import elsewhere, store_of
 
@@ -87,6 +88,38 @@ def test_a_removed_folder_is_an_empty_cache_of_the_same_size(cache: Client, plac
     assert engine.engine_of(place).read(lambda db: db.state.limit_bytes, 1) == 8 * 2**20
 
 
+def test_a_stopped_reader_does_not_let_the_log_grow_without_end(
+    cache: Client, place: Path, waits: list[int]
+) -> None:
+    values = {f"{number}": os.urandom(50_000) for number in range(60)}
+    with closing(sqlite3.connect(store_of(place) / "cache.db")) as reader:
+        reader.executescript("BEGIN; SELECT * FROM state")
+        with pytest.raises(Unavailable, match="Ctrl-Z"):
+            cache.set_many(values)
+        assert (store_of(place) / "cache.db-wal").stat().st_size < 1.5 * 2**20
+    assert not cache.set_many(values)
+
+
+def test_a_program_removes_the_markers_of_its_workers(place: Path) -> None:
+    elsewhere(place, "os.fork() or (cache.set('key', 1), os._exit(0))\nos.wait()")
+    assert not os.listdir(store_of(place).with_name("users"))
+
+
+def test_the_timeout_of_a_signal_handler_is_no_failure_of_the_disk(place: Path) -> None:
+    def interrupted(_: object) -> None:
+        raise TimeoutError("the program's own")
+
+    with pytest.raises(TimeoutError, match="own"):
+        engine.engine_of(place).read(interrupted, 1)
+
+
+def test_what_needs_a_node_is_refused_with_advice(cache: Client, place: Path) -> None:
+    with pytest.raises(NeedsCluster):
+        cache.tiers()
+    with pytest.raises(TypeError, match="pass size="):
+        tiercluster.local(place, cold="1GiB")
+
+
 def test_a_call_within_a_call_is_refused(cache: Client, place: Path) -> None:
     with pytest.raises(Unavailable, match="signal handler"):
         engine.engine_of(place).write(lambda _: cache.set("key", 1), 1)
@@ -141,6 +174,7 @@ def test_the_user_on_another_host_keeps_this_one_out(
         ((1, 1), 110, 9000, 10),
         ((1, 2), 5, 1500, 500),
         ((1, 2), 5, 0, 0),
+        ((1, 2), 10**6, 1001, 1),  # on another machine
         ((UNKNOWN_BOOT, UNKNOWN_BOOT), 110, 0, 10),
         ((UNKNOWN_BOOT, UNKNOWN_BOOT), 110, 1010.5, 10),
         ((UNKNOWN_BOOT, UNKNOWN_BOOT), 110, 1500, 500),
