@@ -200,7 +200,7 @@ def test_a_file_lasts_as_long_as_its_value_and_a_hit_lasts_longer(place: Path) -
 
 
 def test_many_deleted_files_cost_no_other_value(cache: Client, home: Path) -> None:
-    assert cache.set("kept", array(2))
+    assert cache.set("kept", array(2), cost=3600)  # earlier tests may have filled the cache
     before, keys = files(home), [f"deleted{number}" for number in range(40)]
     assert not cache.set_many(dict.fromkeys(keys, array(1.1)))
     for path in files(home) - before:

@@ -235,9 +235,10 @@ class Transaction:
         flags: int,
         expires: float,
         attached: Attachment | None = None,
+        cost_s: float = 0.0,
     ) -> int:
         """Store an entry and return its version. The caller has removed the earlier ones of its
-        key and of the attachment's."""
+        key and of the attachment's. ``cost_s``: as in `StoreOp`."""
         state = self.state
         state.version += 1
         if flags & PERSISTENT:
@@ -256,7 +257,7 @@ class Transaction:
         facts = position, state.version, expires, flags, len(value), xxh3_64_intdigest(body)
         head = Head(*facts, file_bytes, attached is not None, front, key)
         self._rows.append(_row(head, body, manifest.id if manifest else 0))
-        self._rank(head, size_bytes)
+        self._rank(head, size_bytes, cost_s)
         if attached is not None:
             self._attach(head, attached)
         return state.version
@@ -283,7 +284,7 @@ class Transaction:
 
     # --- ranks: see `store/ranking.py` ----------------------------------------------------------
 
-    def _rank(self, head: Head, size_bytes: int) -> None:
+    def _rank(self, head: Head, size_bytes: int, cost_s: float) -> None:
         state = self.state
         if is_claim(head.front, head.flags):
             return
@@ -295,9 +296,8 @@ class Transaction:
                 self._ranks.append((head.position, TOKEN_PRIORITY + state.tokens, 0, size_bytes, 0))
                 return
         if head.file_bytes:
-            cost = unseal(head.front).metadata.cost_s / size_bytes
-        else:
-            cost = COSTS_S[(head.flags & COST) >> COST_SHIFT] / size_bytes
+            cost_s = unseal(head.front).metadata.cost_s
+        cost = (cost_s or COSTS_S[(head.flags & COST) >> COST_SHIFT]) / size_bytes
         draw = xxh3_64_intdigest(head.key, head.version) % DRAWS / DRAWS
         priority = state.clock + gain_of(cost, 0, draw)
         if not is_internal(head.key):

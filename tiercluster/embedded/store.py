@@ -231,9 +231,10 @@ def _starts(database: Database) -> list[bytes]:
 
 def _usage(database: Database) -> Usage:
     state = database.read_state()
+    is_no_claim = "EXISTS (SELECT 1 FROM ranks WHERE ranks.position = entries.position)"
+    statement = f"SELECT count(*) {entries.LIVE_IN_RANGE} AND {is_no_claim}"
     count = 0
     for start in filterfalse(entries.is_internal, _starts(database)):
-        statement = f"SELECT count(*) {entries.LIVE_IN_RANGE}"
         count += database.query(statement, (start, end_of(start), state.time))[0][0]
     [(files,)] = database.query("SELECT count(*) FROM entries WHERE file_id IS NOT NULL")
     folders = database.folders

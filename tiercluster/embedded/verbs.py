@@ -223,7 +223,7 @@ def _put(write: StoreOp, some: slice, change: Transaction) -> list[int]:
         attached = write.attachments[index] if write.attachments else None
         if attached and attached.key in found:
             change.remove(found[attached.key])
-        versions.append(change.add(key, value, flags, expires, attached))
+        versions.append(change.add(key, value, flags, expires, attached, write.cost_s))
     return versions
 
 

@@ -287,11 +287,13 @@ def in_requests(entries: Sequence[Entry]) -> Iterator[list[int]]:
     yield from large
 
 
-def store(api: Api, entries: Sequence[Entry], ttl_s: float | None) -> Procedure[None]:
+def store(
+    api: Api, entries: Sequence[Entry], ttl_s: float | None, cost_s: float = 0.0
+) -> Procedure[None]:
     """Store the entries of one request, which leaves each claim STORED or BROKEN.
 
     After an error, this may be repeated for the claims that are still taken, because it cannot
-    overwrite a newer value."""
+    overwrite a newer value. ``cost_s``: what each took to compute."""
     claim, data, flags, record = entries[0]
     if isinstance(data, Large):
         version = yield from api.store_large_once(
@@ -303,6 +305,7 @@ def store(api: Api, entries: Sequence[Entry], ttl_s: float | None) -> Procedure[
     write = OnceStoreOp(Mode.CAS, _keys_of(claims), datas, bytes(each_flags), ttl_s)
     write.each_expected = [claim.version for claim in claims]
     write.attachments = records
+    write.cost_s = cost_s
     is_answered = False
     try:
         yield write

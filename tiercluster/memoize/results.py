@@ -251,7 +251,8 @@ class _Writer(NamedTuple):
         }
         if tokens:
             yield from self.api.persist_tokens(PERSISTENT, Metadata((*tokens,), is_optional=True))
-        yield from claims.store(self.api, [write.entry for write in writes], self.ttl_s)
+        entries = [write.entry for write in writes]
+        yield from claims.store(self.api, entries, self.ttl_s, writes[0].metadata.cost_s)
 
     def note_stored(self, writes: Sequence[_Write]) -> Procedure[None]:
         """Tell the explainer which of these results were stored."""

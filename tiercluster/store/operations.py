@@ -219,11 +219,13 @@ class Attachment(NamedTuple):
 class StoreOp(Operation):
     """``versions``: the version now stored for each key, 0 if the value was not stored. ``ttls``
     and ``each_expected``: one for each key, in place of ``ttl`` and ``expected``.
-    ``attachments``: none, or one for each key."""
+    ``attachments``: none, or one for each key. ``cost_s``: what each value took to compute, if
+    that is known more exactly than its flags can say. Only the embedded store uses it."""
 
     name = "STORE"
     is_write = True
     is_set = True
+    cost_s = 0.0
     ttls: Sequence[float | None] = ()
     each_expected: Sequence[int] = ()
     attachments: Sequence[Attachment] = ()

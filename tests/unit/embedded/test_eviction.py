@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -49,13 +50,23 @@ def test_costly_tagged_and_much_read_values_outlast_cheap_ones(
 def test_a_claim_outlasts_a_flood(cache: Client, has_dead_result: bool) -> None:
     @cache.cached(key="result", tags=["tag"])
     def result(times: int) -> int:
-        flood(cache, times=times or 0.1)
+        flood(cache, times=times)
         return times
 
     if has_dead_result:
-        result(0)
+        cache.set("result", 0, tags=["tag"])
         cache.invalidate_tag("tag")
     assert result(4) == result(0) == 4
+
+
+def test_the_items_of_a_batch_are_worth_their_milliseconds(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.memoize.batches.monotonic", count().__next__)
+    embed = cache.batched(lambda texts: [os.urandom(1500) for _ in texts])
+    rows = embed(texts := list(range(100)))
+    flood(cache, times=3)
+    assert embed(texts) == rows
 
 
 def test_a_record_lasts_as_long_as_its_result(cache: Client) -> None:
