@@ -10,12 +10,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
-from tiercluster.contrib.settings import is_directory
+from tiercluster.contrib.settings import client_for_bytes, is_directory
 from tiercluster.errors import SerializationError
 
 KEY, OTHER_KEY = "a secret of the application", "a secret of somebody else"
@@ -34,14 +35,17 @@ class Cache:
     close: Callable[[], Any] = lambda: None  # the framework has no such call
 
 
-def _django(url: str, **options: Any) -> Cache:
-    from django.conf import settings
+def _django(url: str, secrets: tuple[str, ...] = ("",), **options: Any) -> Cache:
+    from django.conf import LazySettings, settings
 
     from tiercluster.contrib.django import TierclusterCache
 
     if not settings.configured:
         settings.configure()
-    cache = TierclusterCache("", {"OPTIONS": {"url": url, **options}})
+    project = LazySettings()
+    project.configure(SECRET_KEY=secrets[0], SECRET_KEY_FALLBACKS=secrets[1:])
+    with patch("tiercluster.contrib.django.settings", project):
+        cache = TierclusterCache("", {"OPTIONS": {"url": url, **options}})
     return Cache(lambda key: cache.set(key, VALUE), cache.get, cache.close)
 
 
@@ -220,7 +224,15 @@ def test_a_cache_works_after_it_was_closed(adapter: Adapter) -> None:
 
 
 def test_only_what_is_clearly_a_path_is_a_directory() -> None:
-    paths = [Path("cache"), "/var/cache", "./cache", "../cache", ".cache", "~/cache"]
+    paths = [
+        Path("cache"),
+        "/var/cache",
+        "./cache",
+        "../cache",
+        ".cache",
+        "~/cache",
+        "cache/django",
+    ]
     others = ["cache", "cache:7701/shop", "[::1]:7701", "tier://a/b", "", None, ["a", "b"]]
     assert list(filter(is_directory, paths + others)) == paths
 
@@ -234,6 +246,47 @@ def test_a_directory_takes_the_place_of_the_url(adapter: Adapter, tmp_path: Path
     assert not adapter.at(tmp_path / "other", **adapter.usual_options).read("k")
 
 
+UNPICKLERS = [make for make in ADAPTERS if make is not _limits]
+
+
+@pytest.fixture
+def homeless(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", "/dev/null/state")
+
+
+@pytest.mark.usefixtures("homeless")
+@pytest.mark.parametrize("adapter", UNPICKLERS, indirect=True)
+def test_the_set_up_fails_if_pickles_cannot_be_signed(adapter: Adapter, tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="Pass hmac_key, or set XDG_STATE_HOME"):
+        adapter.at(tmp_path)
+    adapter.at(tmp_path, hmac_key=KEY).write("k")
+
+
+@pytest.mark.usefixtures("homeless")
+@pytest.mark.parametrize("adapter", [_limits], indirect=True)
+def test_no_secret_is_needed_without_pickles(adapter: Adapter, tmp_path: Path) -> None:
+    adapter.at("tier://", nodes=tmp_path).write("k")
+    assert adapter.at(tmp_path).read("k")
+    with client_for_bytes(tmp_path, {}, "files") as client:
+        assert client.set("k", b"")
+    with pytest.raises(ValueError, match="hmac_key"):
+        adapter.at(tmp_path, serializer="pickle")
+
+
+@pytest.mark.usefixtures("homeless")
+@pytest.mark.parametrize("adapter", [_django], indirect=True)
+def test_django_signs_a_directory_with_its_secret_key(adapter: Adapter, tmp_path: Path) -> None:
+    adapter.at(tmp_path, secrets=("old",)).write("k")
+    assert adapter.at(tmp_path, secrets=("new", "old")).read("k")
+    assert _is_refused(adapter.at(tmp_path, secrets=("new",)), "k")
+
+
+def test_a_size_is_refused_for_a_cluster() -> None:
+    with pytest.raises(ValueError, match="`size` is only for a directory"):
+        client_for_bytes(NOBODY, {"size": "1GiB"}, "files")
+
+
+@pytest.mark.parametrize("adapter", UNPICKLERS, indirect=True)
 def test_a_directory_that_somebody_else_has_filled_is_not_trusted(
     adapter: Adapter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -268,3 +269,17 @@ def test_results_are_persistent_unless_that_is_turned_off(nodes: str, persist: b
     with Client(nodes, namespace=f"persist-{persist}", persist=persist, timeout=30.0) as client:
         counted(TierclusterMemory(client, verbose=0))()
         assert persistence(client, *client.scan()) == [persist is None] * 2
+
+
+def test_a_bare_word_is_a_directory_whose_results_are_signed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def is_cached() -> bool:
+        return bool(TierclusterMemory("cachedir").cache(os.path.basename).check_call_in_cache("a"))
+
+    monkeypatch.chdir(tmp_path)
+    TierclusterMemory("cachedir", verbose=0).cache(os.path.basename)("a")
+    assert (tmp_path / "cachedir").is_dir()
+    assert is_cached()
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state of another user"))
+    assert not is_cached()

@@ -11,7 +11,10 @@ from functools import lru_cache
 from math import inf
 from typing import Any
 
+from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.crypto import salted_hmac
 
 from tiercluster import AsyncClient, Client
 from tiercluster.client.async_client import AsyncLock
@@ -30,11 +33,22 @@ NO_EFFECT = ("MAX_ENTRIES", "CULL_FREQUENCY")  # a cluster is limited in bytes
 
 # Django makes a backend for each thread, and for each request of an asynchronous server.
 @lru_cache(MAX_CLIENTS)
-def _clients(options: tuple[tuple[str, Any], ...]) -> tuple[Client, AsyncClient]:
+def _clients(
+    options: tuple[tuple[str, Any], ...], secrets: tuple[str | bytes, ...]
+) -> tuple[Client, AsyncClient]:
     """Neither owns the connections, so closing `.client` does not close them for all threads."""
-    owner = connect(Client, client_arguments(dict(options), "django"))
+    keys = [salted_hmac("tiercluster", "", key, algorithm="sha256").digest() for key in secrets]
+    owner = connect(Client, client_arguments(dict(options), "django", framework_keys=keys))
     client = owner.namespaced(owner.namespace)
     return client, twin_of(client, AsyncClient)
+
+
+def _project_secrets() -> tuple[str | bytes, ...]:
+    """Return SECRET_KEY and its fallbacks, which all processes of a project share."""
+    try:
+        return (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)
+    except ImproperlyConfigured:
+        return ()
 
 
 def _hashable(options: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
@@ -76,7 +90,7 @@ class TierclusterCache(BaseCache):
                 'IGNORE_EXCEPTIONS is an option of django-redis: use "on_error": "miss" instead'
             )
         with fork_lock():  # or two threads make a client each, and miss each other's writes
-            self.client, self.aclient = _clients(_hashable(options))
+            self.client, self.aclient = _clients(_hashable(options), _project_secrets())
 
     def _key(self, key: Any, version: int | None) -> str:
         return fit(self.make_and_validate_key(key, version=version))

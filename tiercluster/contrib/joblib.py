@@ -13,6 +13,7 @@ import math
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Self
 
 import joblib
@@ -39,7 +40,8 @@ class TierclusterMemory(joblib.Memory):
     """A ``joblib.Memory`` that is shared by all clients of a cluster.
 
     Args:
-        nodes: Node addresses, a ``tier://`` URL, the path of a local cache, or a `Client`.
+        nodes: Node addresses, a ``tier://`` URL, the path of a local cache, or a `Client`. A word
+            without a port is a directory, as in joblib.
         lock: Single flight, as for `Client.get_or_set`. By default one caller computes a result
             while the others wait.
         compress: As for ``joblib.Memory``.
@@ -62,7 +64,10 @@ class TierclusterMemory(joblib.Memory):
         **options: Any,
     ) -> None:
         single_flight_lock(lock)
-        store = ResultStore(client_for_bytes(nodes, options, "joblib"), lock, compress)
+        if isinstance(nodes, str) and nodes and ":" not in nodes and "," not in nodes:
+            nodes = Path(nodes)
+        client = client_for_bytes(nodes, options, "joblib", unpickles=True)
+        store = ResultStore(client, lock, compress)
         super().__init__(store, "tiercluster", compress=compress, verbose=verbose)
         self.location = store.location
 

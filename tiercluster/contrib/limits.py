@@ -150,7 +150,7 @@ class AsyncTierclusterStorage(
 def _arguments(uri: Location, options: dict[str, Any]) -> dict[str, Any]:
     url = uri.removeprefix("async+") if isinstance(uri, str) else uri
     given = {"url": url, **without(options, "key_prefix")}
-    arguments = client_arguments(given, "limits", "cbor")
+    arguments = client_arguments(given, "limits", "cbor", unpickles=False)
     if prefix := options.get("key_prefix"):
         arguments["namespace"] += f":{prefix}"
     return arguments | {"persist": False}  # or each hit would wait for a disk

@@ -13,6 +13,8 @@ from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.setup import api_of, with_codec
 from tiercluster.common.credentials import hmac_key_in
 from tiercluster.embedded.store import EmbeddedStore
+from tiercluster.errors import SerializationError
+from tiercluster.store.local_directory import LocalDirectory
 from tiercluster.store.options import arguments_of_url
 from tiercluster.values.serialization import Serializer
 from tiercluster.values.signed import secret_of
@@ -28,10 +30,11 @@ BULK_TIMEOUT_S = 10.0  # the default of adapters that move megabytes in one call
 
 
 def is_directory(location: object) -> bool:
-    """Return whether this names a local cache: a path object, or a text that can be neither an
-    address nor a URL, because it is an absolute path or begins with a dot or a tilde."""
+    """Return whether this names a local cache: a path object, or a text that begins with a dot or
+    a tilde, or has a path separator. A colon before the separator is that of a scheme or a port."""
     if isinstance(location, str):
-        return os.path.isabs(location) or location.startswith((".", "~"))
+        first, separator, _ = location.partition(os.sep)
+        return location.startswith((".", "~")) or (bool(separator) and ":" not in first)
     return isinstance(location, os.PathLike)
 
 
@@ -49,6 +52,8 @@ def client_arguments(
     serializer: str | Serializer = "pickle",
     *,
     is_plain_client: bool = False,
+    unpickles: bool = True,
+    framework_keys: Sequence[bytes] = (),
 ) -> dict[str, Any]:
     """Read the arguments of `Client`, and ``url`` (their text form). With a secret, all is signed.
 
@@ -57,7 +62,9 @@ def client_arguments(
     ``credentials`` count as not given. TypeError for an unknown option, ValueError
     for an invalid URL or secret.
 
-    If ``nodes`` or ``url`` is a directory, these are the arguments of `tiercluster.local`.
+    If ``nodes`` or ``url`` is a directory, these are the arguments of `tiercluster.local`. A
+    restored directory may hold anybody's pickles. So if the framework ``unpickles``, or the
+    serializer may, the secret defaults to ``framework_keys``, and then to the user's own.
 
     ``is_plain_client``: no framework decodes the values. With a safe serializer, such a client
     signs only its pickles, as every `Client` does, unless ``hmac_key`` is among the options."""
@@ -70,37 +77,61 @@ def client_arguments(
         if "url" in given:
             raise ValueError("got two URLs: pass either `url` or a URL in place of nodes, not both")
         given["url"] = given.pop("nodes")
-    from_url = _without_blanks(arguments_of_url(given.pop("url", "size"))) if "url" in given else {}
+    from_url = _without_blanks(arguments_of_url(given.pop("url"))) if "url" in given else {}
     arguments = {"namespace": namespace, "serializer": serializer, **from_url, **given}
-    own_secret = None
+    directory = None
     if is_directory(given.get("nodes")):
         directory = EmbeddedStore.of(arguments.pop("nodes")).directory
         arguments["directory"] = directory.parent
-        own_secret = LocalSecret(directory)  # a restored directory may hold anybody's pickles
+    elif "size" in given:
+        raise ValueError("`size` is only for a directory: a cluster's size is set on its nodes")
     of_line = hmac_key_in(os.fsdecode(arguments.get("credentials", "")))
     secret = arguments.pop("hmac_key", None)
-    is_safe = is_plain_client and arguments["serializer"] in SAFE_SERIALIZERS
-    if secret is None and not is_safe:
-        secret = secret_of(None, os.environ, of_line) or own_secret
+    is_safe = arguments["serializer"] in SAFE_SERIALIZERS
+    if secret is None and not (is_plain_client and is_safe):
+        secret = secret_of(None, os.environ, of_line)
+        if secret is None and directory is not None and (unpickles or not is_safe):
+            secret = framework_keys or _usable_secret(directory)
     if secret is not None:
         arguments["serializer"] = SignedCodec(secret, arguments["serializer"])
     return arguments
 
 
+def _usable_secret(directory: LocalDirectory) -> LocalSecret:
+    """Read the user's secret now, so that the set-up fails, rather than every later request."""
+    secret = LocalSecret(directory)
+    try:
+        secret.keys()
+    except SerializationError as error:
+        raise ValueError(
+            f"{error}. Pass hmac_key, or set XDG_STATE_HOME to a private, writable directory"
+        ) from None
+    return secret
+
+
 def client_for_bytes(
-    nodes: Location | Sequence[str] | Client | None, options: Mapping[str, Any], namespace: str
+    nodes: Location | Sequence[str] | Client | None,
+    options: Mapping[str, Any],
+    namespace: str,
+    *,
+    unpickles: bool = False,
 ) -> Client:
     """The client that was given in place of ``nodes``, or a new one: see `client_arguments`.
-    Either signs all values if it has a secret."""
+
+    Either signs all values if it has a secret. The user's local secret counts only if the framework
+    ``unpickles``, and is not read before it is needed."""
     if not isinstance(nodes, Client):
-        arguments = client_arguments({"nodes": nodes, **options}, namespace, "bytes")
-        return connect(Client, {"timeout": BULK_TIMEOUT_S, **arguments})
-    if options:
+        settings = {"nodes": nodes, **options}
+        arguments = client_arguments(settings, namespace, "bytes", unpickles=False)
+        nodes = connect(Client, {"timeout": BULK_TIMEOUT_S, **arguments})
+    elif options:
         raise TypeError(
             f"{min(options)!r} cannot be combined with an existing client: set it on the client"
         )
     given = api_of(nodes).options
-    if given.secret is None or given.values.signs:
+    is_safe = not unpickles and given.serializer in SAFE_SERIALIZERS
+    is_needless = is_safe and isinstance(given.secret, LocalSecret)
+    if given.secret is None or given.values.signs or is_needless:
         return nodes
     return with_codec(nodes, SignedCodec(given.secret, given.serializer))
 
