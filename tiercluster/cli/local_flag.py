@@ -50,7 +50,14 @@ def _is_directory(ctx: click.Context, before: list[str], word: str, after: list[
         return True
     if not _is_complete(ctx, before + after):
         return False
+    if _takes_no_argument(before + after):
+        return True
     return word.startswith(_PATH_STARTS) or not _is_complete(ctx, [*before, word, *after])
+
+
+def _takes_no_argument(words: list[str]) -> bool:
+    """Whether the command's optional argument is ruled out, by --local itself or by --all."""
+    return words[0] == "status" or (words[0] == "clear" and "--all" in words)
 
 
 def _is_complete(ctx: click.Context, words: list[str]) -> bool:
