@@ -105,6 +105,16 @@ def test_all_finds_a_local_namespace_of_which_only_tags_are_left(tmp_path: Path)
         assert keys_in(cache, api_of(cache).space.tags().name) == []
 
 
+def test_all_removes_the_orphaned_files_of_an_empty_local_cache(tmp_path: Path) -> None:
+    with local(tmp_path / "cache") as cache:
+        cache.set("k", 1)
+        cache.delete("k")
+    orphan = next(tmp_path.rglob("files")) / ("ab" * 32)
+    orphan.touch()
+    assert CliRunner().invoke(cli, ["clear", "--all", f"--local={tmp_path}/cache"]).exit_code == 0
+    assert not orphan.exists()
+
+
 def test_all_fails_if_namespaces_stay_unnamed(
     run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

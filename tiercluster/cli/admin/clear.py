@@ -149,6 +149,7 @@ def _clear_all(client: Client, timeout_s: float, on_keys: scans.OnKeys) -> int:
         names, unnamed_entries = run(api_of(client).store.namespaces())
         if not cleared:  # a namespace may have records of functions, but no results any more
             names |= {one for one in run(catalog.namespaces(api)) if not one.startswith(b"\0")}
+            names.add(b"")  # even in an empty local cache, a clear removes orphaned files
         names -= cleared
         if unnamed_entries and not names:
             raise Stop(
