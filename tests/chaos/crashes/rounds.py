@@ -17,10 +17,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from threading import Event
+from unittest.mock import patch
 
 from tests.harness.cluster import wait_until
 from tests.harness.mounts import Ext4Disk
 from tests.harness.process import thread_states
+from tiercluster import Client
+from tiercluster.cluster.session.session import Session
+from tiercluster.errors import Unavailable
 
 from .model import DURABLE_S
 from .sites import ClusterSite, kill_together, send, with_descendants
@@ -62,7 +66,7 @@ class Run:
             self._disk = Ext4Disk(directory / "disk.img", directory / "data", str(4 * cold_bytes))
         self._site = ClusterSite(directory, cold_bytes, *SITES[plan.site])
         self._writers = [Writer(load, plan.seed) for load in _loads(plan, self._site.file_bytes)]
-        self._clients = ExitStack()
+        self._clients: list[Client] = []
         self._start_s = 0.0
 
     def play(self) -> Counter[str]:
@@ -78,7 +82,7 @@ class Run:
         finally:
             _wait_for_end(kill_together(self._site.pids()))
             self._site.reap()
-            self._clients.close()
+            self._close_clients()
         self._remove_data()
         return self._counts()
 
@@ -105,9 +109,16 @@ class Run:
         began = time.monotonic()
         self._site.launch()
         for writer in self._writers:
-            writer.cache = self._clients.enter_context(self._site.connect(writer.load.name))
+            writer.cache = self._site.connect(writer.load.name)
+            self._clients.append(writer.cache)
         self._start_s = time.monotonic() - began
         _say(f"started in {self._start_s:.1f} s")
+
+    def _close_clients(self) -> None:
+        """Close them all at once, because each retries its invalidations for a while."""
+        with ThreadPoolExecutor(len(self._writers)) as pool:
+            list(pool.map(Client.close, self._clients))
+        self._clients.clear()
 
     @contextmanager
     def _writing(self) -> Iterator[list[Future[None]]]:
@@ -120,7 +131,7 @@ class Run:
 
     def _write_until_the_end(self) -> None:
         how, enough = self._plan.end, self._calls() + MIN_CALLS
-        with self._writing() as writing, self._clients:
+        with ExitStack() as outage, self._writing() as writing:
             wait_until(lambda: self._calls() > enough or any(map(Future.done, writing)), "calls")
             time.sleep(self._random.uniform(0, 2 * DURABLE_S))
             for one in filter(Future.done, writing):
@@ -133,6 +144,9 @@ class Run:
                 send(self._site.pids(), signal.SIGTERM)
                 time.sleep(self._random.uniform(0, self._start_s / 2))
             at = self._crash()
+            # No further answer can come, so the calls under way need not wait for their timeout.
+            outage.enter_context(patch.object(Session, "wait", _give_up))
+            outage.callback(self._close_clients)
         for one in writing:
             with suppress(Unacknowledged):
                 one.result()
@@ -189,6 +203,10 @@ def _loads(plan: Plan, file_bytes: int) -> list[Load]:
         Load("files", files, 3, sizes, file_bytes / WRITTEN_BYTES_PER_S),
     ]
     return [load for load in loads if load.keys]
+
+
+def _give_up(*_: object) -> None:
+    raise Unavailable("all nodes have ended")
 
 
 def _wait_for_end(pids: set[int]) -> None:

@@ -12,7 +12,7 @@ from tests.harness.machines import Machines
 from tiercluster import Client
 
 MEMORY = {"hot": "4MiB", "warm": "4MiB"}  # little, so that entries are in all tiers
-TIMEOUT_S = 15.0  # after each crash of a cluster, the calls under way take this long to fail
+TIMEOUT_S = 15.0  # no call may fail while the nodes run, however busy the machine is
 
 
 class ClusterSite:
