@@ -233,6 +233,8 @@ def test_neither_a_claim_nor_an_attachment_writes_where_a_client_may_not(cluster
     store = wire.Store(wire.Mode.CAS, (own,), (0,), b"\1", (None,), claimed[:1])
     forged = replace(store, attached_keys=(theirs,), attached_values=(b"",), attached_ttls=(None,))
     assert cluster.ask("ci", forged).status is Status.DENIED
+    add = replace(forged, mode=wire.Mode.ADD, versions=())
+    assert cluster.ask("ci", add).status is Status.DENIED
     assert cluster.ask("ci", wire.Peek((theirs,))).fields.versions == (0,)
 
 

@@ -687,23 +687,34 @@ class Api:
         return (yield from self.prepare(data, flags, metadata))
 
     def add_entry(
-        self, encoded_key: bytes, ttl_s: float | None, flags: int, data: bytes
+        self,
+        encoded_key: bytes,
+        ttl_s: float | None,
+        flags: int,
+        data: bytes,
+        attachment: Attachment | None = None,
     ) -> Procedure[int]:
         """Store an entry unless a read would find one. Returns its version, or 0.
 
         The owner cannot tell that a tag was invalidated, or a part lost, so it refuses an ADD. If
         we left it at that, `get` would miss and `add` fail until the entry expires."""
-        return with_one_timeout(self._add_entry(encoded_key, ttl_s, flags, data))
+        return with_one_timeout(self._add_entry(encoded_key, ttl_s, flags, data, attachment))
 
     def _add_entry(
-        self, encoded_key: bytes, ttl_s: float | None, flags: int, data: bytes
+        self,
+        encoded_key: bytes,
+        ttl_s: float | None,
+        flags: int,
+        data: bytes,
+        attachment: Attachment | None,
     ) -> Procedure[int]:
-        version = yield from _store_if(Mode.ADD, encoded_key, ttl_s, 0, flags, data)
+        version = yield from _store_if(Mode.ADD, encoded_key, ttl_s, 0, flags, data, attachment)
         for _ in range(0 if version else ADD_TRIES):
             dead = yield from self._dead_version(encoded_key)
             if dead is None:
                 break
-            store = _store_if(Mode.CAS if dead else Mode.ADD, encoded_key, ttl_s, dead, flags, data)
+            mode = Mode.CAS if dead else Mode.ADD
+            store = _store_if(mode, encoded_key, ttl_s, dead, flags, data, attachment)
             if version := (yield from store):
                 break
         return version
@@ -747,7 +758,7 @@ class Api:
             version = 0
             if mode is Mode.ADD and found is not None:
                 version = yield from _store_if(
-                    Mode.CAS, encoded_key, ttl_s, found.version, flags, manifest
+                    Mode.CAS, encoded_key, ttl_s, found.version, flags, manifest, attachment
                 )
             return version or (
                 yield from _store_if(

@@ -369,13 +369,10 @@ def note_key(namespace: bytes, name: str) -> bytes:
     return _SPACE.encode_key(scope_prefix(namespace) + name)
 
 
-def write_of_records(mode: Mode, records: Sequence[tuple[Record, int, float | None]]) -> StoreOp:
-    """``records``: each with its flags, and the TTL that its result has left."""
-    keys = [_record_key(_start(r.namespace, f"{r.function}:"), r.key) for r, _, _ in records]
-    datas, flags = [packed(r) for r, _, _ in records], bytes(flags for _, flags, _ in records)
-    write = (StoreOp if mode is Mode.SET else OnceStoreOp)(mode, keys, datas, flags, None)
-    write.ttls = [_extended(ttl_s, record.kept_s) for record, _, ttl_s in records]
-    return write
+def attachment_of(record: Record, left_s: float | None) -> Attachment:
+    """Return the entry of an imported record. ``left_s``: the TTL that its result has left."""
+    key = _record_key(_start(record.namespace, f"{record.function}:"), record.key)
+    return Attachment(key, packed(record), _extended(left_s, record.kept_s))
 
 
 # --- entries ------------------------------------------------------------------------------------

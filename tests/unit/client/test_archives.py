@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import numpy
 import pytest
@@ -28,6 +28,7 @@ from tiercluster.cluster import scans
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.common import codec
 from tiercluster.errors import ArchiveError, TierclusterError, UnknownRef
+from tiercluster.memoize.claims import MAX_ATTACHED_BYTES
 from tiercluster.node.settings import TierSettings
 from tiercluster.store.local_directory import LocalDirectory
 from tiercluster.values.limits import MAX_VALUE_BYTES
@@ -268,15 +269,30 @@ def test_an_import_brings_back_its_own_values_but_no_others_of_their_tag(
     assert source.get_many(["exported", "left"]) == {"exported": 1}
 
 
-def test_a_repeated_import_adds_the_records_that_the_first_did_not_reach(
-    source: Client, target: Client, file: Path
+@pytest.mark.parametrize("size", [10, pytest.param(MAX_VALUE_BYTES + 1, marks=pytest.mark.slow)])
+def test_a_result_is_stored_by_the_same_write_as_its_record(
+    source: Client, target: Client, file: Path, size: int
 ) -> None:
-    source.cached(tags=["t"])(fresh)(1)
-    interrupted = patch.object(imports, "_add_records", side_effect=KeyboardInterrupt)
-    with interrupted, pytest.raises(KeyboardInterrupt):
-        moved(source, target, file)
-    assert counts(import_archive(target, file)) == {"present": 1}
-    assert [one.results for one in target.functions()] == [1]
+    def interrupted(*arguments: Any) -> Any:
+        yield from add_values(*arguments)
+        raise KeyboardInterrupt
+
+    add_values = imports.Import._add_values  # noqa: SLF001
+    source.cached(tags=["t"])(lambda count: bytes(count))(size)
+    source.set("without a record", 1)
+    for _ in ("absent", "invalidated"):
+        interruption = patch.object(imports.Import, "_add_values", interrupted)
+        with interruption, pytest.raises(KeyboardInterrupt):
+            moved(source, target, file)
+        assert [function.results for function in target.functions()] == [1]
+        assert counts(import_archive(target, file)) == {"present": 2}
+        target.invalidate_tag("t")
+
+
+def test_the_records_of_one_write_are_limited() -> None:
+    record = Mock(value=bytes(MAX_ATTACHED_BYTES // 2 - 1))
+    writes = imports._in_writes([(Mock(record=record), b"")] * 5)  # noqa: SLF001
+    assert [len(values) for _, values in writes] == [2, 2, 1]
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """`import_archive`: adds the values of an archive to a cache, and replaces none.
 
     check the whole file --> for each batch: which keys are absent? --> may their pickles come in?
-                             --> this cache's tokens for their tags --> the values --> the records
+                             --> this cache's tokens for their tags --> the values, with records
                          --> which of the values has a full cache evicted again?
 
 Each step is one request for all small values of a batch. Why tags get new tokens, and when a pickle
@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum, auto
-from functools import cached_property, partial
+from functools import cached_property
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -26,9 +26,10 @@ from tiercluster.client.client import Client
 from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import AccessDenied, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.memoize import catalog
+from tiercluster.memoize.claims import MAX_ATTACHED_BYTES
 from tiercluster.memoize.records import Record, unpacked
 from tiercluster.store.interface import NotKept
-from tiercluster.store.operations import UNSTORED, Mode, OnceStoreOp
+from tiercluster.store.operations import UNSTORED, Attachment, Mode, OnceStoreOp
 from tiercluster.store.parts import PIECE_BYTES
 from tiercluster.store.steps import Procedure
 from tiercluster.values import signed
@@ -149,6 +150,7 @@ class _Arrival:
         has_manifest: That entry is a manifest.
         head: Replaces the first bytes of its value: a new signature.
         flags: Those of its entry, once it is to be stored.
+        record: That of a function's result, which is stored by the same write.
     """
 
     entry: Entry
@@ -159,6 +161,10 @@ class _Arrival:
     head: bytes = b""
     metadata: Metadata = Metadata()  # noqa: RUF009 - it is immutable
     flags: int = 0
+    record: Attachment | None = None
+
+
+_Encoded = list[tuple[_Arrival, bytes]]
 
 
 class _Added(NamedTuple):
@@ -209,9 +215,8 @@ class Import:
             for one in _undecided(arrivals):
                 self._admit(one, Space(batch.namespace))
             self._run(self._add_notes(api, batch))
-            self._run(self._add_tokens(api, _with_fate(arrivals, None, Fate.PRESENT)))
+            self._run(self._add_tokens(api, _undecided(arrivals)))
             self._run(self._add_values(api, _undecided(arrivals)))
-            self._run(_add_records(api, arrivals))
         except AccessDenied as error:
             for one in _undecided(arrivals):
                 self._refuse(one, Fate.DENIED, str(error))
@@ -269,7 +274,7 @@ class Import:
     # --- writes -----------------------------------------------------------------------------------
 
     def _metadata(self, retention: Retention) -> Metadata:
-        """A client that makes all its values persistent, as a local one does, makes these so."""
+        """Keep the cost and the persistence. With ``persist=True``, all values are persistent."""
         persist = retention.is_persistent or bool(self._api.options.persist)
         return Metadata(cost_s=retention.cost_s, is_optional=True, persist=persist)
 
@@ -292,7 +297,7 @@ class Import:
         tokens = dict(shared.tokens if shared else ())
         for one in arrivals:
             entry = one.entry
-            if entry.tags and shared is None and one.fate is None:
+            if entry.tags and shared is None:
                 self._refuse(one, Fate.NO_ROOM, NO_ROOM)
             one.metadata = self._metadata(entry.retention)._replace(
                 tokens=tuple((tag, tokens[tag]) for tag in entry.tags if tag in tokens),
@@ -301,15 +306,16 @@ class Import:
             )
 
     def _add_values(self, api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
-        small: list[tuple[_Arrival, bytes]] = []
+        small: _Encoded = []
         for one in arrivals:
             data, one.flags = api.entry(*self._encoded(api, one), one.metadata)
+            one.record = _record_of(api, one)
             if isinstance(data, Large) or one.has_manifest:
                 yield from self._add_alone(api, one, data)
             else:
                 small.append((one, data))
-        yield from self._add_together(Mode.ADD, [one for one in small if not one[0].dead_version])
-        yield from self._add_together(Mode.CAS, [one for one in small if one[0].dead_version])
+        for mode, together in _in_writes(small):
+            yield from self._add_together(mode, together)
         for one, data in small:
             if one.fate is None:  # its dead entry has changed, or gone
                 yield from self._add_alone(api, one, data)
@@ -327,9 +333,14 @@ class Import:
         if retention.is_expired:  # during the uploads before it
             arrival.fate = Fate.EXPIRED
             return
-        add = partial(api.store_encoded_once, Mode.ADD, arrival.encoded_key)
+        key = arrival.encoded_key
+        ttl_s = api.ttl_of(retention.left_s)
+        if isinstance(data, Large):
+            add = api.store_large_once(Mode.ADD, key, data, arrival.flags, ttl_s, 0, arrival.record)
+        else:
+            add = api.add_entry(key, ttl_s, arrival.flags, data, arrival.record)
         try:
-            version = yield from add(data, arrival.flags, retention.left_s)
+            version = yield from add
             arrival.fate = Fate.IMPORTED if version else Fate.PRESENT
         except (Unavailable, ValueTooLarge) as error:
             if not (isinstance(error, NotKept | ValueTooLarge) or str(error) == NO_ROOM):
@@ -338,15 +349,14 @@ class Import:
         if isinstance(value := self._archive.value_of(arrival.entry), LargeValue):
             self._done_bytes += len(value)
 
-    def _add_together(self, mode: Mode, small: list[tuple[_Arrival, bytes]]) -> Procedure[None]:
+    def _add_together(self, mode: Mode, small: _Encoded) -> Procedure[None]:
         """If another client has stored a value since `_find_present`, that one stays."""
-        if not small:
-            return
         arrivals = [one for one, _ in small]
         keys, flags = [one.encoded_key for one in arrivals], bytes(one.flags for one in arrivals)
         write = OnceStoreOp(mode, keys, [data for _, data in small], flags, None)
         write.ttls = [one.entry.retention.left_s for one in arrivals]
         write.each_expected = [one.dead_version for one in arrivals]
+        write.attachments = [arrival.record for arrival in arrivals if arrival.record]
         yield write
         for one, version in zip(arrivals, write.versions, strict=True):
             if version == UNSTORED:
@@ -367,8 +377,8 @@ class Import:
                     self._reasons[EVICTED] = None
 
 
-def _with_fate(arrivals: Sequence[_Arrival], *fates: Fate | None) -> list[_Arrival]:
-    return [one for one in arrivals if one.fate in fates]
+def _with_fate(arrivals: Sequence[_Arrival], fate: Fate | None) -> list[_Arrival]:
+    return [one for one in arrivals if one.fate is fate]
 
 
 def _undecided(arrivals: Sequence[_Arrival]) -> list[_Arrival]:
@@ -389,18 +399,27 @@ def _find_present(api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
         one.has_manifest = is_manifest(peek.heads[at], peek.flags[at])
 
 
-def _add_records(api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
-    """An imported result replaces any record of an earlier one. A result that was there gets a
-    record only if it has none, as after an import that was interrupted."""
-    for mode, fate in ((Mode.SET, Fate.IMPORTED), (Mode.ADD, Fate.PRESENT)):
-        records = []
-        for one in _with_fate(arrivals, fate):
-            if record := unpacked(Record, one.entry.record):
-                tokens = in_envelope(b"", RAW, one.metadata._replace(trace=b""))
-                moved = replace(record, namespace=api.space.name, key=one.entry.key, tokens=tokens)
-                records.append((moved, api.mark(RAW, one.metadata), one.entry.retention.left_s))
-        if records:
-            yield catalog.write_of_records(mode, records)
+def _record_of(api: Api, arrival: _Arrival) -> Attachment | None:
+    entry = arrival.entry
+    if not (record := unpacked(Record, entry.record)):
+        return None
+    tokens = in_envelope(b"", RAW, arrival.metadata._replace(trace=b""))
+    moved = replace(record, namespace=api.space.name, key=entry.key, tokens=tokens)
+    return catalog.attachment_of(moved, entry.retention.left_s)
+
+
+def _in_writes(small: _Encoded) -> list[tuple[Mode, _Encoded]]:
+    """Group the values. A write has one mode, and either no records or a limited portion."""
+    writes: dict[tuple[Mode, int | None], _Encoded] = {}
+    attached_bytes = 0
+    for arrival, data in small:
+        portion = None
+        if arrival.record:
+            attached_bytes += len(arrival.record.value)
+            portion = attached_bytes // MAX_ATTACHED_BYTES
+        mode = Mode.CAS if arrival.dead_version else Mode.ADD
+        writes.setdefault((mode, portion), []).append((arrival, data))
+    return [(mode, together) for (mode, _), together in writes.items()]
 
 
 class _Pieces(Sequence[bytes]):

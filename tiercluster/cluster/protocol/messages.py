@@ -543,9 +543,9 @@ class Store(Fields):
     never expires. ``versions`` is only for CAS. ``is_at``: ``ttls`` are Unix times, by the wall
     clock of the keys' owner.
 
-    A CAS may have an *attachment* for each key: an entry of raw bytes in the same slot, which is
-    stored if that key has the expected version, with the same cost and persistence. The answer says
-    nothing about it."""
+    Any mode but SET may have an *attachment* for each key: an entry of raw bytes in the same slot,
+    which is stored if that key meets the condition, with the same cost and persistence. The answer
+    says nothing about it."""
 
     mode: Annotated[int, Range(0, len(Mode) - 1)]
     keys: Keys
@@ -570,8 +570,8 @@ class Store(Fields):
             raise WireError("a store has a version for each key if it is a CAS, else none")
         if self.attached_keys:
             lengths = map(len, (self.attached_keys, self.attached_values, self.attached_ttls))
-            if self.mode != _CAS or set(lengths) != {count}:
-                raise WireError("only a CAS has attachments, and then one for each key")
+            if self.mode == Mode.SET or set(lengths) != {count}:
+                raise WireError("only a conditional store has attachments, one for each key")
 
 
 @message
