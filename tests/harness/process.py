@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import glob
 import shutil
 import signal
 import subprocess
@@ -62,7 +63,7 @@ class NodeProcess(Process):
 def thread_states(pid: int) -> set[str]:
     """The states of a process's threads, as the letters of proc(5). Empty without /proc."""
     states = set()
-    for thread in Path(f"/proc/{pid}/task").glob("*"):
+    for thread in map(Path, glob.glob(f"/proc/{pid}/task/*")):  # Path.glob raises if it ends now
         with suppress(FileNotFoundError, ProcessLookupError):  # the thread has ended
             states.add((thread / "stat").read_text().rpartition(") ")[2][0])
     return states
