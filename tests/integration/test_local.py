@@ -595,7 +595,7 @@ def test_a_database_that_cannot_be_opened_fails_the_call_and_is_kept(place: Path
         cache.set("k", 1)
     nowhere = partial(sqlite3.connect, place / "no such folder/cache.db")
     with (
-        patch("sqlite3.connect", lambda *_, **__: nowhere()),
+        patch("tiercluster.embedded.database.Connection", lambda *_, **__: nowhere()),
         pytest.raises(Unavailable, match=r"cannot use the local cache.*unable to open"),
     ):
         use(place)

@@ -4,6 +4,8 @@
 them would outlive a laptop's night. Never compare their readings with `monotonic`; convert through
 a duration instead. "Monotonic seconds" means `monotonic` everywhere in the package, and a lint rule
 in pyproject.toml bans `time.monotonic`.
+
+Each is a `partial`, which freezegun and mocks in a user's tests do not replace.
 """
 
 from __future__ import annotations
@@ -17,6 +19,9 @@ from tiercluster.platforms.clocks import CLOCK_WITH_SLEEP
 monotonic: Callable[[], float] = partial(time.clock_gettime, CLOCK_WITH_SLEEP)
 """Seconds since the machine booted. All processes of a machine read the same value."""
 
-awake_time: Callable[[], float] = time.monotonic  # noqa: TID251
+awake_time: Callable[[], float] = partial(time.monotonic)  # noqa: TID251
 """Seconds in which the machine was awake. Only for watchdogs, which ask whether some work has had
 enough time: nothing works during sleep. Never for a TTL or a lease."""
+
+unix_time: Callable[[], float] = partial(time.clock_gettime, time.CLOCK_REALTIME)
+"""The wall clock, which may be set to any time."""

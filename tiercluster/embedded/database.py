@@ -14,17 +14,18 @@ from __future__ import annotations
 
 import os
 import sqlite3
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from io import FileIO
+from os.path import samestat
 from pathlib import Path
+from sqlite3 import Connection  # not `connect`, whose mock in a user's test would look like damage
 from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 from zstandard import ZstdCompressor, ZstdDecompressor
 
-from tiercluster.common.clock import monotonic
+from tiercluster.common.clock import monotonic, unix_time
 from tiercluster.common.files import OpenFile, replace_file
 from tiercluster.common.formats import check_formats
 from tiercluster.platforms.clocks import boot_id
@@ -32,10 +33,9 @@ from tiercluster.platforms.files import sync_data
 from tiercluster.platforms.proc import has_open
 from tiercluster.platforms.range_locks import pin
 
-from .directory import STORE, Folders, free_bytes
+from .directory import NAME, STORE, Folders, free_bytes
 from .rows import ID_BYTES, SCHEMA, UNKNOWN_BOOT, Damaged, State, checked, read_state, with_checksum
 
-NAME: Final = "cache.db"
 PAGE_BYTES: Final = 4096
 CACHED_BYTES: Final = 64 * 2**20  # of pages, in each process
 # The default size is a share of the free space, within these bounds.
@@ -49,6 +49,7 @@ LONGEST_LOG_SHARE: Final = 8  # while readers keep it from being reused; then wr
 SHORT_LOG_BYTES: Final = 4 * 2**20
 MIN_LOG_BYTES: Final = 2**17
 MAX_LOG_BYTES: Final = 128 * 2**20
+TIGHT_BYTES: Final = 16 * 2**20  # with less free space, each change looks whether it has room
 
 # By the ending of a file's name, the byte on which a lock tells SQLite that the file is in use.
 # https://www.sqlite.org/walformat.html#locking_matrix
@@ -69,6 +70,7 @@ class Database:
         hits: The reads that no transaction has counted yet, by position.
         report_at: When they are worth a transaction of their own, by the store's time.
         log_bytes: The size at which the log is moved into the database.
+        is_disk_tight: As `fit_log` has last found it.
         is_log_too_long: As `is_current` has last found it.
     """
 
@@ -80,7 +82,9 @@ class Database:
         self._boot = _boot()
         self._path = folders.directory.name / STORE / NAME
         self._log_path = f"{self._path}-wal"
+        self._index_path = f"{self._path}-shm"
         self.log_bytes = 0
+        self.is_disk_tight = False
         self.is_log_too_long = False
         with ExitStack() as opened:
             self._open(opened)
@@ -90,7 +94,7 @@ class Database:
     def _open(self, opened: ExitStack) -> None:
         store = self.folders.store
         check_formats(store)
-        if not all((store / name).is_file() for name in (NAME, "synced")):
+        if not {NAME, "synced"}.issubset(os.listdir(store)):
             raise Damaged("a file is missing")
         self._mark = opened.enter_context(FileIO(store / "synced", "r+"))
         synced = self.synced_commit()  # before the state, which others may advance meanwhile
@@ -105,6 +109,7 @@ class Database:
             opened.enter_context(pin(file.fileno(), offset))
         self._log = OpenFile(store / f"{NAME}-wal", os.O_RDWR)  # `sync` may outlast `close`
         self._log_status = self._log.stat()
+        self._index_status = os.stat(store / f"{NAME}-shm")
         if self.query("SELECT sql FROM sqlite_master") != [(text,) for text in SCHEMA]:
             raise Damaged("it has other tables")  # so a planted view or trigger never runs
         if self.read_state().commit < synced:
@@ -120,10 +125,11 @@ class Database:
         """Return False if the store has been removed, moved or set aside."""
         try:
             status = os.stat(self._log_path)
+            index_status = os.stat(self._index_path)
         except FileNotFoundError:
             return False
         self.is_log_too_long = status.st_size > self.state.limit_bytes // LONGEST_LOG_SHARE
-        return os.path.samestat(status, self._log_status)
+        return samestat(status, self._log_status) and samestat(index_status, self._index_status)
 
     def query(self, statement: str, parameters: Sequence[object] = ()) -> list[Any]:
         """Return all rows: a cursor that is left open would go on showing the old values."""
@@ -135,7 +141,7 @@ class Database:
         """Read `state` anew, with its time advanced to the present."""
         [(packed,)] = self.query("SELECT max(packed) FROM state")
         state = read_state(packed)
-        clocks = self._boot, monotonic(), time.time()
+        clocks = self._boot, monotonic(), unix_time()
         state.time = state.time_at(*clocks)
         state.boot, state.uptime, state.unix_time = clocks
         self.state = state
@@ -154,9 +160,7 @@ class Database:
         return int(pages) * PAGE_BYTES
 
     def keep_reserve(self) -> None:
-        """Reserve the space by which the next checkpoint will grow the database. Otherwise, on a
-        disk that others have filled, the log could neither be emptied nor take an eviction."""
-        self.folders.keep_reserve(max(self._paged_bytes() - self._path.stat().st_size, 0))
+        self.folders.keep_reserve(self._paged_bytes())
 
     # --- the log --------------------------------------------------------------------------------
 
@@ -176,10 +180,12 @@ class Database:
 
     def fit_log(self) -> None:
         """Choose `log_bytes` by the sizes of the cache, of the database and of the free space."""
+        left_bytes = free_bytes(self.folders.store)
+        self.is_disk_tight = left_bytes < TIGHT_BYTES
         size_bytes = min(
             self.state.limit_bytes // LOG_SHARE,
             max(self._paged_bytes(), SHORT_LOG_BYTES),
-            max(free_bytes(self.folders.store) // FREE_SHARE, MIN_LOG_BYTES),
+            max(left_bytes // FREE_SHARE, MIN_LOG_BYTES),
             MAX_LOG_BYTES,
         )
         if size_bytes != self.log_bytes:
@@ -193,7 +199,6 @@ class Database:
         This needs the directory's lock: before SQLite 3.51.3, a checkpoint beside a write could
         corrupt the database."""
         [(is_busy, _, _)] = self.query("PRAGMA wal_checkpoint(TRUNCATE)")
-        self.keep_reserve()
         return not is_busy
 
 
@@ -201,7 +206,7 @@ def create_database(folder: Path) -> None:
     """Write the files of an empty database."""
     share_bytes = free_bytes(folder) // FREE_SHARE
     limit_bytes = min(max(share_bytes, MIN_DEFAULT_BYTES), MAX_DEFAULT_BYTES)
-    state = State(os.urandom(ID_BYTES), limit_bytes, _boot(), monotonic(), time.time())
+    state = State(os.urandom(ID_BYTES), limit_bytes, _boot(), monotonic(), unix_time())
     (folder / NAME).touch()
     with closing(_connect(folder / NAME)) as sql:
         _check_opened(folder / NAME)
@@ -215,10 +220,10 @@ def create_database(folder: Path) -> None:
     replace_file(folder / "synced", _mark_of(0))
 
 
-def _connect(path: Path) -> sqlite3.Connection:
+def _connect(path: Path) -> Connection:
     """Open an existing file. The connection never waits for a lock."""
     uri = f"{path.as_uri()}?mode=rw"
-    sql = sqlite3.connect(uri, timeout=0, isolation_level=None, check_same_thread=False, uri=True)
+    sql = Connection(uri, timeout=0, isolation_level=None, check_same_thread=False, uri=True)
     sql.text_factory = bytes
     return sql
 

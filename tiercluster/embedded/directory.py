@@ -15,6 +15,7 @@ Everything here raises OSError.
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import platform
@@ -41,7 +42,12 @@ from tiercluster.store.local_directory import COPIES, TAGS, LocalDirectory
 
 T = TypeVar("T")
 
+# The reserve has a least size, and grows by a share of the database, up to a limit.
 RESERVE_BYTES: Final = 2**19
+RESERVE_SHARE: Final = 32
+MAX_RESERVE_BYTES: Final = 8 * 2**20
+MIN_SPARE_BYTES: Final = 2 * 2**20  # that an eviction on a full disk frees
+NAME: Final = "cache.db"
 STORE: Final = "store"
 DAMAGED: Final = "damaged"
 OLD_DATA: Final = "data"  # of the node that earlier versions started
@@ -223,7 +229,7 @@ class Folders:
         record_formats(new, ("embedded", "parts", "values"))
         new.rename(self.store)
         sync_directory(self._top)
-        self.keep_reserve()
+        self.keep_reserve(0)
         if advice := _about_old_data(self.directory):
             _log.warning("local() begins with an empty cache: %s", advice)
 
@@ -241,17 +247,28 @@ class Folders:
         )
         shutil.rmtree(aside / self.files.name, ignore_errors=True)
 
-    def keep_reserve(self, more_bytes: int = 0, *, is_last: bool = False) -> None:
-        """Give the reserve its usual size and so much more, if the disk can spare that.
-        ``is_last``: no process needs any room now, so the reserve takes as much as there is."""
+    def keep_reserve(self, paged_bytes: int | None = None) -> None:
+        """Reserve room for an eviction, and for the checkpoint before it, as far as the disk can.
+
+        ``paged_bytes``: the size of the database after that checkpoint. None if no process uses
+        it, so that the reserve may take all the space that is left."""
         with suppress(OSError), FileIO(self.store / "reserve", "a") as file:
-            spare_bytes = free_bytes(self.store) - (0 if is_last else 2 * RESERVE_BYTES)
-            missing_bytes = min(RESERVE_BYTES + more_bytes - file.tell(), max(spare_bytes, 0))
-            size_bytes = file.tell() + missing_bytes
-            if missing_bytes > 0 and not allocate(file.fileno(), 0, size_bytes):
-                file.write(bytes(missing_bytes))
-            elif missing_bytes < 0:
+            file_bytes = (self.store / NAME).stat().st_size
+            wanted_bytes = RESERVE_BYTES + min(file_bytes // RESERVE_SHARE, MAX_RESERVE_BYTES)
+            spare_bytes = free_bytes(self.store)
+            if paged_bytes is not None:
+                wanted_bytes += max(paged_bytes - file_bytes, 0)
+                spare_bytes = max(spare_bytes - MIN_SPARE_BYTES // 2, 0)
+            size_bytes = min(wanted_bytes, file.tell() + spare_bytes)
+            if size_bytes < file.tell():
                 file.truncate(size_bytes)
+            elif size_bytes > file.tell() and not allocate(file.fileno(), 0, size_bytes):
+                file.write(bytes(size_bytes - file.tell()))
+
+    def check_space(self, size_bytes: int) -> None:
+        """Raise OSError if writing so much would leave no room for an eviction."""
+        if free_bytes(self.store) < size_bytes + RESERVE_BYTES // 2:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def use_reserve(self) -> None:
         """Free the space that takes no transaction to free."""

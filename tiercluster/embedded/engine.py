@@ -164,7 +164,9 @@ class Engine:
         if eviction.is_due(done.database):
             with suppress(TierclusterError):  # the next change goes on with it
                 self.sweep_if_due(wait_s)
-                self.evict(self.read(eviction.capacity, wait_s), wait_s)
+                room_bytes = self.read(eviction.capacity, wait_s)
+                self.with_room(partial(self.evict, room_bytes, wait_s), 0, wait_s)
+                self.read(Database.keep_reserve, wait_s)
         return result
 
     def write_unsynced(self, change: Callable[[Transaction], T], wait_s: float) -> T:
@@ -204,6 +206,8 @@ class Engine:
     def in_turns(self, step: Callable[[Transaction], T], wait_s: float) -> T:
         """`write_unsynced` for one of many steps. Whoever waits gets the lock after a long one."""
         began = awake_time()
+        if self.read(lambda database: database.is_disk_tight, wait_s):
+            self.shrink(wait_s)
         result = self.write_unsynced(step, wait_s)
         if awake_time() - began > 2 * MAX_POLL_S:
             time.sleep(MAX_POLL_S)
@@ -220,12 +224,14 @@ class Engine:
             if awake_time() < self._evicted_in_vain_at + VAIN_EVICTION_S:
                 raise
         self._evicted_in_vain_at = awake_time()
+        self.read(lambda database: database.folders.use_reserve(), wait_s)
         self.sweep(wait_s)
         self.shrink(wait_s)
         self.evict(self.read(partial(eviction.room_on_full_disk, size_bytes), wait_s), wait_s)
         self.shrink(wait_s)
         result = work()
         self._evicted_in_vain_at = -inf
+        self.read(Database.keep_reserve, wait_s)
         return result
 
     def shrink(self, wait_s: float) -> None:
@@ -297,8 +303,8 @@ class Engine:
         why = getattr(error, "strerror", None) or error
         if failure_of(error) is Failure.FULL:
             return DiskFull(
-                f"cannot write to {self._directory.name}: {why}; free some disk space, or remove "
-                "that directory to empty the cache"
+                f"cannot write to {self._directory.name}: {why}; if its disk is full, free some "
+                "space, or remove that directory to empty the cache"
             )
         return Unavailable(f"cannot use the local cache in {self._directory.name}: {why}")
 
@@ -363,7 +369,7 @@ class Engine:
             self._marker.remove()
             with suppress(OSError):  # the markers of killed workers would keep other hosts out
                 if not self._folders.count_users() and was_open:
-                    self._folders.keep_reserve(is_last=True)
+                    self._folders.keep_reserve()
         self._marker = None
         self._folders = None
         self._pid = os.getpid()

@@ -319,6 +319,8 @@ class Transaction:
 
     def _write(self) -> None:
         sql = self.database.sql
+        if self._rows and self.database.is_disk_tight:
+            self.database.folders.check_space(0)
         if positions := [(position,) for position in self._removed]:
             deleted = sql.executemany("DELETE FROM entries WHERE position = ?", positions)
             if deleted.rowcount != len(positions):

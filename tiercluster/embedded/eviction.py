@@ -5,8 +5,6 @@ Sizes are those on disk: the pages of the database, its log, and the files of la
 
 from __future__ import annotations
 
-import errno
-import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final
@@ -23,7 +21,7 @@ from tiercluster.values.keys import LOCKS_MARK
 
 from . import value_files
 from .database import PAGE_BYTES, Database
-from .directory import RESERVE_BYTES, Folders, free_bytes
+from .directory import MIN_SPARE_BYTES, RESERVE_BYTES, free_bytes
 from .entries import ROW_BYTES, Transaction, heads_where
 from .rows import Head, read_head
 
@@ -32,11 +30,11 @@ STEP_ENTRIES: Final = 1000  # that one transaction removes
 STEP_BYTES: Final = 16 * 2**20  # of their values in the database
 MIN_EVICTED_BYTES: Final = 2**15  # rows share their pages, so a few would often free none
 STEP_SETTLED: Final = 10_000  # newcomers that one transaction ranks
+WRITE_FACTOR: Final = 12  # how many times its usual size a change may take in the log
 TIDY_S: Final = 60.0  # between two searches for expired entries, if little is written
 MAX_UNCHECKED_BYTES: Final = 2**20  # that are written between two checks of the size
-# The cache leaves a share of the space that it could take on its disk, within these bounds.
+# The cache leaves a share of the space that it could take on its disk, up to a limit.
 SPARE_SHARE: Final = 10
-MIN_SPARE_BYTES: Final = 2 * 2**20
 MAX_SPARE_BYTES: Final = 256 * 2**20
 LOGS_OF_OVERHEAD: Final = 3  # for the log, its reserve, and what is written before the next check
 CHECKS_A_LOG: Final = 4  # how often, at least, the size is checked while the log fills
@@ -65,12 +63,6 @@ def capacity(database: Database, written_bytes: int = 0) -> int:
     return min(on_disk, state.limit_bytes - LOGS_OF_OVERHEAD * database.log_bytes - RESERVE_BYTES)
 
 
-def check_space(folders: Folders, size_bytes: int) -> None:
-    """Raise OSError if a file of this size would leave no room for the commit of its entry."""
-    if free_bytes(folders.store) < size_bytes + MIN_SPARE_BYTES // 2:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-
 def room_on_full_disk(size_bytes: int, database: Database) -> int:
     """Return the bytes that the entries may keep, after the disk has refused a write of this size.
     All of them may stay if evicting them would not be enough."""
@@ -79,7 +71,7 @@ def room_on_full_disk(size_bytes: int, database: Database) -> int:
     needed_bytes = size_bytes + MIN_SPARE_BYTES
     left_bytes = free_bytes(database.folders.store)
     if left_bytes < needed_bytes:  # else a quota is exceeded, and the free space means nothing
-        needed_bytes -= left_bytes
+        needed_bytes -= min(left_bytes, size_bytes)
     return used_bytes - needed_bytes if needed_bytes < used_bytes else used_bytes
 
 
@@ -111,18 +103,19 @@ def step(room_bytes: int, change: Transaction) -> bool:
             return True
     change.state.tidied = change.state.position
     change.state.tidied_at = change.now
-    database.keep_reserve()
     return False
 
 
 def remove_some(change: Transaction, heads: Iterable[Head]) -> list[Head]:
     """Remove as many of these entries as one step may, and return them."""
     removed = []
-    left_bytes = min(STEP_BYTES, change.database.log_bytes)
+    database = change.database
+    affordable_bytes = free_bytes(database.folders.store) // WRITE_FACTOR
+    left_bytes = min(STEP_BYTES, database.log_bytes, affordable_bytes)
     for head in heads:
         change.remove(head)
         removed.append(head)
-        left_bytes -= PAGE_BYTES + head.size_bytes  # what it may add to the log
+        left_bytes -= PAGE_BYTES + head.size_bytes  # what it usually adds to the log
         if left_bytes <= 0:
             break
     return removed

@@ -214,6 +214,7 @@ def _finish_delete(prefix: bytes, count: int, engine: Engine, wait_s: float) -> 
     engine.write(lambda _: None, wait_s)
     if count:
         engine.shrink(wait_s)
+        engine.read(Database.keep_reserve, wait_s)
     if len(prefix) == 1 + prefix[0]:  # a whole namespace, which is worth listing all files
         engine.sweep(wait_s)
 

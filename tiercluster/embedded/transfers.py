@@ -117,7 +117,7 @@ class FileUpload:
         self, engine: Engine, folders: Folders, part: Part, buffers: Sequence[Buffer]
     ) -> None:
         try:
-            eviction.check_space(folders, part.size_bytes)
+            folders.check_space(part.size_bytes)
             if self._begun is None:
                 self._begun = folders, Marker(value_files.marker_path(folders, part.id))
             value_files.write_part(folders, part, buffers, is_mapped=self._is_mapped)

@@ -45,7 +45,7 @@ from tiercluster.values.serialization import (
 )
 
 from . import entries
-from .database import Database
+from .database import PAGE_BYTES, Database
 from .engine import Blocked, Engine
 from .entries import QUERY_KEYS, Transaction, check_absence
 
@@ -53,6 +53,7 @@ T = TypeVar("T")
 
 NODE: Final = "local"  # in `Item.node`
 MAX_CHANGED_KEYS: Final = 10_000  # in one transaction; as many as the largest batch has
+INDEX_BYTES: Final = PAGE_BYTES  # that each key may add to the log
 MAX_SHORT_READ_BYTES: Final = 16 * 2**20
 
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
@@ -115,7 +116,7 @@ def _portions(operation: Operation, most_bytes: float = inf) -> Iterator[slice]:
             size_bytes = 0
             seen.clear()
         seen.add(key)
-        size_bytes += operation.size(index)
+        size_bytes += operation.size(index) + INDEX_BYTES
     if seen:
         yield slice(start, len(operation.keys))
 
@@ -185,7 +186,7 @@ def _store(engine: Engine, write: StoreOp, wait_s: float) -> None:
     if len(write.keys) > 1:
         most_bytes = engine.read(lambda database: database.log_bytes, wait_s)
     for some in _portions(write, most_bytes):
-        size_bytes = sum(map(len, write.datas[some]))
+        size_bytes = sum([len(data) + INDEX_BYTES for data in write.datas[some]])
         try:
             write.versions[some] = engine.write(partial(_put, write, some), wait_s, size_bytes)
         except Blocked as error:

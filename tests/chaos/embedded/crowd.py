@@ -171,7 +171,7 @@ def _work(place: Path, folder: Path, seed: float) -> None:
         user = User(connect(place), ledger)
         for _ in range(THREADS):
             threading.Thread(target=reporting, args=[lambda: act(user, 10**9)]).start()
-        while True:
+        while multiprocessing.parent_process().is_alive():
             time.sleep(0.1)
             if not (child := os.fork()):
                 reporting(lambda: act(user, 5))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import time
 from pathlib import Path
@@ -151,3 +152,28 @@ def test_a_full_disk_does_not_empty_a_cache_whose_files_are_mapped(tmp_path: Pat
             cache.set(f"{number}", array)
             mapped.append(cache.get(f"{number}"))
         assert len(list(cache.scan())) > 20
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_full_disk_under_a_large_database_takes_new_batches(
+    tmp_path: Path, is_open: bool
+) -> None:
+    mount_tmpfs(disk := tmp_path / "disk", "400m")
+
+    def embed(texts: list[int]) -> list[bytes]:
+        return [os.urandom(1500) for _ in texts]
+
+    with tiercluster.local(disk) as first:
+        first.batched(embed)(list(range(15_000)))
+        if not is_open:
+            first.close()
+        for round in range(1, 4):
+            fill(disk).rename(disk / f"filler {round}")
+            with tiercluster.local(disk) as cache:
+                texts = [-1000 * round - number for number in range(1000)]
+                assert cache.batched(embed)(texts) == cache.batched(embed)(texts)
+    fill(disk)
+    with tiercluster.local(disk) as cache:
+        assert cache.clear() > 5000
+    subprocess.check_call(["umount", disk])

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -118,6 +119,25 @@ def test_what_needs_a_node_is_refused_with_advice(cache: Client, place: Path) ->
         cache.tiers()
     with pytest.raises(TypeError, match="pass size="):
         tiercluster.local(place, cold="1GiB")
+
+
+@pytest.mark.parametrize("name", ["sqlite3.connect", "time.time"])
+def test_a_mock_in_the_tests_of_a_user_is_no_damage(place: Path, name: str) -> None:
+    with tiercluster.local(place) as cache:
+        cache.set("key", 1, ttl=3600)
+    with patch(name), tiercluster.local(place) as cache:
+        assert cache.get("key") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["cache.db", "cache.db-wal", "cache.db-shm", "synced"])
+def test_a_file_that_a_cleaner_removes_hides_no_change(
+    cache: Client, place: Path, name: str
+) -> None:
+    cache.set("key", "old")
+    (store_of(place) / name).unlink()
+    elsewhere(place, "cache.set('key', 'new')")
+    assert cache.get("key") != "old"
 
 
 def test_a_call_within_a_call_is_refused(cache: Client, place: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from itertools import cycle
 from pathlib import Path
 
@@ -66,6 +67,8 @@ def test_the_wall_clock_is_read_where_it_decides_nothing_and_nowhere_else() -> N
                 ("utcnow", "datetime"),
             }:
                 found.add(str(path.relative_to(PACKAGE)))
+        if re.search(r"common\.clock import .*unix_time", path.read_text()):
+            found.add(str(path.relative_to(PACKAGE)))
     assert found == WALL_CLOCK
 
 
