@@ -43,9 +43,10 @@ DRAWS: Final = 8  # see `gain_of`; with few values, a batch changes few pages of
 REPORT_S: Final = 2.0  # for which the hits of a process may stay uncounted
 MAX_UNREPORTED: Final = 10_000  # entries with such hits
 
+ANY_KIND: Final = "is_claim IN (0, 1)"  # without which a search by key would not use the index
 LIVE_IN_RANGE: Final = "FROM entries WHERE key >= ? AND key < ? AND ifnull(expires > ?, TRUE)"
 _EXPIRES: Final = "nullif(?, 9e999)"  # NULL for infinity
-_INSERT: Final = f"INSERT INTO entries VALUES (?, ?, {_EXPIRES}, nullif(?, 0), ?, ?)"
+_INSERT: Final = f"INSERT INTO entries VALUES (?, ?, ?, {_EXPIRES}, nullif(?, 0), ?, ?)"
 _AFTER_ALL: Final = b"\xff" * (MAX_NAMESPACE_BYTES + MAX_KEY_BYTES + 2)
 
 
@@ -66,7 +67,8 @@ def _rows(database: Database, columns: str, keys: Sequence[bytes]) -> Iterator[A
     for start in range(0, len(keys), QUERY_KEYS):
         some = list(map(bytearray, keys[start : start + QUERY_KEYS]))  # see `_row`
         marks = "?" + ",?" * (len(some) - 1)
-        yield from database.query(f"SELECT {columns} FROM entries WHERE key IN ({marks})", some)
+        statement = f"SELECT {columns} FROM entries WHERE {ANY_KIND} AND key IN ({marks})"
+        yield from database.query(statement, some)
 
 
 def heads(database: Database, keys: Sequence[bytes]) -> dict[bytes, Head]:
@@ -107,7 +109,8 @@ def _value(database: Database, head: Head, body: object) -> bytes:
 
 def verify(after: bytes, database: Database) -> bytes | None:
     """Read some entries, to find any damage. Return the last one's key; None at the end."""
-    statement = "SELECT key, head, body FROM entries WHERE key > ? ORDER BY key LIMIT ?"
+    condition = "is_claim = 0 AND key > ? ORDER BY key LIMIT ?"
+    statement = f"SELECT key, head, body FROM entries WHERE {condition}"
     last = None
     for last, packed, body in database.query(statement, (after, QUERY_KEYS)):
         _value(database, read_head(last, packed), body)
@@ -119,7 +122,7 @@ def verify(after: bytes, database: Database) -> bytes | None:
 def keys_between(database: Database, first: bytes, before: bytes, most: int) -> list[bytes]:
     """Return the first live keys in a range, from the index alone."""
     rows = database.query(
-        f"SELECT CAST(key AS BLOB) {LIVE_IN_RANGE} ORDER BY key LIMIT ?",
+        f"SELECT CAST(key AS BLOB) {LIVE_IN_RANGE} AND {ANY_KIND} ORDER BY key LIMIT ?",
         (first, before, database.now(), most),
     )
     keys = [key or b"" for (key,) in rows]
@@ -134,8 +137,8 @@ def check_absence(database: Database, key: bytes) -> None:
     # 2. A delete of that other key finds nothing, and is acknowledged.
     # 3. The page gets more keys, searches take another way, and the deleted value is found.
     # A search that was led astray ends beside the damaged key, so its two neighbours are verified.
-    heads_where(database, "key >= ? ORDER BY key LIMIT 1", key)
-    heads_where(database, "key < ? ORDER BY key DESC LIMIT 1", key)
+    heads_where(database, "(is_claim, key) >= (0, ?) ORDER BY is_claim, key LIMIT 1", key)
+    heads_where(database, "(is_claim, key) < (0, ?) ORDER BY is_claim DESC, key DESC LIMIT 1", key)
 
 
 # --- changing -------------------------------------------------------------------------------------
@@ -349,4 +352,5 @@ def _row(head: Head, body: bytes, file_id: bytes | int) -> tuple[object, ...]:
     """Return the parameters of `_INSERT`. For bytes and None, sqlite3 would look for an adapter,
     which takes longer than a copy."""
     packed = bytearray(head.pack())
-    return head.position, bytearray(head.key), head.expires, file_id, packed, bytearray(body)
+    kind = 1 if head.front and is_claim(head.front, head.flags) else 0
+    return head.position, kind, bytearray(head.key), head.expires, file_id, packed, bytearray(body)

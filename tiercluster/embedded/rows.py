@@ -15,11 +15,12 @@ from xxhash import xxh3_64_digest
 
 # An entry's position counts the bytes that were written before it, so new rows are appended. Ranks
 # are apart, or counting a hit would rewrite a value. An entry without a rank is not to be evicted.
+# Claims are together in the index, so that a batch of them changes a few pages, and not one each.
 SCHEMA: Final = (
     b"CREATE TABLE state (packed BLOB)",
-    b"CREATE TABLE entries (position INTEGER PRIMARY KEY, key BLOB, expires REAL, file_id BLOB,"
-    b" head BLOB, body BLOB)",
-    b"CREATE INDEX by_key ON entries (key, expires)",
+    b"CREATE TABLE entries (position INTEGER PRIMARY KEY, is_claim INT, key BLOB, expires REAL,"
+    b" file_id BLOB, head BLOB, body BLOB)",
+    b"CREATE INDEX by_key ON entries (is_claim, key, expires)",
     b"CREATE INDEX by_expiry ON entries (expires) WHERE expires IS NOT NULL",
     b"CREATE INDEX by_file ON entries (file_id) WHERE file_id IS NOT NULL",
     b"CREATE TABLE ranks (position INTEGER PRIMARY KEY, priority REAL, cost REAL, bytes INT,"

@@ -199,7 +199,7 @@ def _delete_some(
     are gone."""
 
     def step(change: Transaction) -> tuple[int, bytes | None]:
-        condition = "key >= ? AND key < ? ORDER BY key LIMIT ?"
+        condition = f"{entries.ANY_KIND} AND key >= ? AND key < ? ORDER BY key LIMIT ?"
         found = entries.heads_where(change.database, condition, first, end, eviction.STEP_ENTRIES)
         entries.check_absence(change.database, first)
         removed = eviction.remove_some(change, found)
@@ -232,8 +232,7 @@ def _starts(database: Database) -> list[bytes]:
 
 def _usage(database: Database) -> Usage:
     state = database.read_state()
-    is_no_claim = "EXISTS (SELECT 1 FROM ranks WHERE ranks.position = entries.position)"
-    statement = f"SELECT count(*) {entries.LIVE_IN_RANGE} AND {is_no_claim}"
+    statement = f"SELECT count(*) {entries.LIVE_IN_RANGE} AND is_claim = 0"
     count = 0
     for start in filterfalse(entries.is_internal, _starts(database)):
         count += database.query(statement, (start, end_of(start), state.time))[0][0]
