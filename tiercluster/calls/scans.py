@@ -87,13 +87,14 @@ def all_keys(api: Api, prefix: Key, most: int | None = None) -> Procedure[list[b
     return found
 
 
-def delete_prefix(api: Api, prefix: Key) -> Procedure[int]:
-    """Delete the keys with this prefix, and count them in the time that the store allows."""
-    return api.store.in_time(api.end_of_call(), delete_all(api, prefix))
+def delete_prefix(api: Api, prefix: Key, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
+    """Delete the keys with this prefix, and count them in the time that the store allows. For a
+    caller that follows the progress, count to the end."""
+    delete = _delete_prefix(api, prefix, on_keys)
+    return api.store.in_time(api.end_of_call(), delete) if on_keys is ignore_keys else delete
 
 
-def delete_all(api: Api, prefix: Key, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
-    """Delete and count the keys with this prefix, however many: each step has its own timeout."""
+def _delete_prefix(api: Api, prefix: Key, on_keys: OnKeys) -> Procedure[int]:
     start = api.space.starting_with(prefix)
     total = 0
 

@@ -557,10 +557,10 @@ class Client(Handle[Connection]):
         return self._run_or_miss(scans.delete_pattern(self._api, pattern), 0)
 
     def clear(self) -> int:
-        """Delete all keys of this client's namespace. ``timeout`` limits each step, not the whole.
+        """Delete all keys of this client's namespace.
 
         Returns:
-            The number of keys deleted.
+            The number of keys deleted, as for `delete_prefix`.
         """
         return self._run_or_miss(catalog.delete_namespace(self._api), 0)
 

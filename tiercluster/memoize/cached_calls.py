@@ -481,7 +481,7 @@ class CachedCalls:
             return api.tags.invalidate(keys.own_tag)
         if keys.template is not None:
             return scans.delete_matching(api, keys.template.head, keys.pattern(keys.template))
-        return scans.delete_all(api, keys.prefix + "{")
+        return scans.delete_prefix(api, keys.prefix + "{")
 
 
 class UncachedCalls:

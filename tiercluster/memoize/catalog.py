@@ -221,14 +221,14 @@ class Catalog:
         with suppress(TierclusterError):
             scan = scans.all_keys(self._own, f"{self.start}r", MAX_MARKED)
             found = yield from with_deadline(self._api.end_of_call(), scan)
-        yield from scans.delete_all(self._own, f"{self.start}r", on_keys)
+        yield from scans.delete_prefix(self._own, f"{self.start}r", on_keys)
         yield DeleteOp((_uncached_key(self.start),))
         yield from self._mark(found)
 
     def clear_results(self, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
         """`clear`, and delete the results too, without knowing the function: those with custom keys
         are found only by their records. Returns how many."""
-        count = yield from scans.delete_all(self._api, self._prefix + "{", on_keys)
+        count = yield from scans.delete_prefix(self._api, self._prefix + "{", on_keys)
         default_versions = set[bytes]()  # whose other records need not be read
         scan = scans.KeyScan(self._own, f"{self.start}r", None, None)
         while not scan.is_done:
@@ -325,8 +325,8 @@ def namespaces(api: Api) -> Procedure[set[bytes]]:
 
 def delete_namespace(api: Api, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
     """Delete all keys of a namespace, then its entries here. Return the number of the former."""
-    count = yield from scans.delete_all(api, "", on_keys)
-    yield from scans.delete_all(api_for(api, CATALOG), scope_prefix(api.space.name), on_keys)
+    count = yield from scans.delete_prefix(api, "", on_keys)
+    yield from scans.delete_prefix(api_for(api, CATALOG), scope_prefix(api.space.name), on_keys)
     return count
 
 

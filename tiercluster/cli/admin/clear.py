@@ -137,7 +137,7 @@ def _clear_namespace(client: Client, namespace: bytes, on_keys: scans.OnKeys) ->
     run = runner_of(client)
     api = catalog.api_for(api_of(client), namespace)
     count: int = run(catalog.delete_namespace(api, on_keys))
-    run(scans.delete_all(catalog.api_for(api, api.space.tags().name), "", on_keys))
+    run(scans.delete_prefix(catalog.api_for(api, api.space.tags().name), "", on_keys))
     return count
 
 
