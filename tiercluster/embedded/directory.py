@@ -22,8 +22,9 @@ import platform
 import re
 import shutil
 import stat
+import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from io import FileIO
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
@@ -47,6 +48,8 @@ RESERVE_BYTES: Final = 2**19
 RESERVE_SHARE: Final = 32
 MAX_RESERVE_BYTES: Final = 8 * 2**20
 MIN_SPARE_BYTES: Final = 2 * 2**20  # that an eviction on a full disk frees
+MARKER_TRIES: Final = 1000
+MARKER_PAUSE_S: Final = 0.005
 NAME: Final = "cache.db"
 STORE: Final = "store"
 DAMAGED: Final = "damaged"
@@ -64,11 +67,12 @@ class Marker:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        while True:  # until it is locked, another process may take it for abandoned
+        for _ in range(MARKER_TRIES):  # until it is locked, others may take it for abandoned
             self._file = OpenFile(path)
             if lock_descriptor(self._file.descriptor, blocking=False) and self._file.is_in_place:
                 return
-            path.unlink(missing_ok=True)
+            time.sleep(MARKER_PAUSE_S)
+        raise BlockingIOError(errno.EAGAIN, "another process keeps a new file locked")
 
     def remove(self) -> None:
         self._file.close()
@@ -78,13 +82,17 @@ class Marker:
 
 def is_marked(path: Path) -> bool:
     """Return whether a `Marker` has this path. One that was abandoned is removed."""
+    # Only whoever has locked the file that is at the path may remove it. Otherwise:
+    # 1. We find a new marker before it is locked, and take it for abandoned.
+    # 2. Its process notices that, and makes another at the same path.
+    # 3. We remove that one, and the work that it stands for is unprotected.
     with suppress(FileNotFoundError):
         if not stat.S_ISREG(path.lstat().st_mode):
             return False
-        with FileIO(path) as file:
-            if not lock_descriptor(file.fileno(), blocking=False):
+        with closing(OpenFile(path, os.O_RDONLY)) as file:
+            if not lock_descriptor(file.descriptor, blocking=False) or not file.is_in_place:
                 return True
-            with suppress(PermissionError):  # Windows removes no file that is open
+            with suppress(PermissionError):  # Windows removes no file that anybody has open
                 path.unlink()
                 return False
         with suppress(PermissionError):

@@ -31,6 +31,7 @@ from tiercluster.values.sections import Buffer
 from .directory import Folders, is_marked
 from .rows import Damaged, checked, with_checksum
 
+MARKER_SUFFIX: Final = "-writing"
 SAMPLE_BYTES: Final = 4096
 MAX_COMPRESSED_SHARE: Final = 0.6  # of its size; a value that stays larger is not worth the time
 
@@ -136,7 +137,7 @@ def paths_of(folders: Folders, manifest: Manifest) -> Iterable[Path]:
 
 
 def marker_path(folders: Folders, id: bytes) -> Path:
-    return folders.files / f"{id.hex()}-writing"
+    return folders.files / f"{id.hex()}{MARKER_SUFFIX}"
 
 
 def size_of(folders: Folders, manifest: Manifest) -> int:
@@ -168,6 +169,8 @@ def unmarked(folders: Folders, known: set[bytes]) -> dict[Path, bytes]:
     for name in os.listdir(folders.files):
         with suppress(ValueError):
             id = bytes.fromhex(name[: 2 * ID_BYTES])
-            if id not in known and not is_marked(marker_path(folders, id)):
+            if name.endswith(MARKER_SUFFIX):
+                is_marked(folders.files / name)  # which alone may remove it
+            elif id not in known and not is_marked(marker_path(folders, id)):
                 found[folders.files / name] = id
     return found

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import tiercluster
 from tiercluster import Client
-from tiercluster.embedded import entries, eviction, transfers, verbs
+from tiercluster.embedded import directory, entries, eviction, transfers, value_files, verbs
 from tiercluster.embedded.engine import engine_of
 from tiercluster.errors import ValueTooLarge
 
@@ -144,6 +145,25 @@ def test_files_without_an_entry_are_swept_unless_they_are_being_written(
         stream.close()
         monkeypatch.setattr(transfers, "MAX_OPEN_PARTS", 1)
         assert len(cache.get_many(["stored", "stream"])) == 2
+
+
+def test_a_sweep_spares_a_marker_that_is_made_again_meanwhile(
+    cache: Client, place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unmarked_and_marked_again(*arguments: Any) -> object:
+        found = unmarked(*arguments)
+        markers.append(directory.Marker(path))
+        return found
+
+    (path := store_of(place) / "files" / f"{'a' * 32}-writing").touch()  # not locked yet
+    markers: list[directory.Marker] = []
+    unmarked = value_files.unmarked
+    monkeypatch.setattr(value_files, "unmarked", unmarked_and_marked_again)
+    engine_of(place).sweep(1)
+    assert directory.is_marked(path)
+    monkeypatch.setattr(directory, "MARKER_TRIES", 1)
+    with pytest.raises(BlockingIOError):
+        directory.Marker(path)
 
 
 def test_reads_alone_report_their_hits(
