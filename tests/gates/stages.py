@@ -190,6 +190,7 @@ WEEKLY = [
         "stack",
         (
             "chaos/test_embed_documents.py",
+            "contrib/test_directories.py::test_langchain",
             "contrib/test_langchain.py",
             "stack/",
             "unit/memoize/test_models.py::test_a_sentence_transformer",
