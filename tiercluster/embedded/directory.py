@@ -104,14 +104,16 @@ class User(NamedTuple):
     """The name of a process's marker, which says from where it sees the directory.
 
     Attributes:
-        view: Equal for processes that share their file locks and their cached pages of this
-            directory: it stands for the boot, the mounted file system and the folder in it.
+        mount: Stands for the boot and the mounted file system. Processes with the same one share
+            their file locks and their cached pages.
+        view: Stands for the mount and the folder in it.
         disk: "own" if no other machine can have mounted that file system, else "unknown".
     """
 
     host: str
     machine: str
     boot: str
+    mount: str
     view: str
     disk: str
     random: str
@@ -122,15 +124,16 @@ class User(NamedTuple):
         machine = _hashed(host, machine_id())
         boot = _hashed(boot_id() or machine)
         status = folder.stat()
-        view = _hashed(boot, status.st_dev, status.st_ino)
+        mount = _hashed(boot, status.st_dev)
+        view = _hashed(mount, status.st_ino)
         disk = "own" if is_own_disk(folder) else "unknown"
-        return cls(host, machine, boot, view, disk, os.urandom(8).hex())
+        return cls(host, machine, boot, mount, view, disk, os.urandom(8).hex())
 
     def has_outlived(self, other: User) -> bool:
         """Return whether the marker of a user with another view is surely left over: it was copied
         or moved here, or its machine has restarted."""
         has_restarted = self.machine == other.machine and self.boot != other.boot
-        return has_restarted or self.disk == other.disk == "own"
+        return has_restarted or self.mount == other.mount or self.disk == other.disk == "own"
 
 
 def _hashed(*facts: object) -> str:

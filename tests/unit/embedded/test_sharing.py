@@ -79,6 +79,16 @@ def test_a_program_that_copies_its_folder_sees_the_changes_of_others(
         assert cache.get("key") == "new"
 
 
+def test_the_copy_of_an_open_cache_can_be_used_on_any_file_system(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(directory, "is_own_disk", lambda _: False)
+    with tiercluster.local(place) as cache:
+        cache.set("key", 1)
+        with tiercluster.local(shutil.copytree(place, place.with_name("copy"))) as copy:
+            assert copy.get("key") == 1
+
+
 def test_a_removed_folder_is_an_empty_cache_of_the_same_size(cache: Client, place: Path) -> None:
     cache.set("key", "old")
     version = cache.gets("key").version
@@ -180,7 +190,7 @@ def test_the_user_on_another_host_keeps_this_one_out(
     monkeypatch.setattr(directory, "is_own_disk", lambda _: is_own_disk)
     tiercluster.local(place, on_error="raise").close()
     users = store_of(place).with_name("users")
-    marker = users / ".".join(User.here(place)._replace(host="far", view="b", **other))
+    marker = users / ".".join(User.here(place)._replace(host="far", mount="b", view="b", **other))
     marker.touch()
     with pytest.raises(Unavailable, match="on the host far") if is_refused else nullcontext():
         tiercluster.local(place, on_error="raise").close()
