@@ -16,9 +16,8 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from contextvars import copy_context
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
@@ -29,6 +28,7 @@ from tiercluster.calls.locks import LockState, wait_s
 from tiercluster.calls.pipelines import PipelineCalls
 from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
+from tiercluster.common.event_loops import in_thread
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import catalog
 from tiercluster.memoize.batches import batch_caching
@@ -493,7 +493,7 @@ class AsyncClient(Handle[AsyncConnection]):
             case ChannelWork(function):
                 return await _in_own_thread(function)
             case FileWork(function):
-                return await _in_thread(self._connection.file_threads(), function)
+                return await in_thread(self._connection.file_threads(), function)
             case Compute(function, context):
                 with context():
                     return await _awaited(function())
@@ -511,26 +511,10 @@ def disconnect(client: AsyncClient) -> None:
     disconnect_near_cache(client)
 
 
-async def _in_thread(threads: Executor, function: Callable[[], T]) -> T | None:
-    """Call the function in one of these threads, with the task's context variables. If there is no
-    thread to be had, as after the main thread has ended, call it here."""
-    is_accepted = Future[bool]()  # an executor that cannot start a thread keeps the work queued
-    work = None
-    try:
-        work = threads.submit(
-            copy_context().run, lambda: function() if is_accepted.result() else None
-        )
-    except RuntimeError:
-        return function()
-    finally:
-        is_accepted.set_result(work is not None)
-    return await asyncio.wrap_future(work)
-
-
 async def _in_own_thread(function: Callable[[], T]) -> T | None:
     own = ThreadPoolExecutor(1, "tiercluster-channels")
     try:
-        return await _in_thread(own, function)
+        return await in_thread(own, function)
     finally:
         own.shutdown(wait=False)
 

@@ -11,7 +11,7 @@ from io import BytesIO
 from tiercluster.platforms.memory import prefer_huge_pages
 from tiercluster.values.sections import Buffer
 
-from .parts import bytes_of
+from .parts import bytes_of, out_of_memory
 from .steps import Procedure
 
 
@@ -20,23 +20,23 @@ def filled(
 ) -> Procedure[Buffer]:
     """Return what ``fill`` writes: as bytes, or as a buffer on which arrays can be built.
 
-    A large buffer uses no memory before it is written to. MemoryError if there is none."""
-    if is_writable:
-        view = memoryview(_writable(size_bytes))
-        yield from fill(view)
-        return view
-    buffer = BytesIO(bytes(size_bytes))  # CPython hands its bytes over, once no view of it is left
-    yield from fill(_view_of(buffer))
-    return buffer.getvalue()
+    A large buffer uses no memory before it is written to. `out_of_memory` if there is none."""
+    try:
+        buffer = _writable(size_bytes) if is_writable else BytesIO(bytes(size_bytes))
+    except (MemoryError, OSError):
+        raise out_of_memory(size_bytes) from None
+    if isinstance(buffer, BytesIO):
+        yield from fill(_view_of(buffer))
+        return buffer.getvalue()  # CPython hands its bytes over, once no view of it is left
+    view = memoryview(buffer)
+    yield from fill(view)
+    return view
 
 
 def _writable(size_bytes: int) -> bytearray | mmap.mmap:
     if size_bytes <= bytes_of(1):
         return bytearray(size_bytes)
-    try:
-        memory = mmap.mmap(-1, size_bytes, access=mmap.ACCESS_COPY)
-    except OSError:
-        raise MemoryError from None
+    memory = mmap.mmap(-1, size_bytes, access=mmap.ACCESS_COPY)
     prefer_huge_pages(memory)
     return memory
 

@@ -20,7 +20,6 @@ from tests.harness.memory_node import calls
 from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_read, is_write, value
 from tiercluster.calls import files, scans
 from tiercluster.cluster import store as cluster_store
-from tiercluster.cluster.large import download
 from tiercluster.cluster.large.tickets import MAX_DETOURS, Detours
 from tiercluster.cluster.large.transfer import MAX_QUEUED_S, MAX_UPLOADS, SLICE_S
 from tiercluster.cluster.protocol.messages import (
@@ -41,6 +40,7 @@ from tiercluster.node.store.entries import store
 from tiercluster.node.store.entries.store import GRACE_S
 from tiercluster.node.store.ledger.writer import SWEEP_S
 from tiercluster.node.store.parts import collector, service, tasks
+from tiercluster.store import buffers
 from tiercluster.store.operations import GetOp, Operation
 from tiercluster.store.parts import Manifest, Part, read_part
 from tiercluster.store.steps import Pause, with_deadline
@@ -352,7 +352,7 @@ def test_a_failed_read_leaves_no_exported_buffer_to_the_garbage_collector(three:
 
     three.set("k", value(1))
     three.before = fail
-    with patch.object(download, "BytesIO", Buffer), pytest.raises(Unavailable) as caught:
+    with patch.object(buffers, "BytesIO", Buffer), pytest.raises(Unavailable) as caught:
         three.get("k")
     caught.value.args = (caught.value,)  # a reference cycle
     del caught

@@ -7,21 +7,18 @@ If a member fails, the next one continues at the piece where it ended.
 
 from __future__ import annotations
 
-import ctypes
-import mmap
-import weakref
 from contextlib import suppress
 from dataclasses import dataclass, field
-from io import BytesIO
+from functools import partial
 
 from tiercluster.cluster.protocol.messages import MovePart, PartState, Use, Via
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import check
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
-from tiercluster.platforms.memory import prefer_huge_pages
+from tiercluster.store.buffers import filled
 from tiercluster.store.interface import PartGone
-from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of, out_of_memory
+from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.store.steps import Procedure
 from tiercluster.values.sections import Buffer
 
@@ -99,12 +96,8 @@ class Download:
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
         """The value, in one buffer: as bytes, or one on which arrays can be built."""
         yield from self.check()
-        buffer = _buffer(self.manifest.size_bytes, is_writable)
-        if isinstance(buffer, BytesIO):
-            yield from self.read(0, _view_of(buffer))
-            return buffer.getvalue()
-        yield from self.read(0, memoryview(buffer))
-        return memoryview(buffer)
+        fill = partial(self.read, 0)
+        return (yield from filled(self.manifest.size_bytes, fill, is_writable=is_writable))
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
         """Fill the buffer with whole pieces of the value, from this position on."""
@@ -165,27 +158,3 @@ class Download:
         elif answer.state not in (PartState.BUSY, PartState.FAILED):
             wanted.lacking.add(node)
         return answer.state
-
-
-def _view_of(buffer: BytesIO) -> memoryview:
-    """`BytesIO.getbuffer`, for a view whose slices may be left in the traceback of an error."""
-    # An error is often part of a reference cycle. If the garbage collector finds a BytesIO there
-    # together with a view of it, CPython 3.12.1 crashes, and 3.13 prints a BufferError. So all
-    # slices refer to an array, whose finalizer keeps the BytesIO reachable until they are gone.
-    whole = buffer.getbuffer()
-    array = (ctypes.c_char * len(whole)).from_buffer(whole)
-    weakref.finalize(array, whole.release)
-    return memoryview(array).cast("B")
-
-
-def _buffer(size_bytes: int, is_writable: bool) -> BytesIO | mmap.mmap:
-    """A buffer for a download. Neither kind uses memory before it is written to. CPython's BytesIO
-    hands its bytes over without a copy, once no view of it is left."""
-    try:
-        if not is_writable:
-            return BytesIO(bytes(size_bytes))
-        memory = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE)
-    except (MemoryError, OSError):
-        raise out_of_memory(size_bytes) from None
-    prefer_huge_pages(memory)
-    return memory
