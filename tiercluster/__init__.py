@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tiercluster.client.files import AsyncFile
     from tiercluster.client.functions import AsyncCachedFunction, CachedFunction
     from tiercluster.client.local import async_local, local
-    from tiercluster.memoize.reports import CachedResult, Explanation, FunctionStats
+    from tiercluster.memoize.catalog.reports import CachedResult, Explanation, FunctionStats
     from tiercluster.memoize.switches import cached_off, cached_refresh
     from tiercluster.tiermap import Event
     from tiercluster.values.serialization import DEFAULT, Serializer
@@ -69,13 +69,13 @@ _HOMES = {
     "AsyncLock": "client.async_client",
     "AsyncPipeline": "client.async_client",
     "CachedFunction": "client.functions",
-    "CachedResult": "memoize.reports",
+    "CachedResult": "memoize.catalog.reports",
     "Client": "client.client",
     "DEFAULT": "values.serialization",
     "Event": "tiermap",
-    "Explanation": "memoize.reports",
+    "Explanation": "memoize.catalog.reports",
     "Exported": "client.archives.exports",
-    "FunctionStats": "memoize.reports",
+    "FunctionStats": "memoize.catalog.reports",
     "Imported": "client.archives.imports",
     "Item": "calls.results",
     "Lock": "client.client",

@@ -20,7 +20,7 @@ from tests.harness.figures import report
 from tests.harness.process import NodeProcess, environment
 from tiercluster import AsyncClient, Client
 from tiercluster.client.setup import api_of, connection_of
-from tiercluster.memoize.single_flight import SINGLE_FLIGHT_LOCK_S, lock_name
+from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S, lock_name
 
 FUNCTION_S = float(os.environ.get("TIERCLUSTER_FUNCTION_S", 2.5 * SINGLE_FLIGHT_LOCK_S))
 CALLERS = 20

@@ -40,7 +40,7 @@ import tiercluster
 from tiercluster import Client
 from tiercluster.cli.run.keygen import keygen
 from tiercluster.common.clock import monotonic
-from tiercluster.memoize import claims
+from tiercluster.memoize.calls import claims
 from tiercluster.node.access.security import load_node_keys
 from tiercluster.node.common.messages import ConsensusReport, UseMap, Withhold
 from tiercluster.node.peers.replication.sender import ReplicationSender

@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.codec import decode_reply, encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import KINDS, Reply, Request, Status
 from tiercluster.errors import AccessDenied
-from tiercluster.memoize.listings import Listing
+from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.node.cold.parts import PIECE_S
 from tiercluster.node.store.entries.key_hashes import KeyHashes
 from tiercluster.node.workers.saved_map import examine

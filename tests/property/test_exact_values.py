@@ -24,7 +24,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tiercluster.errors import CannotWrite
-from tiercluster.memoize.function_keys import FunctionKeys
+from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.values.keys import encode_key
 from tiercluster.values.serialization import ValueCodec
 from tiercluster.values.shapes import MIN_ROWS

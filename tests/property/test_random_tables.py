@@ -16,7 +16,7 @@ import pytest
 
 from tests.harness.seeds import seeds
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.reach import fingerprint
+from tiercluster.memoize.reach.reach import fingerprint
 from tiercluster.values.serialization import ValueCodec
 
 from .random_tables import FAILURES, Step, program, quietly, random_step, replay

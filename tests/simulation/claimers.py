@@ -13,7 +13,7 @@ from random import Random
 from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize import claims
+from tiercluster.memoize.calls import claims
 from tiercluster.store.operations import Attachment, DeleteOp
 from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Space

@@ -17,7 +17,7 @@ import tiercluster.cluster.session.session
 import tiercluster.node.peers.replication.replica_state
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
-from tiercluster.memoize import claims
+from tiercluster.memoize.calls import claims
 from tiercluster.node.control import disk_placement
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.failover import recovery

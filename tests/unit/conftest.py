@@ -7,7 +7,7 @@ import pytest
 from tests.harness.memory_node import Memory
 from tiercluster.calls import api, gate, holds, locks
 from tiercluster.common.chance import chance
-from tiercluster.memoize import cached_calls, results, single_flight
+from tiercluster.memoize.calls import cached_calls, results, single_flight
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from typing import Any
 import click
 
 from tiercluster.calls.files import NotBytes
-from tiercluster.memoize.reports import visible
+from tiercluster.memoize.catalog.reports import visible
 from tiercluster.values.allowed import is_scalar
 from tiercluster.values.keys import encode_text
 from tiercluster.values.limits import MAX_VALUE_BYTES

@@ -10,7 +10,7 @@ from typing import TextIO
 import click
 
 from tiercluster import errors
-from tiercluster.memoize.reports import visible
+from tiercluster.memoize.catalog.reports import visible
 
 from .invocation import DEFAULT_CLUSTER
 

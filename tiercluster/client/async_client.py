@@ -30,14 +30,14 @@ from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
 from tiercluster.common.event_loops import in_thread
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize import catalog
-from tiercluster.memoize.batches import batch_caching
-from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
-from tiercluster.memoize.fingerprints import HashBy
-from tiercluster.memoize.function_keys import KeyMaker, Version
-from tiercluster.memoize.outside import Dependency
-from tiercluster.memoize.reports import FunctionStats
-from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.memoize.calls.batches import batch_caching
+from tiercluster.memoize.calls.cached_calls import Caching, Freshness, function_and_ttl
+from tiercluster.memoize.calls.single_flight import get_or_set
+from tiercluster.memoize.catalog import catalog
+from tiercluster.memoize.catalog.reports import FunctionStats
+from tiercluster.memoize.hashing.fingerprints import HashBy
+from tiercluster.memoize.inputs.depends_on import Dependency
+from tiercluster.memoize.keys.function_keys import KeyMaker, Version
 from tiercluster.store.interface import ABSENT, AsyncConnection
 from tiercluster.store.operations import Mode, Operation
 from tiercluster.store.steps import (

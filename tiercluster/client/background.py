@@ -21,7 +21,7 @@ from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand
 from tiercluster.errors import TierclusterError, Unavailable
-from tiercluster.memoize.hits import Hits
+from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.store.interface import ClientClosed, Connection, NearCache
 from tiercluster.store.operations import Operation
 from tiercluster.store.options import Options

@@ -1,7 +1,7 @@
 """The objects that `Client.cached` and `AsyncClient.cached` put in place of a function.
 
 They make a cached function behave like an ordinary one: it can be a method, be decorated again, and
-be pickled for a worker process. The caching itself is in `memoize/cached_calls.py`.
+be pickled for a worker process. The caching itself is in `memoize/calls/cached_calls.py`.
 """
 
 from __future__ import annotations
@@ -15,19 +15,20 @@ from dataclasses import replace
 from types import FunctionType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
-from tiercluster.memoize import autoreload, bugs
-from tiercluster.memoize.arguments import signature_of
-from tiercluster.memoize.batches import calls_of
-from tiercluster.memoize.cached_calls import CachedCalls, Caching, UncachedCalls
-from tiercluster.memoize.origins import (
+from tiercluster.memoize import bugs
+from tiercluster.memoize.calls import autoreload
+from tiercluster.memoize.calls.batches import calls_of
+from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching, UncachedCalls
+from tiercluster.memoize.catalog.reports import CachedResult, Explanation, summary_html
+from tiercluster.memoize.code.origins import (
     adopt_package,
     home_of,
     label_script_class,
     label_script_classes,
     script_of,
 )
-from tiercluster.memoize.reach import Tracked, Tracking
-from tiercluster.memoize.reports import CachedResult, Explanation, summary_html
+from tiercluster.memoize.keys.arguments import signature_of
+from tiercluster.memoize.reach.reach import Tracked, Tracking
 from tiercluster.store.steps import Procedure
 from tiercluster.values.classes import SCRIPT, Scope, current_scope, module_of
 from tiercluster.values.keys import Key

@@ -18,9 +18,14 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.public_names import shown_as
 from tiercluster.calls.results import Stats
 from tiercluster.common.credentials import credentials_in, hmac_key_in
-from tiercluster.memoize.fingerprints import StandsFor
-from tiercluster.memoize.listings import Listing
-from tiercluster.memoize.reports import FUNCTION_HEADINGS, FunctionStats, Table, summary_html
+from tiercluster.memoize.catalog.listings import Listing
+from tiercluster.memoize.catalog.reports import (
+    FUNCTION_HEADINGS,
+    FunctionStats,
+    Table,
+    summary_html,
+)
+from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.store.interface import AsyncConnection, Connection, NearCache, NearFigures
 from tiercluster.store.operations import Patience
 from tiercluster.store.options import (

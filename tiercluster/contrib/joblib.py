@@ -23,8 +23,8 @@ from joblib._store_backends import CacheWarning, StoreBackendBase
 from tiercluster import Client
 from tiercluster.client.setup import api_of
 from tiercluster.errors import SerializationError, TierclusterError
-from tiercluster.memoize.reach import fingerprint
-from tiercluster.memoize.single_flight import single_flight_lock
+from tiercluster.memoize.calls.single_flight import single_flight_lock
+from tiercluster.memoize.reach.reach import fingerprint
 
 from .settings import Location, client_for_bytes
 from .signing import SignedCodec

@@ -1,31 +1,27 @@
 """Cached functions: a key for each call, and one computation for each missing result.
 
-    cached_calls    what a call of a decorated function does; start here
-    batches, rows   the same for a function of a list, whose items are cached one by one
-    results, claims storing a result, unless an invalidation has come since the function began
-    function_keys   the key and the tags of a call
-    default_keys    the key that covers all that a call is seen to depend on, which is built from:
-      arguments       the arguments by parameter, without the ignored ones
-      fingerprints    hashes of values, by way of `states` (the general rule), `models` (its
-                      exceptions) and `references` (the files that an object names)
-      changes, roles  whether a function has changed an argument, or only filled its caches
-      reach           the user's code and variables that a function can get to, by way of
-                      `bytecode` (what code uses), `origins` (whose it is) and `variables`
-      files, outside  the contents of paths, and the ``depends_on`` option
-    runs            one run of the function, and what its key does not describe:
-      watching        the files and variables that Python is seen to read
-      named_files     the files that its strings name for native code; `environment` for variables
-      recording       which of those are inputs
-      traces          those inputs, stored with the result and checked at a hit
-      trust           what the trace of a writer without the reader's secret may ask about
-      slots           several results of one call, for colleagues whose inputs differ
-    catalog         a record of each result (`records`), and the counters that `hits` adds to
-    explanations    why a call misses; `reports` has the types that users see
-    caveats         a function's warnings
-    bugs            running without the cache after an unexpected error
-    autoreload      following the reloads of IPython
-    switches        turning cached functions off, or making them strict
-    single_flight   computing a missing value once while other callers wait; also `get_or_set`
+A result may be returned only while everything that the function depends on is unchanged.
+
+1. What is known before the call is hashed into the *key*: the arguments, and the user's code and
+   variables that the function can get to by name, which is its *reach*.
+2. What shows only during the run, such as the files that it opens, is stored with the result as
+   its *trace*, and is checked at each hit.
+3. What can be neither hashed nor checked causes a warning, or a run without the cache.
+
+    derive the key --> read --found, and its trace holds--> return it
+                         '--> run, watched --> check that the inputs are unchanged --> store
+
+Each folder imports only those below it, and lists its modules in its own docstring.
+
+    calls/     what a call does; start at `cached_calls`
+    pickles/   results that need pickle
+    keys/      the key of a call
+    reach/     the code and variables that a function can get to
+    inputs/    files, environment variables and URLs; the trace
+    hashing/   hashes of values
+    catalog/   records and counters, for listings and explanations
+    code/      facts about bytecode and modules
+    bugs, caveats, switches: falling back to the plain function, warning, and turning caching off
 
 The objects that the decorator returns are in `client/functions.py`.
 """

@@ -10,7 +10,7 @@ from typing import Final
 from tiercluster.common.recent import Recent
 from tiercluster.common.threads import fork_lock
 
-from .reports import visible
+from .catalog.reports import visible
 
 MAX_REMEMBERED: Final = 4096  # caveats that a process has logged, and does not repeat
 

@@ -22,7 +22,7 @@ def namespaced_key(namespace: bytes, key: bytes) -> bytes:
 LOCKS_MARK = b"\0lock:"
 TAGS_MARK = b"\0tags:"
 RATES_MARK = b"\0rate:"
-CATALOG = b"\0functions"  # the namespace of `memoize/catalog.py`
+CATALOG = b"\0functions"  # the namespace of `memoize/catalog/catalog.py`
 UPLOADS = b"\0uploads"  # that of the leases in `store/parts.py`
 MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
 

@@ -13,7 +13,7 @@ A value that has tags, or took time to compute, is stored in an envelope:
 
     flags of the value | number of tags | seconds to make it | tag, token | ... | value
 
-The result of a cached function may also have a *trace* of what it has read (`memoize/traces.py`).
+The result of a cached function may also have a *trace* of what it has read (`memoize/inputs`).
 The number of tags then has the bit `_TRACED`, and the end is: size of the value | value | trace.
 
 The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; other code, such

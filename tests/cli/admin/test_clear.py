@@ -20,7 +20,7 @@ from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.session.operations import DeletePrefixOp
 from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.memoize import catalog
+from tiercluster.memoize.catalog import catalog
 from tiercluster.store.interface import Namespaces
 from tiercluster.store.operations import Operation
 from tiercluster.store.steps import Procedure

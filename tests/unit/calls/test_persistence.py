@@ -12,7 +12,7 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import Unavailable
-from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.memoize.calls.single_flight import get_or_set
 from tiercluster.node.store.entries.retention import pinned_for
 from tiercluster.store.operations import GetOp, OnceStoreOp
 from tiercluster.values.keys import Space

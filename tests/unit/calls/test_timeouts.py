@@ -14,7 +14,7 @@ from tiercluster.calls import pipelines
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.contrib import procedures
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.memoize.calls.single_flight import get_or_set
 from tiercluster.store.operations import Operation
 from tiercluster.store.steps import Procedure, Step, run
 from tiercluster.values.keys import Space

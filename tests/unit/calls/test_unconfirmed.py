@@ -12,7 +12,7 @@ from tiercluster.calls.unconfirmed import MAX_KEYS, MAX_SWEEPS, Sweep, Unconfirm
 from tiercluster.client.client import Pipeline
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.memoize.calls.single_flight import get_or_set
 from tiercluster.store.operations import DeleteOp, GetOp, StoreOp, TouchOp
 from tiercluster.store.steps import Pause
 

@@ -28,7 +28,7 @@ from tiercluster.cluster import scans
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.common import codec
 from tiercluster.errors import ArchiveError, TierclusterError, UnknownRef
-from tiercluster.memoize.claims import MAX_ATTACHED_BYTES
+from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
 from tiercluster.node.settings import TierSettings
 from tiercluster.store.local_directory import LocalDirectory
 from tiercluster.values.limits import MAX_VALUE_BYTES

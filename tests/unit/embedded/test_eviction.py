@@ -63,7 +63,7 @@ def test_a_claim_outlasts_a_flood(cache: Client, has_dead_result: bool) -> None:
 def test_the_items_of_a_batch_are_worth_their_milliseconds(
     cache: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tiercluster.memoize.batches.monotonic", count().__next__)
+    monkeypatch.setattr("tiercluster.memoize.calls.batches.monotonic", count().__next__)
     embed = cache.batched(lambda texts: [os.urandom(1500) for _ in texts])
     rows = embed(texts := list(range(100)))
     flood(cache, times=3)

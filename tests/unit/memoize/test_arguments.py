@@ -32,7 +32,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, cached_off, cached_refresh
 from tiercluster.contrib.settings import client_arguments
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.function_keys import FunctionKeys
+from tiercluster.memoize.keys.function_keys import FunctionKeys
 
 
 class Shop:

@@ -10,7 +10,7 @@ import pyarrow
 import pytest
 
 from tests.harness.tables import BERLIN, all_values
-from tiercluster.memoize.reach import fingerprint
+from tiercluster.memoize.reach.reach import fingerprint
 from tiercluster.values.serialization import ValueCodec
 
 GRID = numpy.arange(4096.0).reshape(2048, 2)

@@ -21,8 +21,9 @@ from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.operations import build_request, read_reply
 from tiercluster.common.recent import Recent
 from tiercluster.errors import Unavailable
-from tiercluster.memoize import batches, caveats, claims
-from tiercluster.memoize.batch_arguments import MAX_COLUMNS
+from tiercluster.memoize import caveats
+from tiercluster.memoize.calls import batches, claims
+from tiercluster.memoize.calls.batch_arguments import MAX_COLUMNS
 from tiercluster.store.operations import DeleteOp, GetOp, OnceStoreOp, Operation
 from tiercluster.store.steps import Compute, run
 from tiercluster.values.serialization import PERSISTENT

@@ -18,20 +18,20 @@ from tiercluster.common.recent import Recent
 
 pytestmark = pytest.mark.usefixtures("lenient")
 
-KEY = "memoize.default_keys.DefaultKeys.call"
-STORE = "memoize.result_codec.ResultCodec.encode"
+KEY = "memoize.keys.default_keys.DefaultKeys.call"
+STORE = "memoize.pickles.result_codec.ResultCodec.encode"
 PLACES = (
     "client.functions.home_of",
     KEY,
-    "memoize.results.preview",
-    "memoize.watching._install",
-    "memoize.watching.Watch.note_read",
-    "memoize.watching.Watch.note_absent",
-    "memoize.watching.Watch.note_variable",
-    "memoize.watching.Watch.note_iteration",
-    "memoize.runs.Run.traces",
+    "memoize.calls.results.preview",
+    "memoize.inputs.watching._install",
+    "memoize.inputs.watching.Watch.note_read",
+    "memoize.inputs.watching.Watch.note_absent",
+    "memoize.inputs.watching.Watch.note_variable",
+    "memoize.inputs.watching.Watch.note_iteration",
+    "memoize.calls.runs.Run.traces",
     STORE,
-    "memoize.explanations.Explainer.record_of",
+    "memoize.calls.explanations.Explainer.record_of",
 )
 Plant = Callable[[str], None]
 
@@ -112,13 +112,13 @@ def test_a_trace_that_cannot_be_checked_is_no_hit(
 ) -> None:
     function = getattr(cache, decorator)(doubled)
     function([1])
-    plant("memoize.traces.Surroundings.changed")
+    plant("memoize.inputs.traces.Surroundings.changed")
     assert function([1]) == [2]
     assert capsys.readouterr().out == "1 1 "
 
 
 def test_a_batch_whose_arguments_cannot_be_judged_runs_whole(cache: Client, plant: Plant) -> None:
-    plant("memoize.batch_arguments.BatchParameters.doubtful")
+    plant("memoize.calls.batch_arguments.BatchParameters.doubtful")
     assert cache.batched(doubled)([1, 2]) == [2, 4]
 
 
@@ -130,7 +130,7 @@ def test_a_refresh_leaves_no_old_result(cache: Client, plant: Plant) -> None:
     assert not function.explain([1])
 
 
-@pytest.mark.parametrize("place", [KEY, "memoize.claims.withdraw"])
+@pytest.mark.parametrize("place", [KEY, "memoize.calls.claims.withdraw"])
 def test_a_bug_does_not_replace_the_functions_error(
     cache: Client, plant: Plant, place: str, capsys: Any
 ) -> None:

@@ -17,9 +17,9 @@ from tests.harness.seeds import seeds
 from tiercluster.cluster.protocol.messages import Store
 from tiercluster.cluster.session.operations import build_request
 from tiercluster.errors import SerializationError, Unavailable
-from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
-from tiercluster.memoize.function_keys import FunctionKeys
-from tiercluster.memoize.single_flight import SINGLE_FLIGHT_LOCK_S, get_or_set
+from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching, Freshness
+from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S, get_or_set
+from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.store.operations import GetOp, LockOp, OnceStoreOp, StoreOp
 from tiercluster.store.options import OnError
 from tiercluster.store.steps import Compute

@@ -23,7 +23,8 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, cached_off
 from tiercluster.client import background
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.memoize import cached_calls, catalog, hits, listings, reports
+from tiercluster.memoize.calls import cached_calls
+from tiercluster.memoize.catalog import catalog, hits, listings, reports
 from tiercluster.node.workers import functions_page
 from tiercluster.store import steps
 from tiercluster.values.keys import CATALOG, Space
@@ -278,7 +279,7 @@ def test_a_preview_leaves_out_secrets_of_common_names_and_forms(cache: Client) -
 
 
 def test_a_result_that_was_not_stored_is_explained(cache: Client, monkeypatch: Patch) -> None:
-    monkeypatch.setattr("tiercluster.memoize.explanations.MAX_COMPARED", 2)
+    monkeypatch.setattr("tiercluster.memoize.calls.explanations.MAX_COMPARED", 2)
     f = cache.cached(cache_none=False)(lambda n: object() if n else None)
     f(2), f(1), f(0)
     assert [f.explain(n).reason for n in range(3)] == ["not stored", "not stored", "never computed"]

@@ -13,7 +13,7 @@ from PIL import Image
 from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.common.recent import Recent
-from tiercluster.memoize import changes
+from tiercluster.memoize.hashing import changes
 from tiercluster.values import sections
 
 from .test_reach import program

@@ -19,9 +19,10 @@ from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cli.main import cli
-from tiercluster.memoize import single_flight, versions
-from tiercluster.memoize.projects import home_at
-from tiercluster.memoize.slots import SLOTS
+from tiercluster.memoize.calls import single_flight
+from tiercluster.memoize.calls.variants import SLOTS
+from tiercluster.memoize.catalog import versions
+from tiercluster.memoize.code.projects import home_at
 
 Patch = pytest.MonkeyPatch
 Run = Callable[[Path], dict[str, Any]]

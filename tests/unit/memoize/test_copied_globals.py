@@ -9,7 +9,7 @@ from typing import Any
 import cloudpickle
 import pytest
 
-from tiercluster.memoize.reach import Reach, Tracking, reach_of
+from tiercluster.memoize.reach.reach import Reach, Tracking, reach_of
 
 SCRIPT = """
 FACTOR = 2
@@ -60,7 +60,7 @@ def test_copies_that_differ_count_each_in_its_place(script: Any) -> None:
 def test_copies_count_separately_beyond_the_limit(
     script: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tiercluster.memoize.reach.MAX_MERGING_WALKS", 1)
+    monkeypatch.setattr("tiercluster.memoize.reach.reach.MAX_MERGING_WALKS", 1)
     before = reach(script).digest
     cloudpickle.loads(cloudpickle.dumps(script.Point))
     assert reach(script).digest != before

@@ -19,9 +19,9 @@ from tests.harness.process import python_output
 from tiercluster import Client
 from tiercluster.common.file_stamps import stamp_of
 from tiercluster.common.recent import Recent
-from tiercluster.memoize import file_hashes
-from tiercluster.memoize.files import contents
-from tiercluster.memoize.outside import NoValidator
+from tiercluster.memoize.inputs import file_hashes
+from tiercluster.memoize.inputs.depends_on import NoValidator
+from tiercluster.memoize.inputs.files import contents
 
 TRY_LOCK = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'w'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
 
@@ -136,7 +136,7 @@ def test_a_device_or_a_restricted_file_of_the_kernel_is_not_read(path: str) -> N
 PROGRAM = """
 import os, signal, socket, sys, time
 from hashlib import sha256
-from tiercluster.memoize.files import contents
+from tiercluster.memoize.inputs.files import contents
 
 def check():
     with open(sys.argv[1], "wb") as file:
@@ -183,7 +183,7 @@ for _ in range(200):
 assert not pid or os.wait() == (pid, 0)
 """,
     "outlives the process": """
-from tiercluster.memoize import file_hashes
+from tiercluster.memoize.inputs import file_hashes
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 check()
 os.killpg(file_hashes._idle[0]._group, signal.SIGKILL)

@@ -20,8 +20,8 @@ from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.errors import SerializationError
-from tiercluster.memoize import file_hashes, files
-from tiercluster.memoize.hashing_process import framed
+from tiercluster.memoize.inputs import file_hashes, files
+from tiercluster.memoize.inputs.hashing_process import framed
 
 Log, Patch = pytest.LogCaptureFixture, pytest.MonkeyPatch
 

@@ -33,8 +33,8 @@ import typing_extensions
 
 from tiercluster import Client
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.function_keys import FunctionKeys
-from tiercluster.memoize.reach import fingerprint
+from tiercluster.memoize.keys.function_keys import FunctionKeys
+from tiercluster.memoize.reach.reach import fingerprint
 from tiercluster.values.serialization import ValueCodec
 
 
@@ -313,7 +313,7 @@ def test_an_alias_may_refer_to_itself() -> None:
 
 def test_dates_and_decimals_are_not_inspected_as_objects(monkeypatch: pytest.MonkeyPatch) -> None:
     """That takes many times longer, for every row of a column."""
-    monkeypatch.delattr("tiercluster.memoize.fingerprints.state_of")
+    monkeypatch.delattr("tiercluster.memoize.hashing.fingerprints.state_of")
     assert fingerprint([date.min, datetime.min, time_of_day.min, timedelta.min, Decimal(1)])
 
 

@@ -19,9 +19,10 @@ from tests.harness.process import python_output
 from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.errors import SerializationError
-from tiercluster.memoize import fingerprints, variables
-from tiercluster.memoize.function_keys import FunctionKeys
-from tiercluster.memoize.reach import fingerprint
+from tiercluster.memoize.hashing import fingerprints
+from tiercluster.memoize.keys.function_keys import FunctionKeys
+from tiercluster.memoize.reach import variables
+from tiercluster.memoize.reach.reach import fingerprint
 
 from .test_reach import program
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.harness.projects import Project
-from tiercluster.memoize import imports, packages
+from tiercluster.memoize.reach import imports, packages
 
 from .test_reach import program
 
@@ -127,7 +127,7 @@ def test_its_code_counts_as_an_argument_and_is_skimmed_once(
 ) -> None:
     hashed: list[str] = []
     monkeypatch.setattr(
-        "tiercluster.memoize.reach.sources_digest", lambda name: hashed.append(name) or b""
+        "tiercluster.memoize.reach.reach.sources_digest", lambda name: hashed.append(name) or b""
     )
     app = project.load(program("import big", "return x[0]().total() + x[1]()"), FILES)
     for n in (1, 2):

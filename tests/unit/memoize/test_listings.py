@@ -11,9 +11,9 @@ import pytest
 from tests.harness.records import put_record
 from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.memoize import catalog, listings
-from tiercluster.memoize.listings import Listing
-from tiercluster.memoize.records import claimed_time
+from tiercluster.memoize.catalog import catalog, listings
+from tiercluster.memoize.catalog.listings import Listing
+from tiercluster.memoize.catalog.records import claimed_time
 
 COUNT = 8
 

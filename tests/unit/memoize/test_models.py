@@ -3,7 +3,7 @@
 import pytest
 
 from tests.harness.process import python_output
-from tiercluster.memoize.reach import fingerprint
+from tiercluster.memoize.reach.reach import fingerprint
 
 from .test_reach import program
 

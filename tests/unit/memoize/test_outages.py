@@ -15,8 +15,8 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.gate import STORE_TRIES, Gate
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
-from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching, Freshness
+from tiercluster.memoize.calls.single_flight import get_or_set
 from tiercluster.store.operations import (
     DeleteOp,
     GetOp,

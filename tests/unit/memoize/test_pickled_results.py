@@ -30,7 +30,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, register_type
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import SerializationError
-from tiercluster.memoize import pickle_notes
+from tiercluster.memoize.pickles import pickle_notes
 from tiercluster.store.operations import GetOp
 from tiercluster.values import signed
 from tiercluster.values.classes import attributes

@@ -22,9 +22,9 @@ from tiercluster.calls.scans import KeyScan
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.common.recent import Recent
 from tiercluster.errors import NotRemembered, Unavailable
-from tiercluster.memoize import origins
-from tiercluster.memoize.reach import Tracking, reach_of
-from tiercluster.memoize.variables import MIN_TRUSTED_BYTES
+from tiercluster.memoize.code import origins
+from tiercluster.memoize.reach.reach import Tracking, reach_of
+from tiercluster.memoize.reach.variables import MIN_TRUSTED_BYTES
 
 Log = pytest.LogCaptureFixture
 FRAMEWORKS = {
@@ -271,7 +271,7 @@ def test_a_large_global_is_hashed_once_if_it_cannot_change_unseen(
     app.BIG = [array, pyarrow.array(array), {"words": ["a", "b"]}]
     key = app.f.key_for()
     with monkeypatch.context() as patch:
-        patch.delattr("tiercluster.memoize.reach.Reading.of")
+        patch.delattr("tiercluster.memoize.reach.reach.Reading.of")
         patch.delattr("tiercluster.values.sections.sha256")
         assert app.f.key_for() == key
     array.flags.writeable, array[0] = True, 2

@@ -27,8 +27,8 @@ from tiercluster.cluster.session.event_loop import MergedRead
 from tiercluster.cluster.session.operations import kind_of
 from tiercluster.cluster.store import CLUSTER_FILE_BYTES
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.memoize import claims
-from tiercluster.memoize.cached_calls import CachedCalls, Caching, Freshness
+from tiercluster.memoize.calls import claims
+from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching, Freshness
 from tiercluster.store.key_slots import tag_in_slot
 from tiercluster.store.operations import Attachment, GetOp, Operation, Path
 from tiercluster.values.serialization import RAW, RAW_FLAGS

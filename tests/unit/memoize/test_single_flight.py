@@ -11,7 +11,7 @@ from tiercluster.calls.api import Api
 from tiercluster.calls.holds import MAX_SLACK_S, RENEW_S
 from tiercluster.cluster.protocol.messages import LOCK_GRACE_S
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.memoize.single_flight import (
+from tiercluster.memoize.calls.single_flight import (
     MAX_SINGLE_FLIGHT_LOCK_S,
     RETRY_TIMEOUT_S,
     SINGLE_FLIGHT_LOCK_S,

@@ -28,8 +28,9 @@ from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.common.recent import Recent
-from tiercluster.memoize import caveats, files, recording, traces, watching
-from tiercluster.memoize.named_files import MAX_GUESSED, MAX_SEARCHED, strings_in
+from tiercluster.memoize import caveats
+from tiercluster.memoize.inputs import files, recording, traces, watching
+from tiercluster.memoize.inputs.named_files import MAX_GUESSED, MAX_SEARCHED, strings_in
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,
@@ -688,7 +689,7 @@ def test_untracked_silences_the_warning_of_a_stored_result(project: Project, cap
 
 ENDING = """
 import os, tiercluster
-from tiercluster.memoize import watching
+from tiercluster.memoize.inputs import watching
 class Late:
     def __del__(self, environ=os.environ, write=os.write, id=id, iter=iter):
         id(self), iter(environ), environ["HOME"]

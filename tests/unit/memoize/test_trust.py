@@ -15,9 +15,9 @@ import pytest
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
-from tiercluster.memoize import environment, files
-from tiercluster.memoize.bytecode import digest_of
-from tiercluster.memoize.traces import STATE_BYTES, Input, Kind, Root, Trace
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.inputs import environment, files
+from tiercluster.memoize.inputs.traces import STATE_BYTES, Input, Kind, Root, Trace
 
 Patch = pytest.MonkeyPatch
 Person = Callable[..., Client]

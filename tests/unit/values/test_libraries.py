@@ -8,7 +8,7 @@ import pytest
 from tests.harness.library_values import GRID, SAMPLES, image_file
 from tests.harness.process import python_output
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.reach import fingerprint
+from tiercluster.memoize.reach.reach import fingerprint
 from tiercluster.values.serialization import ValueCodec
 from tiercluster.values.shapes import library_shape
 
@@ -96,7 +96,7 @@ def test_an_added_attribute_or_a_subclass_is_not_lost_in_silence(name):
 def test_an_array_imports_none_of_the_other_libraries():
     code = (
         "import sys, numpy, tiercluster; tiercluster.register_type;"
-        "from tiercluster.memoize.reach import fingerprint; fingerprint(numpy.ones(1));"
+        "from tiercluster.memoize.reach.reach import fingerprint; fingerprint(numpy.ones(1));"
         "print(*sys.modules)"
     )
     assert not {"torch", "scipy", "xarray", "PIL"} & set(python_output("-c", code).split())

@@ -6,7 +6,7 @@ import pytest
 
 from tiercluster import register_type
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.reach import fingerprint
+from tiercluster.memoize.reach.reach import fingerprint
 from tiercluster.values.serialization import Encoding, ValueCodec
 
 CBOR = ValueCodec("cbor")

@@ -19,7 +19,7 @@ import pytz
 
 from tests.harness.tables import BERLIN, all_values, assert_same
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.reach import fingerprint
+from tiercluster.memoize.reach.reach import fingerprint
 from tiercluster.values import sections
 from tiercluster.values.arrays import of_pandas, of_polars
 from tiercluster.values.arrays.ipc import MAX_DICTIONARY_READS, MAX_TYPE_DEPTH
@@ -609,7 +609,7 @@ def test_pandas_is_not_led_to_spell_out_a_long_label_for_each_of_its_codes():
 IMPORTS = """
 import sys
 from tiercluster import Client
-from tiercluster.memoize.reach import fingerprint
+from tiercluster.memoize.reach.reach import fingerprint
 from tiercluster.values.serialization import ValueCodec
 def loaded():
     return [name for name in ("numpy", "pandas", "polars", "pyarrow") if sys.modules.get(name)]

@@ -21,7 +21,7 @@ from tiercluster.client.archives import container
 from tiercluster.client.archives.exports import export_archive
 from tiercluster.client.archives.imports import Import, Imported
 from tiercluster.common.units import short_size
-from tiercluster.memoize.reports import visible
+from tiercluster.memoize.catalog.reports import visible
 from tiercluster.values.labels import DEFAULT
 from tiercluster.values.signed import VARIABLE
 

@@ -18,9 +18,9 @@ from tiercluster.cli.progress import progress_bar
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.common.clock import monotonic
-from tiercluster.memoize import catalog
-from tiercluster.memoize.listings import Function
-from tiercluster.memoize.reports import visible
+from tiercluster.memoize.catalog import catalog
+from tiercluster.memoize.catalog.listings import Function
+from tiercluster.memoize.catalog.reports import visible
 from tiercluster.values.labels import DEFAULT
 
 from .functions import listing_of, named

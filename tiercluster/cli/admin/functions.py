@@ -15,8 +15,8 @@ from tiercluster.cli.progress import Bar, progress_bar
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.suggestions import not_found
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.memoize.listings import Function, Listing, is_named
-from tiercluster.memoize.reports import (
+from tiercluster.memoize.catalog.listings import Function, Listing, is_named
+from tiercluster.memoize.catalog.reports import (
     FUNCTION_HEADINGS,
     RESULT_HEADINGS,
     CachedResult,

@@ -31,9 +31,9 @@ from tiercluster.common.codec import Range, Size, Unsigned
 from tiercluster.common.files import sync_directory
 from tiercluster.common.formats import FORMATS
 from tiercluster.errors import ArchiveError, TierclusterError
-from tiercluster.memoize import catalog
-from tiercluster.memoize.records import MAX_ENTRY_BYTES, Record, unpacked
-from tiercluster.memoize.traces import MAX_TRACE_BYTES
+from tiercluster.memoize.catalog import catalog
+from tiercluster.memoize.catalog.records import MAX_ENTRY_BYTES, Record, unpacked
+from tiercluster.memoize.inputs.traces import MAX_TRACE_BYTES
 from tiercluster.platforms.files import sync_file
 from tiercluster.store.parts import PIECE_BYTES
 from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES

@@ -22,10 +22,10 @@ from tiercluster.calls.api import READ_TRIES, Api
 from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import SerializationError, UnknownRef
-from tiercluster.memoize import catalog
-from tiercluster.memoize.listings import Function, Listing, is_named
-from tiercluster.memoize.records import MAX_ENTRY_BYTES
-from tiercluster.memoize.traces import MAX_TRACE_BYTES
+from tiercluster.memoize.catalog import catalog
+from tiercluster.memoize.catalog.listings import Function, Listing, is_named
+from tiercluster.memoize.catalog.records import MAX_ENTRY_BYTES
+from tiercluster.memoize.inputs.traces import MAX_TRACE_BYTES
 from tiercluster.store.interface import Download, PartGone
 from tiercluster.store.operations import Use
 from tiercluster.store.parts import PART_PIECES, Manifest, bytes_of, read_manifest

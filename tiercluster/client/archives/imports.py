@@ -25,9 +25,9 @@ from tiercluster.calls.local_secret import existing_keys
 from tiercluster.client.client import Client
 from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import AccessDenied, SerializationError, Unavailable, ValueTooLarge
-from tiercluster.memoize import catalog
-from tiercluster.memoize.claims import MAX_ATTACHED_BYTES
-from tiercluster.memoize.records import Record, unpacked
+from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
+from tiercluster.memoize.catalog import catalog
+from tiercluster.memoize.catalog.records import Record, unpacked
 from tiercluster.store.interface import NotKept
 from tiercluster.store.operations import UNSTORED, Attachment, Mode, OnceStoreOp
 from tiercluster.store.parts import PIECE_BYTES

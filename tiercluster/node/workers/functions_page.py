@@ -14,7 +14,7 @@ from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.store import ClusterStore
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize.listings import Listing
+from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.store.operations import Operation
 from tiercluster.store.options import make_options
 from tiercluster.store.steps import Step, run, with_deadline

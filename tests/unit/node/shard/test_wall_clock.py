@@ -45,13 +45,13 @@ WALL_CLOCK = {
     "client/archives/exports.py",
     "embedded/database.py",
     "common/file_stamps.py",
-    "memoize/catalog.py",
-    "memoize/recording.py",
-    "memoize/records.py",
-    "memoize/result_codec.py",
-    "memoize/runs.py",
+    "memoize/catalog/catalog.py",
+    "memoize/inputs/recording.py",
+    "memoize/catalog/records.py",
+    "memoize/pickles/result_codec.py",
+    "memoize/calls/runs.py",
     "values/classes.py",
-    "memoize/explanations.py",
+    "memoize/calls/explanations.py",
 }
 
 

@@ -20,7 +20,7 @@ from xxhash import xxh32_intdigest
 
 from tiercluster.cluster.protocol.messages import Flags, Kind, Retire
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.memoize import records
+from tiercluster.memoize.catalog import records
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading

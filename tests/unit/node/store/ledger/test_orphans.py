@@ -11,8 +11,9 @@ from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, make, three, 
 from tests.harness.records import put_record
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Retire
-from tiercluster.memoize import catalog, claims
-from tiercluster.memoize.records import Record
+from tiercluster.memoize.calls import claims
+from tiercluster.memoize.catalog import catalog
+from tiercluster.memoize.catalog.records import Record
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.ledger import orphans
 from tiercluster.store.operations import Attachment, PeekOp

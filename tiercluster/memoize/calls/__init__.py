@@ -1,0 +1,11 @@
+"""What a call does: look the result up, or run the function and store it.
+
+cached_calls    a call of a decorated function; start here
+batches         the same for a function of a list, with `batch_arguments` and `rows`
+runs            one run of the function, and the checks after it
+results, claims storing a result, unless an invalidation has come since the run began
+single_flight   computing a missing value once while other callers wait; also `get_or_set`
+variants        several results of one call, for colleagues whose files differ
+explanations    why a call misses
+autoreload      following the reloads of IPython
+"""

@@ -1,0 +1,428 @@
+"""What a call of a batched function does: it takes a list of items, and each has its own entry.
+
+    derive each item's key --> read all in bulk --> split the missing ones into batches; for each:
+        claim the keys --> call the function once --> store each row if its claim is intact
+
+A call that cannot be split safely runs whole, and neither reads nor stores anything.
+The items of a batch are claimed and stored together, by the same `Load` as a single call's result.
+See docs/decisions/0067-batches.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from copy import deepcopy
+from dataclasses import replace
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from types import FunctionType
+from typing import Any, Final, NamedTuple
+
+from tiercluster.calls.api import Api
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import SerializationError
+from tiercluster.memoize import switches
+from tiercluster.memoize.bugs import nothing, shielded, unshielded
+from tiercluster.memoize.catalog.hits import Hits
+from tiercluster.memoize.catalog.reports import Explanation
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.origins import innermost
+from tiercluster.memoize.hashing.models import torch_mode
+from tiercluster.memoize.inputs.depends_on import NoValidator
+from tiercluster.memoize.inputs.watching import is_watched, note_files
+from tiercluster.memoize.keys.default_keys import Call, ChangedArgument, DefaultKeys, NoKey
+from tiercluster.store.steps import Compute, FileWork, Just, Procedure
+from tiercluster.values.keys import Key
+from tiercluster.values.serialization import DEFAULT, Metadata
+
+from . import rows
+from .batch_arguments import BatchParameters, Given
+from .cached_calls import Batching, CachedCalls, Caching, Freshness, objection, why_uncached
+from .results import Computed, Load
+from .rows import Row, Unsplittable
+from .runs import Run
+from .single_flight import Fate, Outcome, Turn
+
+MAX_BATCH_SIZE: Final = 10_000
+FIRST_READ: Final = 32  # items that are read within one timeout, while their sizes are unknown
+MAX_READ: Final = 1024
+QUICK_SHARE: Final = 0.1  # of the timeout; after a quicker read, the next has twice the items
+
+_OPTIONS = (
+    *("ttl", "key", "ignore", "hash_by", "depends_on", "untracked", "version", "serializer"),
+    *("previews", "cache_none", "unless", "tags", "persist", "split", "shared"),
+)
+# The names by which code gets numbers that no seed determines.
+_CHANCE = frozenset(("urandom", "uuid4", "secrets", "SystemRandom"))
+_WHOLE = "so the call ran whole and without the cache"
+
+
+class _Lookup(NamedTuple):
+    """The key of each item of a call, and the rows that are cached."""
+
+    keys: Sequence[Any]
+    found: dict[Any, Row]
+
+
+def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str, Any]) -> Caching:
+    """Check the arguments of `Client.batched`. TypeError or ValueError."""
+    if first is not None and not callable(first):
+        raise TypeError(f"batched() takes its options by name, such as batch_size={first!r}")
+    if unknown := options.keys() - _OPTIONS:
+        raise TypeError(f"batched() has no option {min(unknown)!r}: {', '.join(_OPTIONS)}")
+    if type(batch_size) is not int or not 1 <= batch_size <= MAX_BATCH_SIZE:
+        raise ValueError(f"batch_size must be 1 to {MAX_BATCH_SIZE}, not {batch_size!r}")
+    if progress and not find_spec("tqdm"):
+        raise ValueError("progress=True needs tqdm: pip install tqdm")
+    plain = Caching(DEFAULT, None, True, None, Freshness(), (), None)
+    batching = Batching(batch_size, progress, _names(options, "split"), _names(options, "shared"))
+    if both := set(batching.split) & set(batching.shared):
+        raise ValueError(f"{min(both)!r} cannot be both split and shared")
+    others = {name: one for name, one in options.items() if name not in Batching._fields}
+    return replace(plain, batching=batching, **others)
+
+
+def _names(options: Mapping[str, Any], option: str) -> tuple[str, ...]:
+    names = options.get(option, ())
+    if not isinstance(names, list | tuple | set) or any(type(one) is not str for one in names):
+        raise TypeError(f"{option} must be a list of names, not {names!r}")
+    return tuple(names)
+
+
+def calls_of(api: Api, function: Callable[..., Any], caching: Caching, hits: Hits) -> CachedCalls:
+    """The operations of a function under either decorator."""
+    return (BatchedCalls if caching.batching else CachedCalls)(api, function, caching, hits)
+
+
+class BatchedCalls(CachedCalls):
+    """The operations of a function under `Client.batched`."""
+
+    def __init__(
+        self, api: Api, function: Callable[..., Any], caching: Caching, hits: Hits | None = None
+    ) -> None:
+        super().__init__(api, function, caching, hits)
+        assert caching.batching is not None
+        self._batch_size, self._shows_progress, split, shared = caching.batching
+        self._parameters = BatchParameters(function, self._keys.name, split, shared)
+        self._name = self._parameters.name
+        probed = self.tracking.outside.arguments if self.tracking.outside else set()
+        if unusable := probed.intersection(split) | {self._name} & {*probed, *caching.ignore}:
+            raise ValueError(
+                f"ignore= and depends_on= cannot use {min(unusable)!r}, which holds the items; "
+                "say what identifies an item with hash_by="
+            )
+
+    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        mode = switches.mode()
+        results = self._results(self._parameters.given(args, kwargs), mode)
+        return self._api.gate.guarded(results) if mode == switches.ON else results
+
+    def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        given = self._parameters.given(args, kwargs)
+        yield from shielded(self.invalidate(*given.whole()), self.caveats, nothing)
+        mode = switches.OFF if switches.mode() == switches.OFF else switches.REFRESH
+        return (yield from self._results(given, mode))
+
+    def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
+        """Item by item, so that one without a key does not spare the others."""
+        given = self._parameters.given(args, kwargs)
+        was_there = False
+        if (default := self._keys.default) is None:
+            for one in given.each():
+                was_there |= yield from super().invalidate(*one)
+            return was_there
+        for group in (yield from self._if_checkable(self._groups(default, given))) or ():
+            was_there |= yield from self._delete_group(group)
+        return was_there
+
+    def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
+        given = self._parameters.given(args, kwargs)
+        if len(given.items) != 1:
+            raise ValueError("each item has a key of its own: pass key_for() a list of one")
+        return self._calls(given, self._shared(given), torch_mode())[0].key
+
+    def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
+        """Count the items that would miss, and explain the first of them."""
+        given = self._parameters.given(args, kwargs)
+        if (mode := switches.mode()) != switches.ON:
+            return self._explainer.said("bypassed", f"caching is switched to {mode}")
+        if names := self._parameters.doubtful(given):
+            return self._explainer.said("bypassed", f"{names[0]} is in neither split= nor shared=")
+        try:
+            shared, calls = yield from self._derived(given)
+        except (NoValidator, SerializationError) as error:
+            return self._explainer.said("bypassed", why_uncached(error))
+        missing = []
+        for at, call in enumerate(calls):
+            missing += [] if (yield from self._explainer.would_hit(call)) else [at]
+        if not missing:
+            return self._explainer.said("hit", f"{len(calls)} of {len(calls)} items")
+        if (
+            yield from self._import_noted(shared, [calls[at] for at in missing[: self._batch_size]])
+        ):
+            return (yield from self.explain(*given.whole()))
+        first = yield from self._explainer.miss(calls[missing[0]])
+        count = f"{len(missing)} of {len(calls)} items miss, the first at index {missing[0]}"
+        return replace(first, detail=f"{first.detail}; {count}" if first.detail else count)
+
+    # --- keys -----------------------------------------------------------------------------------
+
+    def _shared(self, given: Given) -> Call:
+        """The call without any items. It has no key if the items have custom ones."""
+        default, arguments = self._keys.default, given.shared()
+        return Call(*arguments) if default is None else default.call(*arguments)
+
+    def _calls(self, given: Given, shared: Call, mode: object) -> list[Call]:
+        """A call for each item, which stands in the place of the list. This reads files.
+        ``mode``: the `torch_mode` of the caller's thread, which may not be this one."""
+        if (default := self._keys.default) is None:
+            return [self._keys.call(*one) for one in given.each()]
+        calls = [Call(*one) for one in given.each()]
+        items = given.identities(self.tracking.ignored)
+        default.complete_items(shared, self._name, zip(calls, items, strict=True), mode)
+        return calls
+
+    def _derived(self, given: Given) -> Procedure[tuple[Call, list[Call]]]:
+        """`_shared` and `_calls`, without blocking an event loop."""
+        shared = self._shared(given)
+        derive = partial(self._calls, given, shared, torch_mode())
+        calls: list[Call] = (yield FileWork(derive)) if self._keys.default else derive()
+        return shared, calls
+
+    def _groups(self, default: DefaultKeys, given: Given) -> Procedure[list[str]]:
+        """The group of each item that has a key."""
+        shared = default.group(*given.shared())
+        groups = []
+        for one in given.identities(self.tracking.ignored):
+            try:
+                groups.append(default.item_group(shared, self._name, one))
+            except NoKey as error:
+                yield from self._go_without_key(error)
+        return groups
+
+    # --- a call ---------------------------------------------------------------------------------
+
+    def _results(self, given: Given, mode: str) -> Procedure[Any]:
+        """Run the call item by item if that gives what the function would return, or else whole."""
+        if (yield from shielded(self._can_split(given), self.caveats, nothing)):
+            try:
+                return (yield from self._by_item(given, mode))
+            except Unsplittable as error:
+                remedy = "An item's result must not depend on the other items"
+                self.caveats.add(Caveat(f"{error}, {_WHOLE}", remedy=remedy))
+                if error.result is not None and rows.count_of(error.result) == len(given.items):
+                    return error.result  # its one batch was the whole call
+        return (yield Compute(given.applied_to(self._function)))
+
+    def _can_split(self, given: Given) -> Procedure[bool]:
+        """Return False also without items: only the function knows the type of its empty result."""
+        yield from ()
+        names = self._parameters.doubtful(given)
+        self.caveats.add(*map(_doubt_about, names))
+        return bool(given.items) and not names
+
+    def _look_up(self, given: Given, mode: str) -> Procedure[_Lookup | None]:
+        """Derive the keys and read the rows; None if the items have no keys."""
+        if (derived := (yield from self._if_checkable(self._derived(given)))) is None:
+            return None
+        shared, calls = derived
+        if is_watched():
+            note_files(shared.including(calls).keyed_paths)
+        keys = [call.key for call in calls]
+        distinct = list(dict.fromkeys(keys))
+        if len(distinct) < len(keys):
+            self.caveats.add(*self._of_repeated_items(calls[0]))
+        found = dict[Key, Row]()
+        if mode == switches.ON:
+            found = yield from self._read(distinct)
+            if len(found) < len(distinct):
+                yield from self._log_miss(next(one for one in calls if one.key not in found))
+        return _Lookup(keys, found)
+
+    def _by_item(self, given: Given, mode: str) -> Procedure[Any]:
+        lookup = None
+        if mode != switches.OFF:
+            lookup = yield from shielded(self._look_up(given, mode), self.caveats, nothing)
+        keys, found = lookup or _Lookup(range(len(given.items)), {})
+        items = {key: at for at, key in enumerate(keys)}
+        missing = [key for key in items if key not in found]
+        with self._progress(len(items), len(found)) as count:
+            for at in range(0, len(missing), self._batch_size):
+                some = missing[at : at + self._batch_size]
+                batch = given.at([items[key] for key in some])
+                load = self._rows(batch, some, mode if lookup else switches.OFF, len(missing))
+                found.update(zip(some, (yield from load), strict=True))
+                count(len(some))
+        return rows.join(list(_in_order(found, keys)))
+
+    def _of_repeated_items(self, call: Call) -> Iterator[Caveat]:
+        """Whoever repeats a prompt for a function that draws by chance wants several samples."""
+        functions = (one for reach in call.reaches for one in reach.functions)
+        for name in sorted(_CHANCE.intersection(name for one in functions for name in _words(one))):
+            if not self.tracking.leaves_out(name):
+                what = "gives equal items one result, although it uses {}"
+                yield Caveat(what, name, "For several samples, pair each item with a number", name)
+
+    def _split(self, result: Any, batch: Given) -> list[Row]:
+        beside = [one.value for one in batch.columns]
+        found = rows.split(result, batch.items, beside, self._keys.name)
+        may_count = len(found) > 1 and "enumerate" in _words(innermost(self._function))
+        if may_count and rows.has_positions(found, batch.items):
+            raise Unsplittable("returns the position of each item in its batch", result)
+        return found
+
+    def _read(self, keys: list[Key]) -> Procedure[dict[Key, Row]]:
+        api, found, at, count = self._api, dict[Key, Any](), 0, FIRST_READ
+        while some := keys[at : at + count]:
+            began, before, at = monotonic(), len(found), at + count
+            yield from api.or_recompute(api.get_many(some, found))
+            if monotonic() - began > QUICK_SHARE * api.options.timeout:
+                count = max(count // 2, FIRST_READ)
+            elif 2 * (len(found) - before) > count:  # misses say nothing about sizes
+                count = min(count * 2, MAX_READ)
+        found = {key: row for key, row in found.items() if rows.is_row(row)}
+        if found:
+            self._hits.note(self._catalog.start, *found)
+        return found
+
+    def _rows(self, batch: Given, missed: list[Key], mode: str, total: int) -> Procedure[list[Row]]:
+        """The rows of one batch, out of ``total`` items that the call is missing. The keys are
+        derived anew, as earlier batches may have taken hours."""
+        plan = None
+        if mode != switches.OFF:
+            plan = yield from shielded(self._plan(batch, missed, mode), self.caveats, nothing)
+        if plan is None:
+            result = yield Compute(batch.applied_to(self._function))
+            return self._split(result, batch)
+        shared, calls, found = plan
+        keys = [call.key for call in calls]
+        if left := [at for at, key in enumerate(keys) if key not in found]:
+            rest = batch.at(left)
+            load = self._load(rest, shared, [calls[at] for at in left], mode, total)
+            fallback = partial(self._rows_after_bug, rest, mode)
+            loaded = yield from shielded(load, self.caveats, fallback)
+            found.update(zip((keys[at] for at in left), loaded, strict=True))
+        return [found[key] for key in keys]
+
+    def _rows_after_bug(self, batch: Given, mode: str, result: Just | None) -> Procedure[list[Row]]:
+        return self._split((yield from self._after_bug(*batch.whole(), mode, result)), batch)
+
+    def _plan(
+        self, batch: Given, missed: list[Key], mode: str
+    ) -> Procedure[tuple[Call, list[Call], dict[Key, Row]] | None]:
+        """Return what `_derived` does and the rows that are cached after all; None without keys."""
+        if (derived := (yield from self._if_checkable(self._derived(batch)))) is None:
+            return None
+        shared, calls = derived
+        if (yield from self._import_noted(shared, calls)):
+            return (yield from self._plan(batch, missed, mode))
+        keys = [call.key for call in calls]
+        # An earlier batch may have changed an argument, as ``model.eval()`` does. It did so in the
+        # last run, too, so that run's results are under the new keys.
+        if mode == switches.ON and keys != missed:
+            return shared, calls, (yield from self._read(keys))
+        return shared, calls, {}
+
+    def _import_noted(self, shared: Call, calls: list[Call]) -> Procedure[bool]:
+        """Import what an earlier run of this batch has imported; True if that changes the keys."""
+        if (default := self._keys.default) is None or not shared.awaited_modules:
+            return False
+        noted = yield from self._catalog.imports(default.imports_id(calls))
+        return default.with_imports(shared, noted).version != shared.version
+
+    def _load(
+        self, batch: Given, shared: Call, calls: list[Call], mode: str, total: int
+    ) -> Procedure[list[Row]]:
+        """Compute and store the items of these ``calls``."""
+        compute = partial(self._compute, batch, shared.including(calls), calls, total)
+        outcomes = yield from Load(self._parts.results, calls, Turn(), self._ttl_s).run(compute)
+        if mode == switches.REFRESH:
+            yield from self._delete_unreplaced(calls, outcomes)
+        return [outcome.value for outcome in outcomes]
+
+    def _compute(
+        self,
+        batch: Given,
+        whole: Call,
+        calls: list[Call],
+        total: int,
+        prepared: Sequence[Metadata | None],
+    ) -> Procedure[list[Computed | Outcome]]:
+        """Call the function, and split its result among the ``calls``."""
+        api, name = self._api, self._keys.name
+        # Another thread or task may have mutated an argument while the keys were being claimed.
+        # For default keys, `Run.after` finds that.
+        is_unchanged = self._keys.default is not None or all(map(self._keys.is_unchanged, calls))
+        run, began = Run(self._keys, whole), monotonic()
+        result = yield Compute(batch.applied_to(self._function), run.watching)
+        cost_s = (monotonic() - began) / len(calls)
+        computed = unshielded(self._split, result, batch)
+        tracing = _traces(run, whole, result, batch.items)
+        traces: list[bytes] = yield from api.best_effort(tracing, [], subject=name)
+        is_unchanged &= bool(traces)
+        yield from run.note_imports(self._catalog, calls, self._ttl_s)
+        # An embedding takes milliseconds; what is costly to lose is the call as a whole.
+        persist = api.persists(self._caching.persist, cost_s * total) or self._caching.persist
+        results: list[Computed | Outcome] = []
+        for at, (row, metadata) in enumerate(zip(computed, prepared, strict=True)):
+            if metadata is None:
+                results.append(Outcome(row, Fate.UNPREPARED))
+            elif why := objection(self._parts, rows.element(row), is_unchanged):
+                results.append(Outcome(row, Fate.UNSTORED, why))
+            else:
+                complete = metadata._replace(cost_s=cost_s, persist=persist, trace=traces[at])
+                results.append(Computed(row, calls[at], complete))
+        return results
+
+    @contextmanager
+    def _progress(self, total: int, cached: int) -> Iterator[Callable[[int], object]]:
+        if not self._shows_progress or cached == total:
+            yield lambda count: None
+            return
+        name = self._keys.name.rpartition(".")[2]
+        with import_module("tqdm.auto").tqdm(desc=name, total=total, initial=cached) as bar:
+            yield bar.update
+
+
+def _doubt_about(name: str) -> Caveat:
+    return Caveat(
+        f"got {{}}, which may have one row for each item, {_WHOLE}",
+        f"the argument {name}",
+        f"If its rows belong to the items, pass split=[{name!r}] to batched(); if every item needs "
+        f"all of it, pass shared=[{name!r}]",
+    )
+
+
+def _words(function: Any) -> set[str]:
+    """The globals that a function names, and their attributes."""
+    uses = analyze(function.__code__).uses if type(function) is FunctionType else ()
+    return {word for use in uses if use.is_global for word in (use.name, *use.path)}
+
+
+def _traces(run: Run, whole: Call, result: Any, items: list[Any]) -> Procedure[list[bytes]]:
+    """One for each item, or none if the function has changed an argument. SerializationError unless
+    their keys still describe the other inputs."""
+    try:
+        after = yield from run.after()
+    except ChangedArgument:
+        return []
+    if after.files != whole.files:
+        raise SerializationError(
+            "it has written files that are in its key; pass outputs as strings"
+        )
+    return (yield from run.traces(whole, result, items))
+
+
+def _in_order(found: Mapping[Any, Row], keys: Sequence[Any]) -> Iterator[Row]:
+    """A repeated item gets a copy, so that changing one result does not change another."""
+    seen = set()
+    for key in keys:
+        row = found[key]
+        if key in seen and row[0] in rows.SEQUENCES:
+            with suppress(Exception):  # raised by a value that cannot be copied
+                row = deepcopy(row)
+        seen.add(key)
+        yield row

@@ -1,0 +1,646 @@
+"""What a call of a cached function does, as procedures that both clients run.
+
+    hit, fresh ------------> return the result
+    hit, due for renewal --> ask for the lock --granted--> recompute, store, return the new result
+                                    '--another caller holds it--> return the cached result
+    miss ------------------> the read has claimed the key; compute, store if the claim is intact
+
+With ``lock``, a miss first goes through `single_flight`, so that only one caller computes.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import compress
+from math import inf
+from typing import Any, NamedTuple, NoReturn, TypeVar
+
+from tiercluster.calls import scans
+from tiercluster.calls.api import Api, Fetch
+from tiercluster.common.chance import chance
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import SerializationError, TierclusterError
+from tiercluster.memoize import switches
+from tiercluster.memoize.bugs import nothing, shielded, unshielded
+from tiercluster.memoize.catalog.catalog import Catalog
+from tiercluster.memoize.catalog.hits import Hits
+from tiercluster.memoize.catalog.reports import RESULT_HEADINGS, CachedResult, Explanation, Table
+from tiercluster.memoize.caveats import Caveat, Caveats
+from tiercluster.memoize.code.projects import Home
+from tiercluster.memoize.hashing.fingerprints import HashBy
+from tiercluster.memoize.inputs.depends_on import Dependency, NoValidator
+from tiercluster.memoize.inputs.watching import note_files
+from tiercluster.memoize.keys.default_keys import Call, ImportedLate, NoKey, tracking_of
+from tiercluster.memoize.keys.function_keys import FunctionKeys, KeyMaker, Version
+from tiercluster.memoize.keys.trust import Trust
+from tiercluster.memoize.pickles.result_codec import api_for_results
+from tiercluster.memoize.reach.reach import Tracking
+from tiercluster.store.operations import DeleteOp, GetOp
+from tiercluster.store.steps import Compute, Just, Procedure, with_one_timeout
+from tiercluster.values.keys import Key
+from tiercluster.values.limits import MAX_TTL_S
+from tiercluster.values.numbers import number
+from tiercluster.values.serialization import (
+    DEFAULT,
+    NO_METADATA,
+    TTL,
+    Default,
+    Metadata,
+    Serializer,
+    checked_persist,
+)
+
+from . import claims, variants
+from .claims import Claim
+from .explanations import Explainer
+from .results import Computed, Load, Results
+from .runs import Run, completed
+from .single_flight import (
+    RENEWED_LOCK,
+    Fate,
+    Outcome,
+    Turn,
+    failure_marker_name,
+    first_read_deadline,
+    load_missing,
+    single_flight_lock,
+    try_lock,
+)
+
+T = TypeVar("T")
+
+MAX_EARLY = 100.0  # the largest value of the ``early`` option
+
+_misses = logging.getLogger("tiercluster.misses")
+
+
+def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
+    """Interpret the first argument of `cached`: it is the function in ``@cached``, and the TTL in
+    ``@cached(60)``. Returns the function (None in the second form) and the TTL."""
+    if callable(first):
+        return first, ttl
+    if first is not DEFAULT and ttl is not DEFAULT:
+        raise TypeError("cached() got multiple values for argument 'ttl'")
+    return None, ttl if first is DEFAULT else first
+
+
+class Batching(NamedTuple):
+    """The options that only `Client.batched` has."""
+
+    batch_size: int
+    progress: bool
+    split: Sequence[str]
+    shared: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Caching:
+    """The options of one `Client.cached` decorator, which documents them. Pickled cached functions
+    refer to this class and to `Freshness` by name, so moving either breaks existing pickles."""
+
+    ttl: TTL | Default
+    key: KeyMaker
+    cache_none: bool
+    unless: Callable[[Any], bool] | None
+    fresh: Freshness
+    tags: Sequence[str]
+    lock: bool | float | None
+    version: Version = None
+    persist: bool | None = None
+    ignore: Sequence[str] = ()
+    hash_by: HashBy | None = None
+    depends_on: Sequence[Dependency] = ()
+    untracked: Sequence[str] = ()
+    serializer: str | Serializer | None = None
+    previews: bool = True
+    home: Home | None = None  # found where it was decorated: a worker may lack those directories
+    batching: Batching | None = None
+
+    def allows(self, value: Any) -> bool:
+        """Whether the ``cache_none`` and ``unless`` options allow this result to be cached."""
+        if value is None and not self.cache_none:
+            return False
+        return self.unless is None or not unshielded(bool, unshielded(self.unless, value))
+
+
+@dataclass(frozen=True, slots=True)
+class Freshness:
+    """How long a cached result is fresh, and when a reader should renew (recompute) it.
+
+        stored --ttl, less the jitter--> outdated --stale_s--> expired
+
+    While a result is fresh, a reader renews it only by chance (``early``). Once it is outdated,
+    every reader tries to; one gets the lock, and the others return the outdated result.
+
+    Attributes:
+        jitter: The largest fraction taken off a TTL, so that results that were computed together do
+            not expire together.
+        stale_s: How long an outdated result is still returned.
+        early: How eagerly a fresh result is renewed (see `is_due`); 0 turns that off.
+    """
+
+    jitter: float = 0.0
+    stale_s: float = 0.0
+    early: float = 0.0
+
+    def __post_init__(self) -> None:
+        number("jitter", self.jitter, 0.0, 1.0)
+        number("stale", self.stale_s, 0.0, MAX_TTL_S)
+        number("early", self.early, 0.0, MAX_EARLY)
+
+    @property
+    def renews(self) -> bool:
+        """Whether results are ever renewed before they expire."""
+        return self.stale_s > 0 or self.early > 0
+
+    def lifetime_s(self, ttl_s: float | None, draw: float) -> float | None:
+        """The TTL to store a result with: ``ttl_s`` less the jitter, plus the time for which it may
+        be served stale. ``draw`` is a random number from 0 to 1."""
+        if ttl_s is None or ttl_s <= 0:
+            return ttl_s
+        return ttl_s * (1 - self.jitter * draw) + self.stale_s
+
+    def is_due(self, left_s: float, cost_s: float, draw: float) -> bool:
+        """Whether this reader should renew a result that expires in ``left_s`` and took ``cost_s``
+        to compute; ``draw`` is random, above 0 and at most 1.
+
+        This is XFetch: renewal gets more likely as expiry nears, and for costlier results. So one
+        of many readers renews it shortly before it is outdated, without asking the others.
+        ``early`` = 1 is optimal; higher values renew earlier. A. Vattani, F. Chierichetti, K.
+        Lowenstein: Optimal Probabilistic Cache Stampede Prevention. PVLDB 8(8), 2015."""
+        return left_s - self.stale_s <= -cost_s * self.early * math.log(draw)
+
+
+class AgedResult(NamedTuple):
+    """A cached result with what `Freshness.is_due` needs: the seconds until it expires
+    (``left_s``), and the seconds that it took to compute (``cost_s``)."""
+
+    value: Any
+    left_s: float
+    cost_s: float
+
+
+class CachedCalls:
+    """The operations of one decorated function: call, refresh, invalidate, explain and so on.
+    `CachedFunction` and `AsyncCachedFunction` run the procedures that these return."""
+
+    def __init__(
+        self, api: Api, function: Callable[..., Any], caching: Caching, hits: Hits | None = None
+    ) -> None:
+        """Check the options, so that a mistake raises at decoration and not in the first call."""
+        api = api if caching.serializer is None else api.with_serializer(caching.serializer)
+        self._function, self._caching = function, caching
+        self._ttl_s = api.ttl_of(caching.ttl)
+        self._lock = single_flight_lock(caching.lock)
+        checked_persist(caching.persist)
+        self.tracking = tracking_of(
+            function, caching.ignore, caching.hash_by, caching.depends_on, caching.untracked
+        )
+        serializer = "" if caching.serializer is None else api.values.name
+        self._keys = FunctionKeys(
+            function,
+            caching.key,
+            caching.tags,
+            caching.version,
+            self.tracking,
+            caching.home,
+            serializer,
+            has_ttl=caching.ttl is not DEFAULT and self._ttl_s is not None,
+        )
+        api = api_for_results(api, self._keys.caveats)
+        trust = Trust(api, self._keys)
+        api = api.with_trace_check(trust.accepts)
+        self._api = api
+        self._explainer = Explainer(api, self._keys, trust)
+        self._hits = hits or Hits()
+        self._catalog = self._explainer.catalog
+        self.caveats = self._keys.caveats
+        given = Metadata(
+            keeps_cost=caching.fresh.early > 0, is_optional=True, persist=caching.persist
+        )
+        hashed = tuple(self.tracking.hash_by) if caching.previews else None
+        is_batched = caching.batching is not None
+        results = Results(
+            api, self._keys, trust, self._explainer, given, hashed, is_batched=is_batched
+        )
+        self._parts = Parts(api, function, caching, self._keys, self._catalog, results, trust)
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
+
+    def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
+        return self._keys.key(args, kwargs)
+
+    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        """Return the cached result for these arguments, renewing it if it is due. On a miss, call
+        the function and cache its result."""
+        mode = switches.mode()
+        fallback = partial(self._after_bug, args, kwargs, mode)
+        return shielded(self._call(args, kwargs, mode), self.caveats, fallback)
+
+    def _after_bug(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str, result: Just | None
+    ) -> Procedure[Any]:
+        """Return the function's result, and run it only if there is none yet."""
+        if mode == switches.REFRESH:  # the old result must not stay
+            yield from shielded(self.invalidate(args, kwargs), self.caveats, nothing)
+        if result is not None:
+            return result.value
+        return (yield Compute(partial(self._function, *args, **kwargs)))
+
+    def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
+        if mode != switches.OFF:
+            try:
+                call = self._keys.call(args, kwargs)
+            except NoKey as error:
+                yield from self._go_without_key(error)
+            else:
+                if call.key or (yield from self._can_complete(call)):
+                    if mode == switches.REFRESH:  # an invalidation, which no gate may hold back
+                        return (yield from self._recompute(call))
+                    return (yield from self._api.gate.guarded(self._cached(call)))
+        return (yield Compute(partial(self._function, *args, **kwargs)))
+
+    def _go_without_key(self, error: SerializationError) -> Procedure[None]:
+        """Say that the function runs uncached, and why. Under the strict switch, raise instead."""
+        if switches.is_strict():
+            raise error
+        self.caveats.add(Caveat("runs without the cache: {}", why_uncached(error)))
+        brief = error.brief if isinstance(error, NoKey) else "its files have no key"
+        yield from self._api.gate.guarded(self._catalog.note_uncached(brief))
+
+    def _can_complete(self, call: Call) -> Procedure[bool]:
+        """Add the files and URLs to the key; False if one cannot be checked."""
+        if (yield from self._if_checkable(completed(self._keys, call))) is None:
+            return False
+        note_files(call.keyed_paths)
+        return True
+
+    def _if_checkable(self, derivation: Procedure[T]) -> Procedure[T | None]:
+        try:
+            return (yield from derivation)
+        except NoValidator as error:
+            self._api.swallowed.note(error, "it ran without the cache", self._keys.name)
+        except SerializationError as error:
+            yield from self._go_without_key(error)
+        return None
+
+    def _derived_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Call]:
+        return (yield from completed(self._keys, self._keys.call(args, kwargs)))
+
+    def _cached(self, call: Call) -> Procedure[Any]:
+        api, fresh = self._api, self._caching.fresh
+        deadline = first_read_deadline(api)
+        claim = Claim(api, call.key)
+        encoded_key = claim.encoded_key
+        # With a lock another caller may compute, and after imports the key may be another.
+        fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
+        if not fresh.renews:
+            found = yield from api.cached(encoded_key, fetch)
+            if found is not None:
+                self._hits.note(self._catalog.start, call.key)
+                return found.value
+        else:
+            aged = yield from api.or_recompute(self._read_with_age(encoded_key, fetch))
+            if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - chance.random()):
+                loader = self._loader(call)
+                return self._counted(loader, (yield from self._renew(aged, loader)))
+            if aged is not None:
+                self._hits.note(self._catalog.start, call.key)
+                return aged.value
+        return (yield from claims.withdrawn_on_error([claim], self._missed(call, claim, deadline)))
+
+    def _missed(self, call: Call, claim: Claim, deadline: float) -> Procedure[Any]:
+        if not call.slot:
+            fuller = yield from self._if_checkable(self._with_imports(call))
+            if fuller is not None and fuller.key != call.key:
+                note_files(fuller.keyed_paths)
+                return (yield from self._cached(fuller))
+            if (other := (yield from _in_chosen_slot(self._parts, call))).slot:
+                yield from claims.withdraw([claim])
+                return (yield from self._cached(other))
+        yield from self._log_miss(call)
+        loader = self._loader(call, claim if claim.is_own else None)
+        return self._counted(loader, (yield from load_missing(loader, self._lock, deadline)))
+
+    def _with_imports(self, call: Call) -> Procedure[Call]:
+        return _with_imports(self._keys, self._catalog, call)
+
+    def _log_miss(self, call: Call) -> Procedure[None]:
+        """The root logger's level does not turn this on, because it takes several requests."""
+        if _misses.level and _misses.isEnabledFor(logging.INFO):
+            with suppress(TierclusterError):
+                _misses.info("%s", (yield from with_one_timeout(self._explainer.miss(call))))
+
+    def _counted(self, loader: CallLoader, outcome: Outcome) -> Any:
+        """The outcome's value, which counts as a hit if another caller has computed it."""
+        if outcome.fate is Fate.FOUND:
+            self._hits.note(self._catalog.start, loader.call.key)
+        return outcome.value
+
+    def _read_with_age(self, encoded_key: bytes, fetch: Fetch) -> Procedure[AgedResult | None]:
+        """Read a result with the remaining TTL and the cost that decide about its renewal; None on
+        a miss. This bypasses the near cache, which provides neither."""
+        read = GetOp((encoded_key,), meta=True)
+        metadata = yield from fetch(read)
+        found = read.found(0)
+        if found is None:
+            return None
+        value = self._api.values.decode(found.data, found.flags, encoded_key)
+        left_s = inf if found.ttl is None else found.ttl
+        return AgedResult(value, left_s, metadata.get(0, NO_METADATA).cost_s)
+
+    def _renew(self, aged: AgedResult, loader: CallLoader) -> Procedure[Outcome]:
+        """Recompute a result that is due, unless another caller is doing so or has just done so.
+        Never waits for the lock: without it, the cached result is returned.
+
+        If the function raises, the lock is left to expire. Other callers keep getting the cached
+        result until then, instead of each running a function that is failing."""
+        lock = self._lock or RENEWED_LOCK
+        hold, turn = lock.attempt(self._api, loader.encoded_key)
+        encoded_key = self._api.space.encode_key(loader.call.key)
+        try:
+            asked = hold.acquire(lock.ttl_s)
+            if not (yield from self._api.best_effort(asked, 0, "the cached value was returned")):
+                return Outcome(aged.value, Fate.FOUND)
+            again = self._read_with_age(encoded_key, self._api.fetch)
+            now = yield from self._api.or_recompute(again)
+            if now is not None and now.left_s > aged.left_s:
+                outcome = Outcome(now.value, Fate.FOUND)
+            else:
+                outcome = yield from loader.load(turn)
+            with suppress(TierclusterError):  # the background thread retries the release
+                yield from hold.release()
+            return outcome
+        except Exception:
+            hold.let_expire()
+            # Without a failure marker, callers that miss after the result has expired would wait
+            # for this lock, although nobody is computing.
+            if self._lock and hold.fence:
+                with suppress(TierclusterError):
+                    failure = failure_marker_name(self._api, loader.encoded_key, hold.fence)
+                    yield from try_lock(failure, lock.ttl_s)
+            raise
+        except BaseException:  # cancelled: nothing is wrong with the function
+            hold.give_up()
+            raise
+
+    def _loader(self, call: Call, claim: Claim | None = None) -> CallLoader:
+        ttl_s = self._caching.fresh.lifetime_s(self._ttl_s, chance.random())
+        return CallLoader(self._parts, call, ttl_s, claim)
+
+    def _recompute(self, call: Call) -> Procedure[Any]:
+        call = (yield from self._if_checkable(self._with_imports(call))) or call
+        if (default := self._keys.default) is not None:
+            others = [default.in_slot(call, slot).key for slot in range(1, variants.SLOTS)]
+            yield from self._api.or_recompute(self._api.delete_many(others))
+        outcome = yield from self._loader(call).load(Turn())
+        yield from self._delete_unreplaced([call], [outcome])
+        return outcome.value
+
+    def _delete_unreplaced(
+        self, calls: Sequence[Call], outcomes: Sequence[Outcome]
+    ) -> Procedure[None]:
+        """Delete the keys whose refreshed results were not stored.
+
+        What they hold may come from a call that began before this one, and so be older."""
+        pairs = zip(calls, outcomes, strict=True)
+        if keys := [call.key for call, outcome in pairs if outcome.fate is not Fate.STORED]:
+            yield from self._delete(keys)
+
+    def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        """Replace the result for these arguments, and delete those of other versions."""
+        fallback = partial(self._after_bug, args, kwargs, switches.REFRESH)
+        return shielded(self._refresh(args, kwargs, switches.mode()), self.caveats, fallback)
+
+    def _refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
+        call = None  # it is derived only once: the function may mutate its arguments
+        if mode != switches.OFF:
+            call = yield from self._if_checkable(self._derived_call(args, kwargs))
+        if call is None:
+            yield from self.invalidate(args, kwargs)
+            return (yield Compute(partial(self._function, *args, **kwargs)))
+        note_files(call.keyed_paths)
+        if call.group:
+            yield from self._delete_group(call.group, call.key)
+        return (yield from self._recompute(call))
+
+    def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
+        """Delete the results of all versions for these arguments; True if there was one."""
+        try:
+            if (default := self._keys.default) is None:
+                return (yield from self._delete([self._keys.key(args, kwargs)]))
+            return (yield from self._delete_group(default.group(args, kwargs)))
+        except NoKey as error:  # so it has no result either
+            yield from self._go_without_key(error)
+            return False
+
+    def _delete_group(self, group: str, kept: Key = "") -> Procedure[bool]:
+        deleted = yield from self._api.or_miss(scans.delete_group(self._api, group, kept), [])
+        yield from self._catalog.invalidate(deleted)
+        return bool(deleted)
+
+    def _delete(self, keys: Sequence[Key]) -> Procedure[bool]:
+        delete = DeleteOp(self._api.space.encode_keys(keys))
+        yield from self._api.or_miss(self._api.unconfirmed.invalidating(delete), None)
+        yield from self._catalog.invalidate(list(compress(keys, delete.found)))
+        return any(delete.found)
+
+    def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
+        if (mode := switches.mode()) != switches.ON:
+            return self._explainer.said("bypassed", f"caching is switched to {mode}")
+        try:
+            call = yield from self._with_imports((yield from self._derived_call(args, kwargs)))
+        except (NoValidator, SerializationError) as error:
+            return self._explainer.said("bypassed", why_uncached(error))
+        return (yield from self._explainer.explain(call))
+
+    def results(self) -> Procedure[list[CachedResult]]:
+        return Table(RESULT_HEADINGS, (yield from self._catalog.results(self._version())))
+
+    def prune(self) -> Procedure[int]:
+        count = yield from self._catalog.prune([self._version()])
+        return count
+
+    def _version(self) -> str:
+        return "" if self._keys.default is None else self._keys.default.current()[1]
+
+    def clear(self) -> Procedure[None]:
+        yield from self._clear_results()
+        yield from self._catalog.clear()
+
+    def _clear_results(self) -> Procedure[int]:
+        """Invalidate the results and claims for all arguments, and no other keys. They are found by
+        a shared tag, by the pattern of the key template, or by the prefix of the default keys."""
+        api, keys = self._api, self._keys
+        if keys.own_tag is not None:
+            return api.tags.invalidate(keys.own_tag)
+        if keys.template is not None:
+            return scans.delete_matching(api, keys.template.head, keys.pattern(keys.template))
+        return scans.delete_prefix(api, keys.prefix + "{")
+
+
+class UncachedCalls:
+    """Stands in for the `CachedCalls` of a function whose decoration has met a bug."""
+
+    tracking = Tracking()
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._function = function
+        self._name = getattr(function, "__qualname__", type(function).__qualname__)
+        self.caveats = Caveats(self._name, self._name)
+
+    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        return (yield Compute(partial(self._function, *args, **kwargs)))
+
+    def _refuse(self, *arguments: object) -> NoReturn:
+        raise NoKey(self._name, "its decoration has met a bug in tiercluster")
+
+    refresh = call
+    key_for = invalidate = explain = results = prune = clear = _refuse
+
+
+class Parts(NamedTuple):
+    """What all calls of one function share."""
+
+    api: Api
+    function: Callable[..., Any]
+    caching: Caching
+    keys: FunctionKeys
+    catalog: Catalog
+    results: Results
+    trust: Trust
+
+
+class CallLoader:
+    """The `Loader` for one call. It runs the function, and has the result stored if the key still
+    describes what the function has read. Otherwise later calls would get a result of other inputs.
+
+    ``claim``: the one that the read has made, if any."""
+
+    def __init__(self, parts: Parts, call: Call, ttl_s: float | None, claim: Claim | None) -> None:
+        self.api = parts.api
+        self.call = call
+        self._parts = parts
+        self._ttl_s = ttl_s
+        self._claim = claim
+
+    @property
+    def encoded_key(self) -> bytes:
+        """That of the first slot, so that callers with any slot share one lock."""
+        default, call = self._parts.keys.default, self.call
+        first = default.in_slot(call, 0) if default is not None and call.slot else call
+        return self.api.space.encode_key(first.key)
+
+    def read(self) -> Procedure[Just | None]:
+        self.call = yield from _in_chosen_slot(self._parts, self.call)
+        return (yield from self.api.cached(self.api.space.encode_key(self.call.key)))
+
+    def load(self, turn: Turn) -> Procedure[Outcome]:
+        has_moved = turn.hold is not None and (yield from self._follow_key())
+        if has_moved and (found := (yield from self.read())) is not None:
+            return Outcome(found.value, Fate.FOUND)
+
+        def compute(prepared: Sequence[Metadata | None]) -> Procedure[list[Computed | Outcome]]:
+            return [(yield from self._compute(turn, prepared[0]))]
+
+        claimed = [self._claim] if self._claim else []
+        load = Load(self._parts.results, [self.call], turn, self._ttl_s, claimed)
+        (outcome,) = yield from load.run(compute)
+        return outcome
+
+    def can_prepare(self) -> Procedure[bool]:
+        # In an exclusive turn, the claim would replace a newer result.
+        return Load(self._parts.results, [self.call], Turn(), self._ttl_s).can_prepare()
+
+    def _follow_key(self) -> Procedure[bool]:
+        """After a wait for the lock, look at the files again: if its holder has written any, or has
+        imported a module, the result is under another key. True if so."""
+        keys, old = self._parts.keys, self.call
+        if not (old.looks_outside or old.awaited_modules):
+            return False
+        try:
+            call = yield from completed(keys, keys.call(old.args, old.kwargs))
+            call = yield from _with_imports(keys, self._parts.catalog, call)
+        except (NoValidator, SerializationError):
+            return False
+        if keys.default is not None:
+            call = keys.default.in_slot(call, old.slot)
+        if call.key == old.key:
+            return False
+        self.call = call
+        return True
+
+    def _compute(self, turn: Turn, metadata: Metadata | None) -> Procedure[Computed | Outcome]:
+        parts, call = self._parts, self.call
+        # Another thread or task may have mutated an argument since the key was derived. For a
+        # default key, `Run.after` finds that; but a wait for the lock leaves time to undo it, too.
+        is_checked_later = parts.keys.default is not None and turn.hold is None
+        is_unchanged = is_checked_later or parts.keys.is_unchanged(call)
+        run = Run(parts.keys, call)
+        function = partial(parts.function, *call.args, **call.kwargs)
+        began = monotonic()
+        value = yield Compute(function, partial(_watching, turn, run))
+        cost_s = monotonic() - began
+        if metadata is None:
+            return Outcome(value, Fate.UNPREPARED)
+        if why := objection(parts, value, is_unchanged):
+            return Outcome(value, Fate.UNSTORED, why)
+        try:
+            after = yield from self._after(run)
+            (trace,) = yield from run.traces(after, value)
+        except TierclusterError as error:
+            return parts.results.failed(value, error)
+        return Computed(value, after, metadata._replace(cost_s=cost_s, trace=trace))
+
+    def _after(self, run: Run) -> Procedure[Call]:
+        try:
+            return (yield from run.after())
+        except ImportedLate as late:
+            yield from run.note_imports(self._parts.catalog, [self.call], self._ttl_s)
+            return (yield from run.after_imports(late))
+
+
+@contextmanager
+def _watching(turn: Turn, run: Run) -> Iterator[None]:
+    with turn.running(), run.watching():
+        yield
+
+
+def why_uncached(error: TierclusterError) -> str:
+    return error.why if isinstance(error, NoKey) else str(error)
+
+
+def objection(parts: Parts, value: Any, is_unchanged: bool) -> str:
+    """Why a result is not to be stored; empty if it is. ``is_unchanged``: its key still described
+    the inputs when the function began. SerializationError for a coroutine, which the blocking
+    client cannot await."""
+    if inspect.iscoroutine(value):
+        value.close()
+        raise SerializationError(f"{parts.keys.name} returns a coroutine: use AsyncClient.cached")
+    if not is_unchanged:
+        return "its inputs changed after its key was derived"
+    if not parts.caching.allows(value):
+        return "unless= or cache_none= has left its result out"
+    return ""
+
+
+def _in_chosen_slot(parts: Parts, call: Call) -> Procedure[Call]:
+    if (default := parts.keys.default) is None or not default.has_outdated:
+        return call
+    return (
+        yield from parts.api.or_recompute(variants.chosen(parts.api, parts.trust, default, call))
+    ) or call
+
+
+def _with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:
+    """The call after the imports that a run with its inputs has carried out; itself if none."""
+    if keys.default is None or not call.awaited_modules:
+        return call
+    noted = yield from catalog.imports(keys.default.imports_id([call]))
+    return (yield from completed(keys, keys.default.with_imports(call, noted)))

@@ -1,0 +1,279 @@
+"""Why a call misses: the records of a function's results, and their comparison with a call."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from enum import Enum
+from functools import lru_cache, partial
+from pathlib import PurePath
+from types import FunctionType
+from typing import Any, Final
+
+from tiercluster.calls.api import Api
+from tiercluster.common.patterns import lazy_pattern
+from tiercluster.common.recent import Recent
+from tiercluster.common.units import short_time
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.catalog.catalog import Catalog, shortened
+from tiercluster.memoize.catalog.records import MAX_SYMBOLS, Digests, Record
+from tiercluster.memoize.catalog.reports import Explanation, Reason, visible
+from tiercluster.memoize.catalog.versions import python_of
+from tiercluster.memoize.hashing.fingerprints import SCALARS
+from tiercluster.memoize.inputs.traces import unpacked
+from tiercluster.memoize.keys.arguments import Argument, ClassOf
+from tiercluster.memoize.keys.default_keys import Call, listed
+from tiercluster.memoize.keys.function_keys import FunctionKeys
+from tiercluster.memoize.keys.trust import Trust
+from tiercluster.memoize.pickles.result_codec import ResultCodec
+from tiercluster.store.operations import GetOp
+from tiercluster.store.parts import read_manifest
+from tiercluster.store.steps import FileWork, Procedure
+from tiercluster.values.classes import module_of
+from tiercluster.values.keys import Key, decode_text, encode_key
+from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, Envelope, Metadata, in_envelope
+from tiercluster.values.shapes import LIBRARIES
+
+from . import variants
+
+MAX_COMPARED: Final = 100  # records among which the most similar call is sought
+MAX_COMPARED_VERSIONS: Final = 8
+MAX_PREVIEW_CHARS: Final = 120
+MAX_VALUE_CHARS: Final = 32
+MAX_PREVIEW_ITEMS: Final = 4
+
+_NO_TOKENS = in_envelope(b"", RAW, Metadata())
+_SECRET_NAME = lazy_pattern(
+    r"pass(word|wd|phrase|code|$)|pwd|secret|token$|key$|(api|access|private)_?(key|token)|cookie"
+    r"|credential|auth(?!or$)|bearer|session_?id|(^|_)(pw|pin|otp|jwt|creds?|signature|dsn)(_|$)",
+    re.I,
+)
+# In a URL, a connection string or a header.
+_SECRET_TEXT = lazy_pattern(
+    r"(?<=://).*@|(?<=://)[^/:]*:[^/]{200}.*"  # a long token, whose @ may have been cut off
+    r"|^[\w.-]+[:/](?!//)\S+@|(?<=Token )\S+$"
+    # Tokens that their issuers mark: OpenAI, Stripe, GitHub, Hugging Face, Slack, AWS, Google, JWT.
+    r"|\b(?-i:sk[-_]|gh[pousr]_|github_pat_|hf_|xox\w-|A[KS]IA|AIza|eyJ)[\w-]{12}.*"
+    r"|\?[\w.-]+=.*|(password|pwd|secret|token|key)[\"' ]*[=:].*|(?<=Bearer ).*|(?<=Basic )\S+$",
+    re.I | re.S,
+)
+
+
+class Explainer:
+    """Records the results of one function, and explains its calls by those records."""
+
+    def __init__(self, api: Api, keys: FunctionKeys, trust: Trust) -> None:
+        self._trust = trust
+        self._api, self._keys = api, keys
+        self.catalog = Catalog(api, keys.prefix)
+        self._recent: deque[Record] = deque(maxlen=MAX_COMPARED)  # saves a scan at each miss
+        self._unstored = Recent[Key, str](MAX_COMPARED)  # why, by key
+
+    def note_unstored(self, call: Call, why: str) -> None:
+        """Only in this process: a record would cost a write at each call of such a function."""
+        self._unstored.put(call.key, why)
+
+    def record_of(
+        self, call: Call, arguments: str, size_bytes: int, metadata: Metadata, ttl_s: float | None
+    ) -> Record:
+        """Describe a result. Call this before its write, so it never seems to expire too early."""
+        return Record(
+            namespace=self._api.space.name,
+            function=self._keys.prefix.removesuffix(":"),
+            key=encode_key(call.key),
+            version=call.version,
+            arguments=arguments,
+            size_bytes=size_bytes,
+            stored_at=time.time(),
+            cost_s=metadata.cost_s,
+            ttl_s=ttl_s,
+            tokens=in_envelope(b"", RAW, Metadata(metadata.tokens))
+            if metadata.tokens
+            else _NO_TOKENS,
+            inputs=shortened(call.inputs),
+        )
+
+    def note_stored(
+        self, records: Mapping[Key, Record], symbols: dict[str, bytes], flags: int
+    ) -> Procedure[None]:
+        """Note that these results of one version were stored. ``flags``: those of their entries."""
+        self._recent.extend(records.values())
+        for key in filter(self._unstored.get, records):
+            self._unstored.put(key, "")
+        return self.catalog.add_version(next(iter(records.values())), symbols, flags)
+
+    def _outdated(self, call: Call, entry: Envelope | None) -> Procedure[list[str]]:
+        """The inputs that have changed since this result was stored."""
+        if self._keys.default is None or entry is None or not entry.metadata.trace:
+            return []
+        if (trace := unpacked(entry.metadata.trace)) is None:
+            return ["the format of its trace"]
+        check = partial(self._trust.objections, call, entry.metadata.trace, trace)
+        objections: list[str] = yield FileWork(check)
+        return objections
+
+    def explain(self, call: Call) -> Procedure[Explanation]:
+        default = self._keys.default
+        used = (
+            call
+            if default is None
+            else (yield from variants.chosen(self._api, self._trust, default, call))
+        )
+        if not (yield from self.would_hit(used)):
+            return (yield from self.miss(call))
+        record = yield from self.catalog.record(used.key)
+        return self.said("hit", f"computed {short_time(record.age_s)} ago" if record else "")
+
+    def would_hit(self, call: Call) -> Procedure[bool]:
+        """Reads the result, because only that shows whether this process can. A large one is
+        downloaded only if it is a pickle."""
+        encoded_key = self._api.space.encode_key(call.key)
+        entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
+        if entry is None or (yield from self._outdated(call, entry)):
+            return False
+        if not isinstance(self._api.values, ResultCodec):
+            return True
+        try:
+            if entry.flags == MANIFEST and read_manifest(entry.data).flags != SIGNED:
+                return True
+            return (yield from self._api.lookup(encoded_key)) is not None
+        except SerializationError:
+            return False
+
+    def miss(self, call: Call) -> Procedure[Explanation]:
+        """Explain a call that has no result."""
+        values, encoded_key = self._api.values, self._api.space.encode_key(call.key)
+        if isinstance(values, ResultCodec) and (failure := values.take_failure(encoded_key)):
+            return self.said("unreadable", failure)
+        if why := self._unstored.get(call.key):
+            return self.said("not stored", why)
+        entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
+        if changed := (yield from self._outdated(call, entry)):
+            return self.said("changed", listed(changed), changed)
+        records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
+        if is_invalidated:
+            return self.said("invalidated")
+        if own := [one for one in records if one.key == encode_key(call.key)]:
+            return (yield from self._gone(own[0]))
+        if records:
+            changed = (yield from self._differences(call, records)) or ["its inputs"]
+            return self.said("changed", listed(changed), changed)
+        if call.group and not self._recent:
+            self._recent += yield from self.catalog.records(MAX_COMPARED)
+        changed = yield from self._differences(call, list(self._recent))
+        detail = f"the most similar call differs in {listed(changed)}" if changed else ""
+        return self.said("never computed", detail, changed)
+
+    def said(self, reason: Reason, detail: str = "", changed: Sequence[str] = ()) -> Explanation:
+        return Explanation(self._keys.name, reason, detail, tuple(changed))
+
+    def _gone(self, record: Record) -> Procedure[Explanation]:
+        if not (yield from self._api.tags.valid({0: record.tokens}, self._api.end_of_call())):
+            return self.said("invalidated", "by one of its tags")
+        if record.ttl_s is not None and record.age_s >= record.ttl_s:
+            return self.said("expired", f"{short_time(record.age_s - record.ttl_s)} ago")
+        when = f"computed {short_time(record.age_s)} ago"
+        return self.said("no longer stored", f"{when}, then evicted, deleted or lost")
+
+    def _differences(self, call: Call, records: Sequence[Record]) -> Procedure[list[str]]:
+        """The labels in which the call differs from the most similar record, or else the newest.
+        Code cannot be compared across versions of Python, so records of this one come first."""
+        own = python_of(call.version)
+        records = sorted(records, key=lambda one: (python_of(one.version) != own, -one.stored_at))
+        inputs, symbols = shortened(call.inputs), shortened(self.symbols(call))
+        in_code: dict[str, list[str]] = {call.version: []}
+        for version in (one.version for one in records):
+            if version in in_code:
+                continue
+            if own and (other := python_of(version)) not in ("", own):
+                in_code[version] = [f"the version of Python (from {other} to {own})"]
+            elif len(in_code) <= MAX_COMPARED_VERSIONS:
+                then = yield from self.catalog.symbols(version)
+                in_code[version] = _changed(then or symbols, symbols) or ["its code or globals"]
+        known = [one for one in records if one.version in in_code]
+        found = [_changed_inputs(one, inputs, own) + in_code[one.version] for one in known]
+        return min(found, key=len, default=[])
+
+    def symbols(self, call: Call) -> dict[str, bytes]:
+        """Return the fingerprints that make up the version of a call, by label."""
+        default = self._keys.default
+        return {} if default is None else {**default.options, **call.reaches[0].symbols}
+
+
+def _changed_inputs(record: Record, now: Digests, python: str) -> list[str]:
+    changed = _changed(record.inputs, now)
+    if python_of(record.version) == python:
+        return changed
+    return [label for label in changed if not label.startswith("code of ")]
+
+
+def _changed(then: Digests, now: Digests) -> list[str]:
+    """Labels that only one side has mostly follow from a change in one that both have."""
+    old, new = dict(then), dict(now)
+    differing = [label for label in new if old.get(label, new[label]) != new[label]]
+    return differing or sorted(old.keys() ^ new.keys())
+
+
+# --- previews -----------------------------------------------------------------------------------
+
+
+def preview(call: Call, hashed: tuple[type, ...]) -> str:
+    """The call's arguments in short. Of those whose classes are ``hashed`` by the user's functions,
+    or that a custom key leaves out, nothing is shown: they may be left out for being secret."""
+    if not call.group:
+        return _cut(visible(decode_text(encode_key(call.key))), MAX_PREVIEW_CHARS)
+    shown = [
+        f"{one.name}={'***' if _may_be_secret(one) else _short(one.value, hashed)}"
+        for one in call.arguments[:MAX_PREVIEW_CHARS]
+        if type(one.value) is not ClassOf
+    ]
+    return _cut(visible(", ".join(shown)), MAX_PREVIEW_CHARS)
+
+
+def _may_be_secret(argument: Argument) -> bool:
+    return not argument.is_matched or _is_secret_name(argument.name)
+
+
+@lru_cache(MAX_SYMBOLS)
+def _is_secret_name(name: str) -> bool:
+    return bool(_SECRET_NAME().search(name))
+
+
+def _names_secret(items: Sequence[Any]) -> bool:
+    """Whether this is like ``["--password", word]``, or a header's name and value."""
+    return any(
+        type(one) is str and _SECRET_NAME().search(one[:MAX_VALUE_CHARS]) for one in items[:-1]
+    )
+
+
+def _short(value: Any, hashed: tuple[type, ...]) -> str:
+    """Never an object's own `repr`, which may be slow, fail, or show a password."""
+    kind: Any = type(value)
+    if issubclass(kind, hashed) or hasattr(kind, "__cache_key__"):
+        return f"<{kind.__name__}>"
+    if kind is str:
+        return repr(_cut(_SECRET_TEXT().sub("", value[: 32 * MAX_VALUE_CHARS]), MAX_VALUE_CHARS))
+    if value is None or kind in (bool, float, *SCALARS) or (kind is int and abs(value) < 10**32):
+        return _cut(str(value), MAX_VALUE_CHARS)
+    if issubclass(kind, PurePath | Enum):
+        return _cut(str(value.name), MAX_VALUE_CHARS)
+    if issubclass(kind, FunctionType | type):
+        return str(value.__name__)
+    if kind in (list, tuple) and len(value) <= MAX_PREVIEW_ITEMS and not _names_secret(value):
+        items = ", ".join(_short(one, (*hashed, list, tuple)) for one in value)
+        return f"[{items}]" if kind is list else f"({items})"
+    if kind in (list, tuple, dict, set, frozenset, bytes):
+        return f"<{kind.__name__} of {len(value):,}>"
+    if module_of(kind).partition(".")[0] in LIBRARIES and isinstance(
+        shape := getattr(value, "shape", None), tuple
+    ):
+        is_scalar = not shape and hasattr(value, "item")
+        size = "x".join(map(str, shape))
+        return _short(value.item(), (*hashed, kind)) if is_scalar else f"<{kind.__name__} {size}>"
+    return f"<{kind.__name__}>"
+
+
+def _cut(text: str, most: int) -> str:
+    return text if len(text) <= most else text[: most - 3] + "..."

@@ -1,0 +1,225 @@
+"""One run of a cached function, which is watched for what its key does not describe."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import pickle
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
+from typing import Any, Final
+
+from tiercluster.common.recent import Recent
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.catalog.catalog import Catalog
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.code.origins import globals_in, is_users
+from tiercluster.memoize.inputs import environment
+from tiercluster.memoize.inputs.recording import Recording
+from tiercluster.memoize.inputs.traces import MAX_CAVEATS, Input, Kind, Root, Trace
+from tiercluster.memoize.inputs.watching import MAX_WATCHED, Reader, Watch
+from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
+from tiercluster.memoize.keys.function_keys import FunctionKeys
+from tiercluster.memoize.reach.imports import Workers
+from tiercluster.memoize.reach.reach import OWN_CHANGE
+from tiercluster.store.steps import FileWork, Procedure
+
+_FRESH_POSITION: Final = 623  # in the state of NumPy's generator, when it has just been imported
+_DRAWS = "uses the global generator of {}: the seed is not in the key, and a hit draws nothing"
+_TOO_MANY = Caveat(
+    f"uses more than {MAX_WATCHED:,} files, and will not notice changes of the rest",
+    remedy="List their directory in untracked=, and a file that changes with them in depends_on=",
+)
+
+_numpy_states = Recent[bytes, bytes](1)
+
+
+class Run:
+    """Create it just before the function is called, within `watching`."""
+
+    def __init__(self, keys: FunctionKeys, call: Call) -> None:
+        self._keys = keys
+        self._call = call
+        self._caveats: list[Caveat] = []
+        self._untracked: set[str] = set()  # the patterns that have left something out
+        self._watch = Watch(self._leaves_out)
+        self._modules = sys.modules.copy() if call.awaited_modules else {}
+        self._workers = Workers() if any(one.unimported for one in call.reaches) else None
+        if keys.default is not None:
+            self._caveats += keys.default.check_memos(call, {})
+            self._ignored = keys.default.paths_left_out(call)
+            self._generators = _generator_states()
+        self._began_ns = time.time_ns()
+
+    def watching(self) -> AbstractContextManager[None]:
+        return self._watch.running() if self._call.group else nullcontext()
+
+    def _leaves_out(self, thing: str) -> bool:
+        assert self._keys.default is not None
+        if pattern := self._keys.default.surroundings.untracked_by(thing):
+            self._untracked.add(pattern)
+        return bool(pattern) or f"{thing}/".startswith(self._ignored)
+
+    # --- the key --------------------------------------------------------------------------------
+
+    def after(self) -> Procedure[Call]:
+        """The call with the files as the function has left them. SerializationError if an argument
+        or any other input has changed meanwhile."""
+        if (default := self._keys.default) is None:
+            return self._call
+        default.check_arguments(self._call)
+        after = yield from completed(self._keys, default.after(self._call))
+        if after is not self._call:
+            default.check_files(self._call, after, self._watch)
+        self._check_imports(after)
+        return after
+
+    def _check_imports(self, call: Call) -> None:
+        """SerializationError if the function may have run a module that is still not imported."""
+        has_workers = self._workers is not None and self._workers.have_existed()
+        for reach in call.reaches:
+            failed = reach.unimported & self._watch.imports
+            unseen = failed or (reach.delegated if has_workers else ())
+            if names := sorted(name for name in unseen if name not in sys.modules):
+                what = "it has failed to import" if failed else "a worker may have imported"
+                raise SerializationError(
+                    f"{what} {listed(names)}, so that code is not in its key; move the import to "
+                    f"the top of the module, or accept this with untracked=['{names[0]}.*']"
+                )
+
+    def note_imports(
+        self, catalog: Catalog, calls: Sequence[Call], ttl_s: float | None
+    ) -> Procedure[None]:
+        """Tell the catalog which of the user's modules this run for ``calls`` has imported."""
+        now = sys.modules.copy() if self._modules else {}
+        new = (name for name in now if name not in self._modules)
+        modules = [name for name in new if globals_in(now[name]) and is_users(now[name])]
+        if modules and self._keys.default is not None:
+            yield from catalog.add_imports(self._keys.default.imports_id(calls), modules, ttl_s)
+
+    def after_imports(self, late: ImportedLate) -> Procedure[Call]:
+        """For when `after` has raised ``late``: the call with the code that it has imported."""
+        if (default := self._keys.default) is None or not self._modules:
+            raise late
+        call, older = self._call, self._modules.values()
+        fuller = yield from completed(self._keys, default.after_imports(call, late, older))
+        # Last, so that this also finds what has changed before the line above.
+        after = yield from completed(self._keys, default.probed_again(call))
+        default.check_files(call, after, self._watch)
+        self._check_imports(fuller)
+        return fuller
+
+    # --- the trace ------------------------------------------------------------------------------
+
+    def traces(self, after: Call, result: Any, items: Sequence[Any] = ()) -> Procedure[list[bytes]]:
+        """The packed trace of the result, or that of each of the ``items`` of a batch. ``after``:
+        what `after` has returned. SerializationError if an input has changed during the run."""
+        if (default := self._keys.default) is None:
+            return [b""] * max(len(items), 1)
+        self._caveats += self._findings(default, after)
+        keyed = after.keyed_paths
+        names = default.names_of(after, (*items, *self._settings()))
+        recording = Recording(self._watch, names, default.surroundings, keyed, self._began_ns)
+        inputs: list[tuple[Input, ...]] = yield FileWork(partial(recording.inputs, result, items))
+        self._caveats += default.check_memos(after, recording.guessed(), recording.seen())
+        if recording.is_incomplete():
+            self._caveats.append(_TOO_MANY)
+        self._keys.caveats.add(*self._caveats)
+        caveats = tuple(dict.fromkeys(self._caveats))[:MAX_CAVEATS]
+        options = [
+            Input(Kind.UNTRACKED, Root.NONE, os.fsencode(one)) for one in sorted(self._untracked)
+        ]
+        place = default.surroundings.place() if any(inputs) else b""
+        packed = {}
+        for distinct in dict.fromkeys(inputs):  # the items of a batch mostly have the same
+            default.surroundings.pass_on(distinct)
+            trace = Trace((*distinct, *options), caveats, place if distinct else b"")
+            packed[distinct] = trace.packed()
+        return [packed[of_item] for of_item in inputs]
+
+    def _findings(self, default: DefaultKeys, after: Call) -> Iterator[Caveat]:
+        """The caveats that only a run can show, so that a hit must repeat them."""
+        yield from (one for one in default.last_reach.warnings if one.what == OWN_CHANGE)
+        yield from default.unreached(after, self._watch.unpickled)
+        for name in _drawn_from(self._generators):
+            if (option := f"seed:{name}") not in default.surroundings.untracked:
+                yield Caveat(_DRAWS, name, "Pass it a seed for a generator of its own", option)
+
+    def _settings(self) -> Iterator[str]:
+        """The values of the variables that the user's code has read, which may name files."""
+        for name, (value, reader) in list(self._watch.variables.items()):
+            is_setting = environment.may_be_named(name) and not environment.is_secret(name, value)
+            if value and is_setting and reader is Reader.USER:
+                yield value
+
+
+def completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:
+    """Read the files and URLs of a call that has no key yet, without blocking an event loop."""
+    if not call.key and keys.default is not None:
+        yield FileWork(partial(keys.default.complete, call))
+    return call
+
+
+# --- global random generators ---------------------------------------------------------------------
+
+
+def _generator_states() -> dict[str, Any]:
+    """By module, of those that are loaded."""
+    states = {}
+    for name, (read, _) in _GENERATORS.items():
+        if known := globals_in(sys.modules.get(name)):
+            with suppress(KeyError, RuntimeError):  # it is still being imported, or is faked
+                states[name] = read(known)
+    return states
+
+
+def _drawn_from(before: dict[str, Any]) -> Iterator[str]:
+    for name, state in _generator_states().items():
+        is_fresh = _GENERATORS[name][1]
+        if state != before[name] if name in before else not is_fresh(globals_in(sys.modules[name])):
+            yield name
+
+
+def _state_in_random(known: dict[str, Any]) -> object:
+    """Read the usual generator's memory, which is quicker than the 625 integers of `getstate`."""
+    owner: Any = getattr(known["getstate"], "__self__", None)
+    if type(owner) is not known["Random"]:
+        return known["getstate"]()
+    return _native_fields(owner, known["_random"].Random), owner.gauss_next
+
+
+def _state_in_numpy(known: dict[str, Any]) -> bytes:
+    """`get_state` would take a sixth of a small miss. The usual generator has all of its state
+    within two objects, so it is asked again only if a byte of those has changed."""
+    get_state, bits = known["get_state"], known["get_bit_generator"]()
+    owner = getattr(get_state, "__self__", None)
+    if type(owner) is not known["RandomState"] or type(bits) is not known["MT19937"]:
+        return pickle.dumps(get_state(legacy=False))
+    fields = _native_fields(owner, type(owner)) + _native_fields(bits, type(bits))
+    if (state := _numpy_states.get(fields)) is None:
+        _numpy_states.put(fields, state := pickle.dumps(get_state(legacy=False)))
+    return state
+
+
+def _native_fields(item: object, kind: type) -> bytes:
+    """Return the memory that an object has as a ``kind``, without its reference count and type."""
+    return ctypes.string_at(id(item), kind.__basicsize__)[object.__basicsize__ :]
+
+
+def _is_fresh_in_torch(known: dict[str, Any]) -> bool:
+    fresh = known["Generator"]().manual_seed(known["initial_seed"]())
+    return bool(known["equal"](fresh.get_state(), known["get_rng_state"]()))
+
+
+# From a module's globals: the state of its generator, and whether that is unused since the import.
+_GENERATORS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], bool]]] = {
+    "random": (_state_in_random, lambda known: True),
+    "numpy.random": (
+        _state_in_numpy,
+        lambda known: known["get_state"](legacy=False)["state"].get("pos") == _FRESH_POSITION,
+    ),
+    "torch": (lambda known: known["get_rng_state"]().tolist(), _is_fresh_in_torch),
+}

@@ -1,0 +1,7 @@
+"""A record of each result, and counters, for listings and explanations.
+
+catalog    reads and writes the `records`, and the counters that `hits` collects
+listings   lists all cached functions
+versions   the part of a key that stands for the code
+reports    the types that users see
+"""

@@ -1,0 +1,535 @@
+"""The catalog: a record of each result of a cached function, for listings and explanations.
+
+Any of its entries may be missing; only for `Imports` does that cost a hit. They are in an internal
+namespace, under the function's namespace in hexadecimal, by which nodes check rights, and a hash of
+its name:
+
+    NAMESPACE:FUNCTION:r{ARGUMENTS}:VERSION:INPUTS   a `Record`; empty once it was invalidated
+    NAMESPACE:FUNCTION:vVERSION                      the `Symbols` of one version of the code
+    NAMESPACE:FUNCTION:iINPUTS                       the `Imports` of a call
+    NAMESPACE:FUNCTION:u                             why a call has run `Uncached`
+    NAMESPACE:FUNCTION:hits, ...:saved               counters; the second is in microseconds
+
+Any writer can store any bytes here. So all entries are read by `read_entries`, and one counts as
+missing unless it is what this module could have written under its key.
+
+See docs/decisions/0065-the-catalog.md.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import compress, islice
+from typing import Annotated, Final, TypeVar
+
+from tiercluster.calls import scans
+from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.scans import OnKeys, ignore_keys
+from tiercluster.common import codec
+from tiercluster.common.clock import monotonic
+from tiercluster.common.codec import Size
+from tiercluster.errors import SerializationError, TierclusterError
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.store.key_slots import slot_of, tag_in_slot
+from tiercluster.store.operations import (
+    Attachment,
+    DeleteOp,
+    GetOp,
+    Incr,
+    IncrOp,
+    Mode,
+    OnceStoreOp,
+    PeekOp,
+    StoreOp,
+    Use,
+)
+from tiercluster.store.parts import manifest_in
+from tiercluster.store.steps import Procedure, with_deadline
+from tiercluster.values.keys import (
+    CATALOG,
+    MAX_USER_NAMESPACE_BYTES,
+    Key,
+    Space,
+    decode_text,
+    encode_key,
+    namespaced_key,
+    scope_of,
+    scope_prefix,
+)
+from tiercluster.values.limits import MAX_KEY_BYTES, MAX_TTL_S
+from tiercluster.values.serialization import (
+    COSTLY_S,
+    ENCODING,
+    PERSISTENT,
+    RAW,
+    RAW_FLAGS,
+    TOKEN_BYTES,
+    Tokens,
+    cost_flags,
+    is_claim,
+    unseal,
+)
+
+from .records import (
+    BRIEFLY_KEPT_S,
+    KEPT_S,
+    MAX_LABEL_CHARS,
+    MAX_SYMBOLS,
+    Digests,
+    Label,
+    Record,
+    unpacked,
+)
+from .reports import CachedResult, visible
+from .versions import current_versions, earlier_than
+
+T = TypeVar("T")
+
+MAX_MARKED: Final = 10_000  # results that `Catalog.clear` marks as invalidated
+MAX_WRITE_S: Final = 2.0  # that a caller waits for a write here, however long its timeout is
+REWRITE_S: Final = 60.0  # between two tries to add the same version
+BATCH: Final = 1000  # keys that are asked for at once
+
+NOTE_NAME: Final = re.compile(r"[0-9a-f]{16}:[iv][0-9a-f]{0,64}")  # see `note_names`
+# A default key and the key of its record both end with {ARGUMENTS}:VERSION:INPUTS.
+ENDING_BYTES: Final = 84
+VERSION_IN_KEY: Final = slice(-49, -33)
+
+_SPACE = Space(CATALOG)
+_MARK = b""
+_DEFAULT_KEY = re.compile(rb"[^{]*(\{[0-9a-f]{32}\}:[0-9a-f]{16}:[0-9a-f]{32})")
+
+
+@dataclass(frozen=True, slots=True)
+class Symbols:
+    digests: Digests
+
+
+@dataclass(frozen=True, slots=True)
+class Imports:
+    """The user's modules that one call has imported while it ran; see `imports`."""
+
+    modules: tuple[Label, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Uncached:
+    """The latest reason for which a call had no key. ``noted_at``: a Unix time."""
+
+    namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
+    function: Annotated[str, Size(MAX_KEY_BYTES - len(":{"))]
+    why: Label
+    noted_at: float
+
+
+def shortened(digests: Mapping[str, bytes]) -> Digests:
+    """Enough of each fingerprint to tell that it has changed."""
+    return tuple(
+        (visible(label.replace("\0", "."))[:MAX_LABEL_CHARS], digest[:4])
+        for label, digest in islice(digests.items(), MAX_SYMBOLS)
+    )
+
+
+class Catalog:
+    """The entries of one function. ``prefix``: that of its default keys. A failed write is not
+    reported: it only leaves a gap in the listings.
+
+    Attributes:
+        start: What the keys of these entries begin with.
+    """
+
+    def __init__(self, api: Api, prefix: str) -> None:
+        self._api, self._own, self._prefix = api, api_for(api, CATALOG), prefix
+        self.start = _start(api.space.name, prefix)
+        self._added = "", 0.0  # the last version, and until when not to add it again
+        self._uncached = "", 0.0  # the same for `note_uncached`
+
+    def attachment(self, record: Record) -> Attachment:
+        """The entry of a record, which is stored by the same request as its result."""
+        ttl_s = _extended(record.ttl_s, record.kept_s)
+        return Attachment(_record_key(self.start, record.key), packed(record), ttl_s)
+
+    def add_version(
+        self, record: Record, symbols: Mapping[str, bytes], flags: int
+    ) -> Procedure[None]:
+        """Store the `Symbols` of a result's version, unless that was tried within REWRITE_S.
+        ``flags``: those of the result's entry, with which they last as long."""
+        now = monotonic()
+        if not symbols or (self._added[0] == record.version and now <= self._added[1]):
+            return
+        self._added = record.version, now + REWRITE_S
+        key, data = self._version_key(record.version), packed(Symbols(shortened(symbols)))
+        kind = bytes((RAW | flags & ~ENCODING,))
+        ttl_s = _extended(record.ttl_s, record.kept_s + REWRITE_S)
+        write = OnceStoreOp(Mode.ADD, (key,), (data,), kind, ttl_s)
+        write.until = now + MAX_WRITE_S
+        with suppress(TierclusterError):
+            yield write
+
+    def add_imports(
+        self, call: str, modules: Sequence[str], ttl_s: float | None
+    ) -> Procedure[None]:
+        """``call``: from `DefaultKeys.imports_id`. ``ttl_s``: that of its result."""
+        data = packed(Imports(tuple(modules[:MAX_SYMBOLS])))
+        kind = bytes((RAW | PERSISTENT | cost_flags(COSTLY_S),))
+        key, ttl_s = self._imports_key(call), _extended(ttl_s, BRIEFLY_KEPT_S)
+        write = StoreOp(Mode.SET, (key,), (data,), kind, ttl_s)
+        write.until = monotonic() + MAX_WRITE_S
+        with suppress(TierclusterError):
+            yield write
+
+    def note_uncached(self, why: str) -> Procedure[None]:
+        """Have the listings show that a call had no key."""
+        now = monotonic()
+        if self._uncached[0] == why and now < self._uncached[1]:
+            return
+        self._uncached = why, now + REWRITE_S
+        function = self._prefix.removesuffix(":")
+        entry = Uncached(self._api.space.name, function, why[:MAX_LABEL_CHARS], time.time())
+        write = StoreOp(Mode.SET, (_uncached_key(self.start),), (packed(entry),), RAW_FLAGS, KEPT_S)
+        write.until = now + MAX_WRITE_S
+        with suppress(TierclusterError):
+            yield write
+
+    def imports(self, call: str) -> Procedure[Sequence[str]]:
+        with suppress(TierclusterError):
+            (found,) = (yield from read_entries([self._imports_key(call)], _imports)).values()
+            return found.modules if found else ()
+        return ()
+
+    def _imports_key(self, call: str) -> bytes:
+        return _SPACE.encode_key(f"{self.start}i{call}")
+
+    def invalidate(self, keys: Sequence[Key]) -> Procedure[None]:
+        """Replace the records of these results, and so their previews, by a mark."""
+        return self._mark([_record_key(self.start, key) for key in keys])
+
+    def _mark(self, encoded_keys: Sequence[bytes]) -> Procedure[None]:
+        with suppress(TierclusterError):
+            if count := len(encoded_keys):
+                yield StoreOp(Mode.SET, encoded_keys, [_MARK] * count, RAW_FLAGS * count, KEPT_S)
+
+    def clear(self, on_keys: OnKeys = ignore_keys) -> Procedure[None]:
+        """Delete all records, and mark as many as can be found within one timeout."""
+        found: list[bytes] = []
+        with suppress(TierclusterError):
+            scan = scans.all_keys(self._own, f"{self.start}r", MAX_MARKED)
+            found = yield from with_deadline(self._api.end_of_call(), scan)
+        yield from scans.delete_prefix(self._own, f"{self.start}r", on_keys)
+        yield DeleteOp((_uncached_key(self.start),))
+        yield from self._mark(found)
+
+    def clear_results(self, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
+        """`clear`, and delete the results too, without knowing the function: those with custom keys
+        are found only by their records. Returns how many."""
+        count = yield from scans.delete_prefix(self._api, self._prefix + "{", on_keys)
+        default_versions = set[bytes]()  # whose other records need not be read
+        scan = scans.KeyScan(self._own, f"{self.start}r", None, None)
+        while not scan.is_done:
+            page = yield from scan.encoded_keys()
+            unknown = [key for key in page if key[VERSION_IN_KEY] not in default_versions]
+            records = yield from read_records(unknown)
+            default_versions.update(record.version.encode() for record in records if record.version)
+            if custom := [record.key for record in records if not record.version]:
+                yield (delete := DeleteOp(self._api.space.encode_keys(custom)))
+                count += sum(delete.found)
+                on_keys(len(custom))
+        yield from self.clear(on_keys)
+        return count
+
+    def prune(self, current: Collection[str], on_keys: OnKeys = ignore_keys) -> Procedure[int]:
+        """Delete the results of the versions `earlier_than` these, with their entries here. Returns
+        how many."""
+        earlier = earlier_than(current)
+        result = rf"\{{\w{{32}}\}}:{earlier}:\w{{32}}"
+        results = re.compile(re.escape(self._prefix) + result)
+        count = yield from scans.delete_matching(self._api, self._prefix + "{", results, on_keys)
+        entries = re.compile(rf"{self.start}(r{result}|v{earlier})")
+        yield from scans.delete_matching(self._own, self.start, entries, on_keys)
+        self._added = "", 0.0
+        return count
+
+    def record(self, key: Key) -> Procedure[Record | None]:
+        own = _record_key(self.start, key)
+        return (yield from read_entries([own], _record))[own]
+
+    def group(self, key: Key, most: int) -> Procedure[tuple[list[Record], bool]]:
+        """The records for the same arguments as this key, and whether it was invalidated: by its
+        own mark, or by that of another version if no record is left."""
+        own = _record_key(self.start, key)
+        others = yield from scans.all_keys(
+            self._own, _SPACE.text(own).partition("}")[0] + "}", most
+        )
+        entries = yield from read_entries([own, *({*others} - {own})], _record_or_mark)
+        found = [one for one in entries.values() if isinstance(one, Record)]
+        return found, entries[own] == _MARK or (_MARK in entries.values() and not found)
+
+    def records(self, most: int | None = None) -> Procedure[list[Record]]:
+        keys = yield from scans.all_keys(self._own, f"{self.start}r", most)
+        return (yield from read_records(keys))
+
+    def symbols(self, version: str) -> Procedure[Digests | None]:
+        (symbols,) = (yield from read_entries([self._version_key(version)], _symbols)).values()
+        return symbols.digests if symbols else None
+
+    def results(self, *known: str, on_keys: OnKeys = ignore_keys) -> Procedure[list[CachedResult]]:
+        """Return the stored results, newest first. ``known``: as for `current_versions`."""
+        records: list[Record] = []
+        found: list[Record] = []
+        for keys in in_batches((yield from scans.all_keys(self._own, f"{self.start}r"))):
+            batch = yield from read_records(keys)
+            records += batch
+            found += yield from stored(self._api, batch)
+            on_keys(len(keys))
+        current = current_versions(records, *known)
+        return [
+            CachedResult(
+                decode_text(record.key),
+                record.arguments,
+                record.size_bytes,
+                record.age_s,
+                record.cost_s,
+                record.version in current,
+            )
+            for record in sorted(found, key=lambda record: -record.stored_at)
+        ]
+
+    def hits(self) -> Procedure[tuple[int, float]]:
+        """Return the number of hits, and the seconds that they have saved."""
+        hits_key, saved_key = _counter_keys(self.start)
+        counts = yield from read_entries([hits_key, saved_key], _count)
+        return counts[hits_key], counts[saved_key] / 1e6
+
+    def _version_key(self, version: str) -> bytes:
+        return _SPACE.encode_key(f"{self.start}v{version:.16}")
+
+
+# --- all functions ------------------------------------------------------------------------------
+
+
+def namespaces(api: Api) -> Procedure[set[bytes]]:
+    """Those that have any entry here."""
+    scan = scans.KeyScan(api_for(api, CATALOG), "", None, None)
+    scopes = set[bytes]()
+    while not scan.is_done:
+        page = yield from scan.encoded_keys()
+        scopes.update(key.partition(b":")[0] for key in page)
+    return {name for scope in scopes if (name := scope_of(scope + b":")) is not None}
+
+
+def delete_namespace(api: Api, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
+    """Delete all keys of a namespace, then its entries here. Return the number of the former."""
+    count = yield from scans.delete_prefix(api, "", on_keys)
+    yield from scans.delete_prefix(api_for(api, CATALOG), scope_prefix(api.space.name), on_keys)
+    return count
+
+
+def add_hits(start: str, hits: Mapping[Key, int], more: int) -> Procedure[None]:
+    """Count the hits on these keys, and ``more`` on others, for the function with this
+    `Catalog.start`. A hit whose cost is unknown has saved the average of the others."""
+    keys = [_record_key(start, key) for key in hits]
+    entries = yield from read_entries(keys, _record)
+    records = zip(hits.values(), map(entries.get, keys), strict=True)
+    known = [(count, record.cost_s) for count, record in records if record]
+    total, priced = sum(hits.values()) + more, sum(count for count, _ in known)
+    saved_s = sum(count * cost_s for count, cost_s in known) * total / max(priced, 1)
+    for key, delta in zip(_counter_keys(start), (total, round(saved_s * 1e6)), strict=True):
+        yield IncrOp(Incr(key, min(delta, 2**62), 0, None))
+
+
+# --- archives -----------------------------------------------------------------------------------
+
+
+def note_names(encoded_keys: Iterable[bytes]) -> list[str]:
+    """Return the keys of the `Symbols` and `Imports` among these, without their NAMESPACE."""
+    names = (_SPACE.text(key).partition(":")[2] for key in encoded_keys if b"{" not in key)
+    return [*filter(NOTE_NAME.fullmatch, names)]
+
+
+def packed_records(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[dict[bytes, bytes]]:
+    """Return the valid records under these keys as they are stored, by their results' keys."""
+
+    def parse(encoded_key: bytes, data: bytes | None) -> tuple[Record, bytes] | None:
+        record = _record(encoded_key, data)
+        return (record, data) if record and data else None
+
+    found = [*filter(None, (yield from read_entries(encoded_keys, parse)).values())]
+    invalid = yield from invalidated(api, (record.tokens for record, _ in found))
+    prefix = api.space.prefix
+    return {prefix + record.key: data for record, data in found if record.tokens not in invalid}
+
+
+def note_key(namespace: bytes, name: str) -> bytes:
+    return _SPACE.encode_key(scope_prefix(namespace) + name)
+
+
+def attachment_of(record: Record, left_s: float | None) -> Attachment:
+    """Return the entry of an imported record. ``left_s``: the TTL that its result has left."""
+    key = _record_key(_start(record.namespace, f"{record.function}:"), record.key)
+    return Attachment(key, packed(record), _extended(left_s, record.kept_s))
+
+
+# --- entries ------------------------------------------------------------------------------------
+
+
+def api_for(api: Api, namespace: bytes) -> Api:
+    """With no pending invalidations: those of the catalog must not take the room of real ones."""
+    return Api(api.options, Space(namespace), Swallowed(), None, api.holds)
+
+
+def _hashed(name: str | bytes) -> str:
+    return digest_of(name).hex()[:16]
+
+
+@lru_cache
+def _start(namespace: bytes, prefix: str) -> str:
+    return f"{scope_prefix(namespace)}{_hashed(prefix)}:"
+
+
+def _record_key(start: str, key: Key) -> bytes:
+    """It is in the slot of the result. The record of a default key has the same ``{tag}``."""
+    encoded = encode_key(key)
+    if found := _DEFAULT_KEY.fullmatch(encoded):
+        return b"%b%br%b" % (_SPACE.prefix, start.encode(), found[1])
+    slot = slot_of(namespaced_key(bytes.fromhex(start.partition(":")[0]), encoded))
+    text = decode_text(encoded)
+    return _SPACE.encode_key(f"{start}r{{{tag_in_slot(_hashed(text), slot)}}}")
+
+
+def _uncached_key(start: str) -> bytes:
+    return _SPACE.encode_key(f"{start}u")
+
+
+def _counter_keys(start: str) -> list[bytes]:
+    return _SPACE.encode_keys((f"{start}hits", f"{start}saved"))
+
+
+def _extended(ttl_s: float | None, by_s: float) -> float | None:
+    return None if ttl_s is None else min(ttl_s + by_s, MAX_TTL_S)
+
+
+def packed(entry: Record | Symbols | Imports | Uncached) -> bytes:
+    return codec.dumps(codec.to_plain(entry))
+
+
+def _record(encoded_key: bytes, data: bytes | None) -> Record | None:
+    """Nodes check rights by the key. A record that names another namespace than its key does could
+    make `prune` delete the results there."""
+    record = unpacked(Record, data)
+    if record is None or record.namespace.startswith(b"\0"):  # an internal one has no functions
+        return None
+    start = _start(record.namespace, f"{record.function}:")
+    return record if _record_key(start, record.key) == encoded_key else None
+
+
+def _record_or_mark(encoded_key: bytes, data: bytes | None) -> Record | bytes | None:
+    return data if data == _MARK else _record(encoded_key, data)
+
+
+def _symbols(encoded_key: bytes, data: bytes | None) -> Symbols | None:
+    return unpacked(Symbols, data)
+
+
+def _imports(encoded_key: bytes, data: bytes | None) -> Imports | None:
+    return unpacked(Imports, data)
+
+
+def parse_uncached(encoded_key: bytes, data: bytes | None) -> Uncached | None:
+    """As with a record, it must name the function that its key does."""
+    note = unpacked(Uncached, data)
+    if note is None or note.namespace.startswith(b"\0"):
+        return None
+    start = _start(note.namespace, f"{note.function}:")
+    return note if _uncached_key(start) == encoded_key else None
+
+
+def _count(encoded_key: bytes, data: bytes | None) -> int:
+    return int(data) if data and len(data) < 20 and data.isdigit() else 0
+
+
+def _token(encoded_key: bytes, data: bytes | None) -> bytes | None:
+    return data if data and len(data) == TOKEN_BYTES else None
+
+
+class ShortGetOp(GetOp):
+    """A read that leaves out the values that do not fit one answer."""
+
+    is_short = True
+
+
+def read_entries(
+    encoded_keys: Sequence[bytes], parse: Callable[[bytes, bytes | None], T]
+) -> Procedure[dict[bytes, T]]:
+    """What ``parse`` makes of each entry, by key.
+
+    Each reply has a timeout of its own, and is dropped once it is parsed. Otherwise a batch of the
+    largest values would take gigabytes, and fail."""
+    found, left = dict[bytes, T](), deque(encoded_keys)
+    while left:
+        yield (read := ShortGetOp([left.popleft() for _ in range(min(BATCH, len(left)))]))
+        for key, data in zip(read.keys, read.datas, strict=True):
+            if key in read.left_out:
+                left.append(key)
+            else:
+                found[key] = parse(key, data)
+    return found
+
+
+def read_records(encoded_keys: Sequence[bytes]) -> Procedure[list[Record]]:
+    """Return the valid records under these keys."""
+    return [*filter(None, (yield from read_entries(encoded_keys, _record)).values())]
+
+
+def in_batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    return (items[start : start + BATCH] for start in range(0, len(items), BATCH))
+
+
+def stored(api: Api, records: Sequence[Record]) -> Procedure[list[Record]]:
+    """Return those of a batch whose results are there, with valid tags. No value is read."""
+    if not records:
+        return []
+    keys = [api.space.encode_key(record.key) for record in records]
+    _, are_there = yield from peek_results(api, keys)
+    there = [*compress(records, are_there)]
+    invalid = yield from invalidated(api, (record.tokens for record in there))
+    return [record for record in there if record.tokens not in invalid]
+
+
+def invalidated(api: Api, heads: Iterable[bytes]) -> Procedure[set[bytes]]:
+    """Return those heads of entries that are damaged, or have a tag that was invalidated."""
+    by_tokens = defaultdict[Tokens, list[bytes]](list)
+    invalid = set()
+    for head in set(heads) - {b""}:
+        try:
+            by_tokens[unseal(head).metadata.tokens].append(head)
+        except SerializationError:
+            invalid.add(head)
+    tags = [*{tag for tokens in by_tokens for tag, _ in tokens}]
+    keys = dict(zip(tags, api.tags.encode_keys(tags), strict=True))
+    current = yield from read_entries([*keys.values()], _token)
+    for tokens, their_heads in by_tokens.items():
+        if any(current[keys[tag]] != token for tag, token in tokens):
+            invalid.update(their_heads)
+    return invalid
+
+
+def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[PeekOp, list[bool]]]:
+    """For each key: it has an entry, which is neither a claim nor a manifest without its parts."""
+    yield (peek := PeekOp(encoded_keys, with_heads=True))
+    entries = [*zip(peek.keys, peek.versions, peek.heads, peek.flags, strict=True)]
+    manifests = {
+        key: found
+        for key, _, head, flags in entries
+        if head and (found := manifest_in(head, flags))
+    }
+    broken = (yield from api.store.incomplete(peek, manifests, Use.NONE)) if manifests else ()
+    return peek, [
+        version > 0 and key not in broken and not (head and is_claim(head, flags))
+        for key, version, head, flags in entries
+    ]

@@ -1,0 +1,6 @@
+"""Facts about code, without running it.
+
+bytecode   what a code object does, and which variables it uses
+origins    whether it is the user's or a library's
+projects   the project that a script belongs to
+"""

@@ -1,0 +1,244 @@
+"""Where code comes from: the user's modules, a script or notebook, or an installed library.
+
+A *script* is the program's main module. A *notebook* is a script without a file.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import lru_cache, partial
+from importlib.util import find_spec
+from pathlib import Path
+from types import FrameType, FunctionType, ModuleType
+from typing import Any, Final
+
+from tiercluster.values.classes import (
+    SCRIPT,
+    SCRIPTS,
+    class_named,
+    current_scope,
+    module_of,
+    name_of,
+    native_base,
+    note_copy,
+    set_label,
+)
+
+from .projects import Home, home_at, is_project
+
+MAX_MODULES: Final = 4096  # whose origin is remembered
+STANDARD_LIBRARY: Final = os.path.dirname(inspect.__file__) + os.sep
+THIS_LIBRARY: Final = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
+_INSTALLED = ("/site-packages/", "/dist-packages/")
+_MODULE_DICT = vars(ModuleType)["__dict__"]
+_adopted: set[str] = set()  # see `adopt_package`
+
+
+def globals_in(module: object) -> dict[str, Any]:
+    """Empty for anything but a module. Unlike `vars`, this does not load a lazy one."""
+    is_module = issubclass(type(module), ModuleType)
+    known: dict[str, Any] = _MODULE_DICT.__get__(module) if is_module else {}
+    return known
+
+
+def is_installed(path: str) -> bool:
+    """Whether this file belongs to Python or to a library. An editable install does not."""
+    return path.startswith((STANDARD_LIBRARY, THIS_LIBRARY)) or any(p in path for p in _INSTALLED)
+
+
+def is_users(thing: FunctionType | type | ModuleType) -> bool:
+    """Whether this is the user's own code, which counts by its contents and not by its name."""
+    if issubclass(type(thing), ModuleType):  # first: `isinstance` would load a lazy module
+        return _is_users_module(globals_in(thing))
+    if isinstance(thing, FunctionType):
+        # Not ``__module__``, which `functools.wraps` overwrites with the wrapped function's.
+        return _is_users_module(thing.__globals__)
+    if not isinstance(thing, type):
+        return _is_users_module(vars(thing))
+    if module_of(native_base(thing)) == module_of(thing):  # of an extension
+        return False
+    if not isinstance(name := module_of(thing), str):  # a property, in the proxies of wrapt
+        return False
+    return _is_users_module(globals_in(sys.modules.get(name)) or {"__name__": name})
+
+
+def is_users_frame(frame: FrameType) -> bool:
+    """`is_users` for the code that runs in this frame."""
+    return _is_users_module(frame.f_globals)
+
+
+def _is_users_module(known: Mapping[str, Any]) -> bool:
+    package = _package_of(known)
+    if package in SCRIPTS or package in _adopted:
+        return True
+    # A submodule of an extension has no file of its own.
+    for one in (known, globals_in(sys.modules.get(package))):
+        if path := one.get("__file__") or next(iter(one.get("__path__", ())), None):
+            return not _is_library(package, str(path))
+    return package not in sys.stdlib_module_names
+
+
+@lru_cache(MAX_MODULES)
+def _is_library(package: str, path: str) -> bool:
+    if is_installed(path) or path.endswith(".so"):
+        return True
+    # ``pip install --target`` puts libraries anywhere, even beside the user's modules.
+    segments = path.removesuffix(".py").split(os.sep)
+    roots = (
+        os.sep.join(segments[:at]) for at, segment in enumerate(segments) if segment == package
+    )
+    return any(package in _installed_in(root) for root in roots)
+
+
+@lru_cache(MAX_MODULES)
+def _installed_in(directory: str) -> frozenset[str]:
+    """The top-level packages that an installer has put into this directory."""
+    found = set[str]()
+    with suppress(OSError, ValueError):
+        for record in Path(directory).glob("*.dist-info/RECORD"):
+            found.update(re.findall(r"(?m)^(\w+)(?:/|\.py,)", record.read_text("utf-8")))
+    return frozenset(found)
+
+
+def _package_of(known: Mapping[str, Any]) -> str:
+    return str(known.get("__name__")).partition(".")[0]
+
+
+def is_users_package(name: str) -> bool:
+    """`is_users` for a top-level package, without importing it."""
+    if (module := sys.modules.get(name)) is not None:
+        return _is_users_module(globals_in(module) or {"__name__": name})
+    if (spec := find_spec(name)) is None:
+        return False
+    file, path = spec.has_location and spec.origin, spec.submodule_search_locations or ()
+    return _is_users_module({"__name__": name, "__file__": file, "__path__": path})
+
+
+def innermost(function: Any) -> Any:
+    """The function inside all decorators, partials and bound methods."""
+    while isinstance(function := inspect.unwrap(function), partial):
+        function = function.func
+    return getattr(function, "__func__", function)
+
+
+def _globals_of(function: Any) -> Mapping[str, Any]:
+    inner = innermost(function)
+    known: Mapping[str, Any] = getattr(sys.modules.get(module_of(inner)), "__dict__", {})
+    return getattr(inner, "__globals__", known)
+
+
+def adopt_package(function: Any) -> None:
+    """Count an installed package as the user's if it is decorating its own function right now. An
+    application is often installed on its workers, and must have the same keys as its checkout."""
+    known, frame = _globals_of(function), inspect.currentframe()
+    while frame is not None and frame.f_globals is not known:
+        frame = frame.f_back
+    is_standard = _package_of(known) in (*sys.stdlib_module_names, "tiercluster")
+    if frame is not None and not is_standard and not _is_users_module(known):
+        _adopted.add(_package_of(known))
+
+
+def module_name(known: Mapping[str, Any]) -> str:
+    """The name of the module with these globals, the same in every process."""
+    name = known.get("__name__") or SCRIPT
+    return SCRIPT if name in SCRIPTS else str(name)
+
+
+def home_of(function: Any) -> Home:
+    """That of the function's script or of the working directory of its notebook, which tells apart
+    programs that are all called ``__main__``. Empty for a function of a module."""
+    script = script_of(function)
+    return home_at(os.path.abspath(file_of(script) or "")) if script else Home()
+
+
+def script_of(function: Any) -> Mapping[str, Any]:
+    """The globals of a function of a script or notebook. Empty for a function of a module."""
+    known = _globals_of(function)
+    return known if module_name(known) == SCRIPT else {}
+
+
+def checkout_of(function: Any) -> str:
+    """The directory of the project whose module defines this function, with a final slash. Empty
+    for a script, whose `Home` has it."""
+    known = _globals_of(function)
+    name, file = module_name(known), known.get("__file__")
+    return _checkout(name, str(file)) if file and name != SCRIPT else ""
+
+
+@lru_cache(MAX_MODULES)
+def _checkout(module: str, file: str) -> str:
+    root = os.path.abspath(file).removesuffix("/__init__.py")
+    for _ in module.split("."):
+        root = os.path.dirname(root)
+    above = os.path.dirname(root)
+    if not is_project(root, file) and (root.endswith("/src") or is_project(above, file)):
+        root = above
+    return "" if root == os.sep else root + os.sep
+
+
+def portable(path: str, checkout: str) -> str:
+    """A path without the location of the checkout, if it is inside. No real path has a NUL."""
+    is_inside = checkout and (path + os.sep).startswith(checkout)
+    return "\0" + path[len(checkout) - 1 :] if is_inside else path
+
+
+def file_of(script: Mapping[str, Any]) -> str | None:
+    """The path of the script with these globals, or None. It falls back to the loader's path,
+    because Python deletes ``__file__`` after the script's last line, while threads and exit
+    handlers still run."""
+    file: str | None = script.get("__file__") or getattr(script.get("__loader__"), "path", None)
+    return file and (None if file == "<stdin>" else os.path.normpath(file))
+
+
+def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
+    """Identify a class by its module and name, and a script's class also by the script's `Home`.
+    For a copy in a worker process, both come from its label (`label_script_classes`)."""
+    if native_base(kind) is kind:
+        return [kind.__module__, kind.__qualname__]
+    if module_of(kind) != SCRIPT:
+        return [_name_of(kind, may_be_replaced)]
+    if label := note_copy(kind):
+        return [*label]
+    scope = current_scope.get()
+    return [_name_of(kind, may_be_replaced), _script_name(scope.script if scope else {})]
+
+
+def _name_of(kind: type, may_be_replaced: bool) -> str:
+    """``may_be_replaced``: accept a class of the user's from before a reload or a rerun."""
+    found = class_named(name := f"{module_of(kind)}:{kind.__qualname__}")
+    is_known = found is kind or (may_be_replaced and found is not None and is_users(kind))
+    return name if is_known else name_of(kind)
+
+
+def _script_name(script: Mapping[str, Any]) -> str | None:
+    """The name in the `Home` of the script with these globals, or else of the running one."""
+    file = file_of(script or vars(sys.modules[SCRIPT]))
+    return file and home_at(os.path.abspath(file)).name
+
+
+def label_script_classes(within: Any = None, outer: str = "") -> None:
+    """Let worker processes derive the same keys as the script for instances of its classes. Each
+    class at the script's top level, or nested in such a class, gets a *label*: an attribute with
+    the names of the class and of the script.
+
+    joblib's workers get pickled copies of these classes, which cannot be looked up by name and have
+    lost even the ``<locals>`` in their names. The label travels with a copy, so that workers derive
+    the same keys as the script."""
+    for name, kind in list(vars(sys.modules[SCRIPT] if within is None else within).items()):
+        is_class = issubclass(type(kind), type)  # `isinstance` would run the code of a proxy
+        if is_class and module_of(kind) == SCRIPT and kind.__qualname__ == outer + name:
+            label_script_class(kind)
+            label_script_classes(kind, f"{kind.__qualname__}.")
+
+
+def label_script_class(kind: type) -> None:
+    """Label one class, which the script must define, now or in a moment, under the class's own
+    name. See `label_script_classes`."""
+    if not vars(kind).get("_is_protocol"):  # a Protocol would require the label of its instances
+        with suppress(TypeError):  # not written in Python
+            set_label(kind, _script_name({}))

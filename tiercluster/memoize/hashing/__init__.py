@@ -1,0 +1,8 @@
+"""Fingerprints: hashes of values that are the same in every process.
+
+fingerprints       the walk through a value; start here
+states, models     what an object consists of: the general rule, and its exceptions
+references         the files and environment variables that an object names
+cache_attributes   which attributes of an object are its own caches
+changes            whether a function has changed a value, or only filled those caches
+"""

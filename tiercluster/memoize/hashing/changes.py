@@ -1,0 +1,95 @@
+"""Whether a function has changed a value, or has only filled its caches.
+
+A cache counts in a key like any other attribute, as the program may have assigned it. But what a
+cached function was seen to fill in is left out from then on: the object keeps its key, and a
+process whose hits leave the cache empty finds the same results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from tiercluster.common.recent import Recent
+
+from .cache_attributes import Role
+
+MAX_FILLS: Final = 100_000  # that a process remembers; an older one counts in keys again
+
+_fills: Recent[bytes, bytes] = Recent(MAX_FILLS)  # the digest of each, by its place
+
+
+class Entry(NamedTuple):
+    """A cached attribute, or an item of a memo. ``digest``: empty if it has no fingerprint."""
+
+    name: str
+    role: Role
+    digest: bytes
+
+
+class Position(NamedTuple):
+    """Where a stream in memory stands."""
+
+    offset: int
+    is_at_end: bool
+
+
+class Fingerprint(NamedTuple):
+    """What a `Description` has found in one value.
+
+    Attributes:
+        digest: The hash of all that counts.
+        settled: The same without caches, shared parts, positions of streams, the order within
+            sparse matrices, and the environment.
+        entries: What its caches hold, by a hash of ``settled`` and of the entry's place.
+        positions: Those of its streams.
+        refusal: Why ``digest`` must not be used; empty if it may.
+    """
+
+    digest: bytes
+    settled: bytes
+    entries: Mapping[bytes, Entry] = MappingProxyType({})
+    positions: Sequence[Position] = ()
+    refusal: str = ""
+
+
+def is_fill(place: bytes, entry: Entry) -> bool:
+    return _fills.get(place) == entry.digest
+
+
+def is_changed(before: Fingerprint, after: Fingerprint, assigned: Collection[str]) -> bool:
+    """``assigned``: the names of the attributes that the function's own code assigns.
+
+    A stream that was read to its end is used up and not changed, as nothing is left to read."""
+    if before.settled != after.settled:
+        return True
+    moves = zip(before.positions, after.positions, strict=False)
+    if any(old != new and not new.is_at_end for old, new in moves):
+        return True
+    for place, entry in _differing(before, after).items():
+        if place in before.entries and before.entries[place].role is not Role.NOTE:
+            return True
+        if entry.role is Role.PROPERTY and entry.name in assigned:
+            return True
+    return False
+
+
+def note_fills(before: Fingerprint, after: Fingerprint) -> None:
+    """Call this for a value that a function has not changed. If an equal object was filled with
+    something else, that does not follow from its state, and goes on counting."""
+    for place, entry in _differing(before, after).items():
+        if entry.role is Role.NOTE or _fills.get(place) is None:
+            _fills.put(place, entry.digest)
+
+
+def adopt_fills(before: Fingerprint, after: Fingerprint) -> bool:
+    """Note the fills, if there are any and nothing else has changed."""
+    if is_changed(before, after, ()) or not (filled := _differing(before, after)):
+        return False
+    note_fills(before, after)
+    return all(is_fill(place, entry) for place, entry in filled.items())
+
+
+def _differing(before: Fingerprint, after: Fingerprint) -> dict[bytes, Entry]:
+    return {at: entry for at, entry in after.entries.items() if before.entries.get(at) != entry}

@@ -1,0 +1,969 @@
+"""Fingerprints: hashes of values, from which the keys of cached functions are built.
+
+Two values have the same fingerprint only if code could not tell them apart; otherwise a call could
+get the result of another. A value has the same fingerprint in every process; otherwise processes
+would miss each other's results and invalidations. A value for which this cannot be guaranteed is
+refused with TypeError.
+
+A fingerprint covers types, the order of a dict, time zones and every attribute. It ignores the
+order of a set, which Python does not keep stable, and whether two equal values are one object if
+they are hashed by value, as tuples are. The exact rules come first: for built-in types, for code,
+and for arrays and tables, which are described by the components that they are serialized as. Any
+other object consists of what `states` says.
+
+Code and files appear only by name here. A `Description` collects them, so that `reach` and `files`
+can add their contents. See docs/decisions/0081-a-general-rule-for-keys.md.
+"""
+
+from __future__ import annotations
+
+import gc
+import io
+import logging
+import re
+import sys
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import is_dataclass
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, Flag, auto
+from functools import cache, lru_cache, partial
+from itertools import chain, count, islice, repeat
+from operator import is_
+from pathlib import Path, PurePath, PureWindowsPath
+from types import (
+    BuiltinFunctionType,
+    ClassMethodDescriptorType,
+    CodeType,
+    EllipsisType,
+    FunctionType,
+    GetSetDescriptorType,
+    MethodDescriptorType,
+    MethodType,
+    ModuleType,
+    NoneType,
+    WrapperDescriptorType,
+)
+from typing import Any, Final, NamedTuple, get_args, get_origin
+
+from tiercluster.memoize.bugs import unshielded
+from tiercluster.memoize.code.bytecode import analyze, digest_of
+from tiercluster.memoize.code.origins import (
+    class_identity,
+    globals_in,
+    is_users,
+    module_name,
+    portable,
+)
+from tiercluster.values.classes import (
+    ALIAS,
+    MAX_CLASSES,
+    attributes,
+    class_named,
+    module_of,
+    native_base,
+    note_copy,
+    package_of,
+)
+from tiercluster.values.sections import Section
+from tiercluster.values.shapes import library_name, library_shape, registered_shape
+
+from .cache_attributes import Role, is_written, roles
+from .changes import Entry, Fingerprint, Position, is_fill
+from .models import is_model, is_module, model_state, with_sorted_indices
+from .references import DataPath, path_in, texts_in, variables_in
+from .states import (
+    State,
+    is_compared_by_identity,
+    is_proxy,
+    is_standard,
+    state_of,
+    without_notes,
+)
+
+HashBy = Mapping[type, Callable[[Any], Any]]
+
+MAX_DEPTH: Final = 50  # of the recursion; what lies deeper waits in a queue
+MAX_OBJECTS: Final = 200_000  # in that queue, for one value; they take a few seconds
+MAX_PATHS: Final = 10_000  # that the libraries' objects in one value may name
+MAX_INLINE: Final = 16  # primitive items of a container that is described anew at each occurrence
+OUTLINE_DEPTH: Final = 3  # to which the members of a set are compared, to put them in order
+LEAVES: Final = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
+# These get a shortcut, as tables hold millions. Their constructor's arguments are all their state.
+SCALARS: Final = frozenset((date, datetime, time, timedelta, Decimal))
+MEMO: Final[type] = type(cache(len))  # also what `functools.lru_cache` returns
+_BUILT_IN = LEAVES | {tuple, list, dict, set, frozenset}
+_MEMOS = (dict, OrderedDict, defaultdict)
+_DESCRIPTORS = (MethodDescriptorType, WrapperDescriptorType, ClassMethodDescriptorType)
+_WRAPPED = ("__wrapped__", "py_func", "pyfunc")  # where a decorator's object keeps the function
+# Holds the `pattern` or `max_digits` of a `Field`. It is a local class, without `==`.
+_PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata")
+_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+# Classes whose objects report on a computation or schedule it, and do not change its result.
+_INERT = re.compile(
+    r"logging\.(Logger|LoggerAdapter|Handler)|(structlog|loguru)\..*Logger\w*"
+    r"|_thread\.(lock|RLock)|threading\.(_RLock|Semaphore|Condition|Barrier)"
+    r"|asyncio\.locks\.(Lock|Semaphore)|concurrent\.futures\._base\.Executor"
+    r"|multiprocessing\.pool\.Pool|joblib\.parallel\.Parallel"
+)
+_OF_WRAPT = ("_FunctionWrapperBase", "CallableObjectProxy", "PartialCallableObjectProxy")
+_TYPING = ("typing", "typing_extensions")
+# What defines each form of typing apart from its name, which many in one module may share.
+_DEFINITIONS = {
+    "TypeVar": ("__bound__", "__constraints__", "__default__"),
+    "ParamSpec": ("__bound__", "__default__"),
+    "TypeVarTuple": ("__default__",),
+    "NewType": ("__supertype__",),
+    "TypeAliasType": ("__value__", "__type_params__"),
+    "ForwardRef": ("__forward_arg__", "__forward_module__"),
+}
+
+
+class StandsFor:
+    """Base class for clients and cached functions, which may be arguments or closure variables.
+
+    Their attributes (sockets, threads) have no fingerprint, so `_stands_for` supplies a value to
+    use instead. The name of the class is included, too: moving or renaming a subclass changes the
+    keys of cached functions."""
+
+    def _stands_for(self) -> object:
+        raise NotImplementedError
+
+
+class Labels:
+    """Gives each thing a label of its own: its name, with a number if another thing has that."""
+
+    def __init__(self) -> None:
+        self._labels: dict[tuple[int, str], tuple[str, object]] = {}  # holding it keeps its id
+        self._counts: dict[str, int] = {}
+
+    def of(self, thing: object, name: str) -> str:
+        if (id(thing), name) not in self._labels:
+            count = self._counts[name] = self._counts.get(name, 0) + 1
+            self._labels[id(thing), name] = name if count == 1 else f"{name} #{count}", thing
+        return self._labels[id(thing), name][0]
+
+    def hashed(self, label: str) -> str:
+        """What stands for this label in a fingerprint."""
+        return label
+
+
+class MergingLabels(Labels):
+    """Hashes all functions or variables of one name alike, unless it is among the ``distinct``.
+    Classes and sentinels keep their numbers, as code tells them apart by identity."""
+
+    def __init__(self, distinct: Collection[str]) -> None:
+        super().__init__()
+        self._distinct, self._names = distinct, dict[str, str]()
+
+    def of(self, thing: object, name: str) -> str:
+        label = super().of(thing, name)
+        if name not in self._distinct and not issubclass(type(thing), type):
+            self._names[label] = name
+        return label
+
+    def hashed(self, label: str) -> str:
+        return self._names.get(label, label)
+
+
+class Holder(Enum):
+    """Whose state a part of a value is."""
+
+    USER = auto()
+    LIBRARY = auto()  # its strings may refer to files and to the environment
+    WRAPPER = auto()  # of a library's decorator: what has no fingerprint there is its machinery
+
+
+class _Context(NamedTuple):
+    """Where a part lies. ``owner``: the outermost of the library's objects that hold it, among
+    those that are compared by identity. If the part is a socket or a lock, that is a client."""
+
+    holder: Holder = Holder.USER
+    owner: Any = None
+
+
+class _Cached(NamedTuple):
+    """What a cache holds. ``place``: its object's number, the attribute, and the key in a memo."""
+
+    place: tuple[int, str, Any]
+    role: Role
+    value: Any
+    context: _Context
+
+
+class TooLarge(TypeError):
+    """No part of the value is to blame, so none can be left out."""
+
+
+_OUTSIDE = _Context()
+
+
+class _Graph:
+    """The objects in one value. Each is described once, however they refer to each other.
+
+    Mostly an object stands for itself by the hash of its state. But one that is compared by
+    identity, contains itself or lies too deep gets a number, and is described later. The numbers
+    follow the order of the walk, so they are the same in every process."""
+
+    def __init__(self) -> None:
+        self.known: dict[int, tuple[Any, Any]] = {}  # with the object, so that its id stays its own
+        self.open: set[int] = set()
+        self.numbered: list[Any] = []
+        self.waiting: deque[tuple[Any, _Context]] = deque()
+        self.current: Any = None  # the one that was taken from ``waiting``
+        self.classes: dict[int, tuple[list[Any], type]] = {}
+        self.objects = 0
+        self.cached: list[_Cached] = []
+        self.with_caches: dict[int, int] = {}  # by id, how many ``objects`` came before
+        self.repeats: list[tuple[int, int]] = []  # where those occur again
+        self.shared: list[tuple[int, int]] = []  # see `Description._note_mutable`
+        self.positions: list[Position] = []
+        self.layouts: list[bytes] = []  # of sparse matrices, as they are before any sorting
+        self.variables: list[tuple[str, str | None]] = []  # of the environment
+
+    def number(self, value: Any, context: _Context) -> list[Any]:
+        if len(self.numbered) >= MAX_OBJECTS:
+            raise TooLarge(f"it consists of more than {MAX_OBJECTS:,} objects")
+        described = ["number", len(self.numbered)]
+        self.known[id(value)] = described, value
+        self.numbered.append(value)
+        self.waiting.append((value, context))
+        return described
+
+
+class Description:
+    """Converts values to nested lists of primitive values, and hashes those. Each list begins with
+    the kind of thing that it describes, so different types never look alike.
+
+    Attributes:
+        definitions: The functions, classes and modules in the values whose names do not say
+            everything about them, by label.
+        paths: The paths in the values.
+        has_tensors: The values hold a tensor or a module of PyTorch.
+        classes_count: The code of the classes will be added, so their names need not be unique.
+    """
+
+    classes_count = True
+    has_tensors = False
+    _leaves = LEAVES
+    _context = _OUTSIDE
+    _graph: _Graph
+    _mutables: dict[int, tuple[int, Any]] | None = None  # of the arguments, by id, with a number
+    _enclosing: Sequence[_Graph] = ()  # those of the values in whose caches this one lies
+
+    def __init__(self, labels: Labels, hash_by: HashBy, checkout: str = "") -> None:
+        self._labels = labels
+        self._hash_by = hash_by
+        self._checkout = checkout
+        self.definitions: dict[str, Any] = {}
+        self.paths: list[str] = []
+        self._earlier: dict[int, tuple[Any, Any]] = {}  # the numbered objects of earlier values
+        self._clients: dict[int, tuple[Exception, Any]] = {}  # owners of what has no fingerprint
+
+    def digest(self, value: Any) -> bytes:
+        """The hash of a value. TypeError says which part of it has no fingerprint."""
+        found = self.fingerprint(value)
+        if found.refusal:
+            raise TypeError(found.refusal)
+        return found.digest
+
+    def argument(self, value: Any) -> Fingerprint:
+        """Like `fingerprint`, but ``hash_by`` also applies to a built-in type. It must not do so
+        further down, where such types make up the state of all other objects."""
+        if type(value) in self._hash_by and type(value) in _BUILT_IN:
+            identity = unshielded(self._hash_by[type(value)], value)
+            digest = digest_of(["identified", type(value).__name__, self.digest(identity)])
+            return Fingerprint(digest, digest)
+        if self._mutables is None:
+            self._mutables = {}
+        return self.fingerprint(value)
+
+    def fingerprint(self, value: Any) -> Fingerprint:
+        """TypeError if a part other than a cache has none."""
+        if type(value) in self._leaves:
+            digest = digest_of(value)
+            return Fingerprint(digest, digest)
+        try:
+            settled = self._settled(value)
+            found = self._with_caches(settled)
+        except TypeError:
+            raise
+        except Exception as error:  # raised by the value's own methods
+            raise TypeError(f"{type(error).__name__}: {error}") from error
+        for one in self._graph.numbered:
+            self._earlier[id(one)] = ["earlier", len(self._earlier)], one
+        return found
+
+    # --- the walk -------------------------------------------------------------------------------
+
+    def _settled(self, value: Any) -> bytes:
+        """The hash of all but the caches. A client counts by its class alone, since the rest of it
+        changes with use. That an object is one turns out only within it, so walk once more."""
+        definitions = dict(self.definitions)
+        paths = len(self.paths)
+        clients = len(self._clients)
+        digest = self._walk(value)
+        if len(self._clients) == clients:
+            return digest
+        self.definitions = definitions
+        del self.paths[paths:]
+        return self._walk(value)
+
+    def _walk(self, value: Any) -> bytes:
+        self._graph = graph = _Graph()
+        outer = self._context
+        described = [self.of(value, MAX_DEPTH)]
+        try:
+            while graph.waiting:
+                graph.current, self._context = graph.waiting.popleft()
+                if id(self._context.owner) not in self._clients:
+                    described.append(digest_of(self._tolerantly(graph.current, MAX_DEPTH)))
+        finally:
+            self._context = outer
+        return digest_of(described)
+
+    def of(self, value: Any, levels: int) -> Any:
+        """Describe a value, descending at most ``levels`` deep. TypeError if it is refused."""
+        kind: Any = type(value)
+        if kind in LEAVES:
+            return value
+        if kind.__hash__ is None and self._mutables is not None:
+            self._note_mutable(value, self._mutables)
+        if kind in SCALARS or (kind in (tuple, list, dict) and _is_small(value)):
+            return self._tolerantly(value, levels)
+        graph = self._graph
+        address = id(value)
+        may_be_known = address in graph.known or self._earlier or self._enclosing
+        if may_be_known and (known := self._known(address)):
+            return known
+        if address in graph.open or levels <= 0:
+            return graph.number(value, self._context)
+        objects = graph.objects
+        cached = len(graph.cached)
+        graph.open.add(address)
+        try:
+            described = self._tolerantly(value, levels)
+        finally:
+            graph.open.discard(address)
+        if len(graph.cached) > cached:
+            graph.with_caches[address] = objects
+        if address not in graph.known:  # otherwise it has got a number meanwhile
+            graph.known[address] = ["value", digest_of(described)], value
+        return graph.known[address][0]
+
+    def _note_mutable(self, value: Any, mutables: dict[int, tuple[int, Any]]) -> None:
+        """Code can tell one list or array that it gets twice from two equal ones. What a library
+        shares within its objects is its own business."""
+        if self._context is not _OUTSIDE:
+            return
+        if known := mutables.get(id(value)):
+            self._graph.shared.append((len(mutables), known[0]))
+        else:
+            mutables[id(value)] = len(mutables), value
+
+    def _known(self, address: int) -> Any:
+        """What stands for an object that was met before; None for a new one."""
+        graph = self._graph
+        if address in graph.with_caches:  # its hash is also that of a copy with other caches
+            graph.repeats.append((graph.objects, graph.with_caches[address]))
+        if found := graph.known.get(address) or self._earlier.get(address):
+            return found[0]
+        for depth, outer in enumerate(self._enclosing):
+            if found := outer.known.get(address):
+                return ["enclosing", depth, found[0]]
+        return None
+
+    def _tolerantly(self, value: Any, levels: int) -> Any:
+        try:
+            return self._described(value, levels - 1)
+        except Exception as error:  # also from the value's own methods
+            if type(error) is TooLarge or not self._leaves_out(error):
+                raise
+            if (owner := self._context.owner) is not None:
+                self._clients.setdefault(id(owner), (error, owner))
+            return ["unseen", self.any_class(type(value))]
+
+    def _leaves_out(self, error: Exception) -> bool:
+        """Whether to go on without a part that has no fingerprint."""
+        return self._context.holder is Holder.WRAPPER
+
+    def _note_volatile(self) -> None:
+        """Called for a part that can change although it holds the same objects."""
+
+    def _described(self, value: Any, levels: int) -> Any:
+        kind: type = type(value)
+        if kind is tuple or kind is list:
+            return [kind.__name__, *self._each(value, levels)]
+        if kind is dict:
+            if self._context.holder is not Holder.USER and "__builtins__" in value:
+                raise TypeError("it holds all globals of a module")
+            return ["dict", self._each(value, levels), self._each(value.values(), levels)]
+        if kind is set or kind is frozenset:
+            return [kind.__name__, *sorted(map(digest_of, self._each(_in_order(value), levels)))]
+        if self._hash_by and (listed := self._listed_class(value)):
+            others = {one: how for one, how in self._hash_by.items() if one is not listed}
+            return self._identified(value, self._hash_by[listed](value), others)
+        if kind in SCALARS:
+            return [kind.__name__, *self._each(value.__reduce_ex__(4)[1], levels)]
+        if name := library_name(kind):
+            return self._table(name, value, levels)
+        if hasattr(kind, "__cache_key__"):
+            return self._identified(value, value.__cache_key__(), self._hash_by)
+        if shape := registered_shape(kind):
+            return self._identified(value, shape.components(value), {})
+        return self._code(value, levels) or self._object(value, levels)
+
+    def _each(self, items: Collection[Any], levels: int) -> list[Any]:
+        """Describe each item, with a fast path for collections of primitive values."""
+        if self._context is not _OUTSIDE:
+            items = self._with_texts_read(items)
+        if self._leaves.issuperset(map(type, items)):
+            return list(items)
+        if len(items) > MAX_INLINE and self._context is _OUTSIDE and self._are_rows(items):
+            self._note_rows(rows := list(items))
+            return rows
+        return [self.of(item, levels) for item in items]
+
+    def _are_rows(self, items: Collection[Any]) -> bool:
+        """Whether all are dicts, or all tuples, of primitive values. Those describe themselves."""
+        kinds = set(map(type, items))
+        if kinds not in ({dict}, {tuple}):
+            return False
+        values = map(dict.values, items) if dict in kinds else ()
+        return LEAVES.issuperset(map(type, chain.from_iterable(chain(values, items))))
+
+    def _note_rows(self, rows: list[Any]) -> None:
+        """`_note_mutable` for each, but quicker if none is shared."""
+        mutables = self._mutables
+        if mutables is None or type(rows[0]) is tuple:
+            return
+        new = dict(zip(map(id, rows), zip(count(len(mutables)), rows), strict=True))
+        if len(new) == len(rows) and mutables.keys().isdisjoint(new):
+            mutables.update(new)
+            return
+        for row in rows:
+            self._note_mutable(row, mutables)
+
+    def _with_texts_read(self, items: Collection[Any]) -> Collection[Any]:
+        if self._context.holder is Holder.LIBRARY:
+            self._note_references(texts_in(items))
+        if self._context.holder is Holder.WRAPPER:  # which often draws itself a random name
+            return [_UUID.sub("", one) if type(one) is str else one for one in items]
+        return items
+
+    def _note_references(self, texts: Sequence[str]) -> None:
+        for text in texts:
+            if "$" in text and (variables := variables_in(text)):
+                self._graph.variables += [one for one in variables if one[1] is not None]
+                self._note_volatile()
+            elif path := path_in(text):
+                self.paths.append(path)
+        if texts and len(self.paths) > MAX_PATHS:
+            raise TooLarge(f"it names more than {MAX_PATHS:,} files")
+
+    def _inner(self, hash_by: HashBy) -> Description:
+        """A plain description for a part, with numbers of its own."""
+        inner = Description(self._labels, hash_by, self._checkout)
+        inner.classes_count = self.classes_count
+        return inner
+
+    def _adopt(self, inner: Description) -> None:
+        self.definitions.update(inner.definitions)
+        self.paths += inner.paths
+        self.has_tensors |= inner.has_tensors
+
+    def _exactly(self, value: Any, hash_by: HashBy) -> bytes:
+        inner = self._inner(hash_by)
+        digest = inner.digest(value)
+        self._adopt(inner)
+        return digest
+
+    # --- caches ---------------------------------------------------------------------------------
+
+    def _without_caches(self, value: Any, held: dict[str, Any]) -> dict[str, Any]:
+        """The attributes that are the object's state. Its caches are put aside."""
+        kind: type = type(value)
+        self._graph.objects += 1
+        if not (special := roles(kind, tuple(held))):
+            return held
+        state = {}
+        for name, one in held.items():
+            role = _role_with(kind, special.get(name, Role.STATE), one)
+            if role is Role.STATE or (role is not Role.SCRATCH and self._keeps_caches_inline()):
+                state[name] = one
+            elif role is not Role.SCRATCH:
+                self._put_aside(name, role, one)
+        return state
+
+    def _keeps_caches_inline(self) -> bool:
+        return self._context.holder is Holder.WRAPPER
+
+    def _put_aside(self, name: str, role: Role, value: Any) -> None:
+        graph = self._graph
+        if role is Role.MEMO and type(value) in _MEMOS:
+            items = [((key,), one) for key, one in list(value.items())]
+        else:
+            items = [((), value)] if value is not None or role is Role.PROPERTY else []
+        for key, one in items:
+            graph.cached.append(_Cached((graph.objects, name, key), role, one, self._context))
+
+    def _with_caches(self, settled: bytes) -> Fingerprint:
+        """Add what the caches hold, unless a cached function has filled that in."""
+        graph = self._graph
+        entries: dict[bytes, Entry] = {}
+        counted: list[Any] = []
+        refusal = ""
+        for cached in graph.cached:
+            inner = self._inner(self._hash_by)
+            key, found = inner._in_cache(cached, [graph, *self._enclosing])
+            place = digest_of([settled, *cached.place[:2], key])
+            entries[place] = Entry(cached.place[1], cached.role, found.settled)
+            entries.update(found.entries)
+            if not is_fill(place, entries[place]):
+                counted.append([place, found.digest])
+                refusal = refusal or found.refusal
+                self._adopt(inner)
+        offsets = [one.offset for one in graph.positions]
+        caches = counted and [counted, graph.repeats]
+        extras: list[Any] = [caches, graph.shared, graph.variables, offsets]
+        extras += graph.layouts
+        digest = digest_of([settled, extras]) if any(extras) else settled
+        return Fingerprint(digest, settled, entries, graph.positions, refusal)
+
+    def _in_cache(self, cached: _Cached, enclosing: Sequence[_Graph]) -> tuple[bytes, Fingerprint]:
+        """The fingerprints of the key and of the value. Each entry is described on its own, so that
+        it looks the same whichever others there are."""
+        self._enclosing = enclosing
+        self._context = cached.context
+        key = b""
+        try:
+            key = self.digest(cached.place[2])
+            return key, self.fingerprint(cached.value)
+        except TypeError as error:
+            return key, Fingerprint(b"", b"", refusal=str(error))
+
+    # --- the exact rules ------------------------------------------------------------------------
+
+    def _listed_class(self, value: Any) -> type | None:
+        """The most specific class in ``hash_by`` that the value is an instance of."""
+        listed = [one for one in self._hash_by if isinstance(value, one)]
+        return max(listed, key=lambda one: len(one.__mro__), default=None)
+
+    def _identified(self, value: Any, identity: Any, hash_by: HashBy) -> list[Any]:
+        """Describe an object by what its class, or ``hash_by``, says identifies it."""
+        self._note_volatile()
+        return ["identified", self.any_class(value.__class__), self._exactly(identity, hash_by)]
+
+    def _table(self, name: str, value: Any, levels: int) -> Any:
+        """Describe a value that has a shape in `values.arrays`, if that shape can hold it all."""
+        if name.startswith("torch.") and hasattr(value, "requires_grad"):
+            self.has_tensors = True
+        shape = library_shape(type(value))
+        split = shape.key or shape.components
+        try:
+            components = list(split(value))
+        except TypeError:  # such as a frame with an attribute
+            if name.startswith("torch."):  # its pickle lacks the same, such as the graph
+                raise
+            return self._object(value, levels)
+        digest = self._exactly(components, {})
+        if package_of(type(value)) == "scipy":
+            self._graph.layouts.append(digest)
+            if (ordered := with_sorted_indices(value)) is not value:
+                digest = self._exactly(list(split(ordered)), {})
+        return [name, digest]
+
+    def _code(self, value: Any, levels: int) -> list[Any] | None:
+        """Describe a function, class or module; None for anything else."""
+        kind = type(value)  # `isinstance` would ask a proxy
+        if issubclass(kind, type):
+            return ["class", *self._class(value)]
+        if issubclass(kind, ModuleType):
+            name = f"module {module_name(globals_in(value))}"
+            return ["module", self._defined(value, name) if is_users(value) else name]
+        if kind is CodeType:
+            return ["code", analyze(value).digest]
+        if not callable(value) or _is_disguised(value):
+            return None
+        if issubclass(kind, StandsFor):
+            name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
+            return ["cached", self._defined(value, f"the options of {name}")]
+        if kind in _DESCRIPTORS:
+            return ["method", self._class(value.__objclass__), value.__name__]
+        if imported := _imported_name(value):
+            return ["imported", imported]
+        if kind is FunctionType:
+            if self._context.owner is not None and _is_callback(value):
+                raise TypeError(f"it holds the callback {value.__qualname__}")
+            return ["function", self._defined(value, _function_name(value))]
+        if kind not in (MethodType, partial) and (wrapped := _wrapped_by_library(value)):
+            return self._wrapper(value, wrapped, levels)
+        return None
+
+    def _wrapper(self, value: Any, wrapped: Any, levels: int) -> list[Any]:
+        """Describe what a library's decorator has made of a function, by that function and the
+        options. A private attribute that its class changes later is a cache, or compiled code."""
+        kind: type = type(value)
+        if kind is MEMO:
+            self._defined(value, f"the memo of {getattr(value, '__name__', 'a function')}")
+        inside = self._each((wrapped, own_attribute(value, "_self_wrapper")), levels)  # of wrapt
+        state = _wrapper_state(value)
+        held = {
+            name: one
+            for name, one in state.held.items()
+            if not (name.startswith("_") and is_written(kind, name))
+        }
+        options = self._within(_Context(Holder.WRAPPER), value, state._replace(held=held), levels)
+        return ["wrapper", kind.__name__, inside, options]
+
+    def _defined(self, definition: Any, name: str) -> str:
+        label = self._labels.of(definition, name)
+        self.definitions[label] = definition
+        return self._labels.hashed(label)
+
+    def _class(self, kind: type) -> list[Any]:
+        classes = self._graph.classes
+        if id(kind) not in classes:
+            classes[id(kind)] = [*self._identity(kind), *self.any_class(kind)], kind
+        return classes[id(kind)][0]
+
+    def _identity(self, kind: type) -> Sequence[str | None]:
+        try:
+            return class_identity(kind, self.classes_count)
+        except TypeError:  # it has no name to be found by, so only its code can tell it from others
+            if self.classes_count and is_users(kind):
+                return []
+            raise
+
+    def any_class(self, kind: type) -> list[Any]:
+        """Describe a class, even one that cannot be looked up by its name."""
+        if is_module(kind):
+            self.has_tensors = True
+        # Not ``__qualname__``, which the copy in a worker has lost.
+        name = f"class {module_of(kind)}.{kind.__name__}"
+        if is_users(kind):
+            note_copy(kind)  # the result may contain any class that the call reaches
+            return [self._defined(kind, name)]
+        is_made = class_named(f"{module_of(kind)}:{kind.__qualname__}") is not kind
+        if is_made and (is_dataclass(kind) or module_of(kind) in ("abc", "types")):
+            return [self._defined(kind, name)]  # the standard library has made it for the user
+        return [name, kind.__qualname__]
+
+    def _object(self, value: Any, levels: int) -> Any:
+        kind = type(value)
+        if (
+            module_of(kind) in (*_TYPING, "types")
+            and (structure := type_structure(value)) is not value
+        ):
+            return ["hint", self.of(structure, levels)]
+        # Flask's ``current_user`` looks alike for all users.
+        if _is_disguised(value) or value.__class__ is not kind:
+            raise TypeError(f"a {kind.__qualname__} is only a proxy for another object")
+        if isinstance(value, Section):
+            return ["section", self.of(value.content(), levels)]
+        if kind.__name__ == "memmap" and kind is class_named("numpy:memmap"):
+            return self._described(value.view(kind.__base__), levels)  # as joblib passes arrays
+        if module_of(kind) == "pandas.core.frame" and issubclass(kind, tuple):  # of ``itertuples``
+            return ["row", kind.__name__, self.of(value._asdict(), levels)]
+        if isinstance(value, PurePath):
+            return self._path(value, levels)
+        if (parts := _known_parts(value)) is not None:
+            return ["object", self._class(kind), *self._each(parts, levels)]
+        return self._any_object(value, levels)
+
+    def _path(self, path: PurePath, levels: int) -> list[Any]:
+        name = str(path)
+        if isinstance(path, Path):
+            self.paths.append(DataPath(name) if self._context.holder is Holder.LIBRARY else name)
+            name = portable(name, self._checkout)
+        # pathlib's own slots are caches.
+        added = {name: one for name, one in attributes(path).items() if not hasattr(Path, name)}
+        parsed = (PureWindowsPath if isinstance(path, PureWindowsPath) else PurePath)(str(path))
+        if (segments := (path.drive, path.parts)) != (parsed.drive, parsed.parts):
+            added["parts"] = segments  # Python 3.11 prints some different paths alike
+        is_standard = package_of(type(path)) == "pathlib"  # its module differs among Pythons
+        kind = type(path).__name__ if is_standard else self._class(type(path))
+        return ["path", kind, name, self.of(added, levels)]
+
+    # --- the general rule -----------------------------------------------------------------------
+
+    def _any_object(self, value: Any, levels: int) -> Any:
+        kind: type = type(value)
+        if id(value) in self._clients:
+            raise self._clients[id(value)][0]
+        if self._context.owner is None and is_inert(kind) and not is_users(kind):
+            return ["inert"]
+        if self._context.holder is not Holder.USER and (name := singleton_name(value)):
+            return ["imported", name]
+        if is_compared_by_identity(kind) and value is not self._graph.current:
+            return self._graph.number(value, self._context)
+        state = self._state(value)
+        described = self._within(self._context_in(value), value, state, levels)
+        alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
+        hint = alias and self.of(type_structure(alias), levels)
+        # A pickle says how the object is made. Its class may have no name, like a zone of pytz.
+        is_named = state.is_direct or is_users(kind)
+        return ["object", self._class(kind) if is_named else self.any_class(kind), described, hint]
+
+    def _state(self, value: Any) -> State:
+        if issubclass(type(value), io.BytesIO | io.StringIO):
+            return self._stream(value)
+        state = model_state(value) or state_of(value)
+        if state.is_direct and not state.held and _is_sentinel(type(value)):
+            return self._sentinel(value)
+        return state
+
+    def _stream(self, stream: Any) -> State:
+        if isinstance(stream, io.BytesIO):
+            content: Any = io.BytesIO.getvalue(stream)
+            newline = None
+        else:
+            content, newline = io.StringIO.__getstate__(stream)[:2]  # type: ignore[index]
+        offset = stream.tell()
+        self._graph.positions.append(Position(offset, offset >= len(content)))
+        return State(attributes(stream), (content, newline))
+
+    def _sentinel(self, value: Any) -> State:
+        """Only a library's own sentinel has a place that says what it stands for."""
+        if self._context.holder is Holder.USER:
+            raise TypeError(f"{type(value).__qualname__} objects are compared by identity")
+        return State({})
+
+    def _context_in(self, value: Any) -> _Context:
+        kind: type = type(value)
+        holder, owner = self._context
+        if is_users(kind):
+            return _OUTSIDE
+        if holder is Holder.USER and not is_standard(kind):
+            holder = Holder.LIBRARY
+        is_client = is_compared_by_identity(kind) and not (callable(value) or is_model(kind))
+        return _Context(holder, value if owner is None and is_client else owner)
+
+    def _within(self, context: _Context, value: Any, state: State, levels: int) -> list[Any]:
+        outer = self._context
+        self._context = context
+        try:
+            held = state.held
+            if context.holder is Holder.WRAPPER:  # its pickle has the options; the rest is compiled
+                held = {
+                    n: one for n, one in held.items() if n not in state.omitted or _is_plain(one)
+                }
+            held = self._without_caches(value, held)
+            self.paths += state.paths
+            described = self._each(held.values(), levels)
+            return [self._each(held, levels), described, self._each(state.rest, levels)]
+        finally:
+            self._context = outer
+
+
+def _is_small(container: Any) -> bool:
+    if len(container) > MAX_INLINE or not LEAVES.issuperset(map(type, container)):
+        return False
+    return type(container) is not dict or LEAVES.issuperset(map(type, container.values()))
+
+
+def _in_order(members: Collection[Any]) -> Collection[Any]:
+    """The order of a set follows addresses, but objects must get the same numbers everywhere. A tie
+    between two that differ further down can only cause a miss."""
+    if LEAVES.issuperset(map(type, members)):
+        return members
+    return sorted(members, key=lambda one: digest_of(_outline(one, OUTLINE_DEPTH)))
+
+
+def _outline(value: Any, levels: int) -> Any:
+    kind: type = type(value)
+    if kind in LEAVES:
+        return value
+    if not levels or callable(value) or _is_disguised(value):
+        return kind.__name__
+    items = value if kind in (tuple, list) else attributes(value).values()
+    return [kind.__name__, *(_outline(one, levels - 1) for one in islice(items, MAX_INLINE))]
+
+
+def _role_with(kind: type, role: Role, value: Any) -> Role:
+    """The role of an attribute, now that its value is known."""
+    held: type = type(value)
+    if role is Role.NOTE:
+        return role if held in (bool, int, float) else Role.STATE
+    if role is Role.PROPERTY and not is_users(held) and _is_of_package(kind, package_of(held)):
+        return Role.SCRATCH  # a view or an accessor, which nobody assigns
+    is_store = role is Role.MEMO and "Cache" in held.__name__  # it has bookkeeping of its own
+    return Role.NOTE if is_store or (role is Role.LAZY and value is False) else role
+
+
+def _is_of_package(kind: type, package: str) -> bool:
+    return package != "builtins" and any(package_of(base) == package for base in kind.__mro__)
+
+
+# --- functions ----------------------------------------------------------------------------------
+
+
+def _function_name(function: FunctionType) -> str:
+    code = function.__code__
+    name = f"function {module_name(function.__globals__)}.{code.co_qualname}"
+    return f"{name} {analyze(code).digest.hex()[:8]}" if code.co_name == "<lambda>" else name
+
+
+def _is_callback(function: FunctionType) -> bool:
+    """Whether a library has made this closure for itself. No pickle can hold one, and it leads to
+    all that is running, such as the application behind a request."""
+    is_wrapper = "__wrapped__" in vars(function)
+    return bool(function.__closure__) and not is_wrapper and not is_users(function)
+
+
+def _imported_name(value: Any) -> str | None:
+    """The name under which an installed library offers this callable, if one does."""
+    kind = type(value)
+    if kind is MethodType or is_users(value if kind is FunctionType else kind):
+        return None
+    name = own_attribute(value, "__qualname__", own_attribute(value, "__name__"))
+    homes = ("numpy", "scipy.special") if kind.__name__ == "ufunc" else (module_of(value),)
+    for home in homes if isinstance(name, str) else ():
+        found: Any = (module := sys.modules.get(home))
+        for attribute in str(name).split("."):
+            found = (globals_in(found) or own_attribute(found, "__dict__", {})).get(attribute)
+        found = found.__func__ if type(found) in (classmethod, staticmethod) else found
+        if found is value and module is not None and not is_users(module):
+            return f"{home}.{name}"
+    return None
+
+
+def _wrapped_by_library(value: Any) -> Any:
+    """The function inside an object such as `numpy.vectorize` or `functools.cache` makes."""
+    if is_users(type(value)) or value.__class__ not in (type(value), FunctionType, MethodType):
+        return None
+    if module_of(type(value)) == "joblib.memory":
+        return value.func
+    # Not by `__getattr__`, with which the client of a remote service has any name.
+    held = own_attribute(value, "__dict__", ())
+    names = [name for name in _WRAPPED if name in held or hasattr(type(value), name)]
+    found = next(filter(callable, (getattr(value, name) for name in names)), None)
+    if found is None and type(value).__name__ == "ufunc":  # it shows its function to no one else
+        return next(filter(callable, gc.get_referents(value)), None)
+    return found
+
+
+def _wrapper_state(wrapper: Any) -> State:
+    """If an extension class has no pickle, its options are what its properties show."""
+    kind: type = type(wrapper)
+    if module_of(kind) == "joblib.memory":  # the rest is about its store
+        return State({})
+    if not any(base.__name__ in _OF_WRAPT for base in kind.__mro__):
+        with suppress(Exception):  # raised by its own methods
+            return state_of(wrapper)
+    members = vars(native_base(kind)).items()
+    shown = [name for name, one in members if type(one) is GetSetDescriptorType]
+    held = {name: own_attribute(wrapper, name) for name in shown}
+    held |= own_attribute(wrapper, "__dict__", {})
+    return State({name: one for name, one in held.items() if not name.startswith("_")})
+
+
+def _is_plain(value: Any) -> bool:
+    return type(value) in LEAVES or type(value) in (FunctionType, partial)
+
+
+# --- objects ------------------------------------------------------------------------------------
+
+
+def own_attribute(value: Any, name: str, default: Any = None) -> Any:
+    """`getattr` without ``__getattr__``, which may load the object or call a remote service."""
+    kind: Any = type(value)
+    try:
+        return kind.__getattribute__(value, name)
+    except AttributeError:
+        return default
+
+
+def _is_disguised(value: Any) -> bool:
+    """Whether it reports the class of another object. Even `isinstance` would make a lazy proxy
+    load that. Cached functions and wrapt's wrappers do it, too, but are never lazy."""
+    bases = type(value).__mro__[:-1]
+    if not any("__class__" in vars(base) for base in bases):
+        return False
+    return not any(base is StandsFor or base.__name__ in _OF_WRAPT for base in bases)
+
+
+@lru_cache(MAX_CLASSES)
+def is_inert(kind: type) -> bool:
+    return any(_INERT.fullmatch(f"{module_of(one)}.{one.__name__}") for one in kind.__mro__)
+
+
+def _is_sentinel(kind: type) -> bool:
+    """Whether an object of this class that has no attributes has nothing but its identity."""
+    names = [name for base in kind.__mro__[:-1] for name in vars(base)]
+    has_behavior = any(name == "__call__" or not name.startswith("__") for name in names)
+    return is_compared_by_identity(kind) and not has_behavior
+
+
+def singleton_name(value: Any) -> str | None:
+    """The name of an object that a library has made for everybody, such as ``polars.col`` or the
+    global generator of NumPy."""
+    kind: type = type(value)
+    if not is_compared_by_identity(kind) or is_users(kind) or module_of(kind) == "builtins":
+        return None
+    known = globals_in(sys.modules.get(module_of(kind))).copy()
+    if not any(map(is_, known.values(), repeat(value))):
+        return None
+    if is_proxy(kind):  # such as the flags of Abseil, which the user defines
+        return None
+    return next(f"{module_of(kind)}.{name}" for name, one in known.items() if one is value)
+
+
+def _known_parts(value: Any) -> tuple[Any, ...] | None:
+    """The state of what the pickle protocol would give only by name."""
+    match value:
+        case StandsFor():
+            return (value._stands_for(),)
+        case Enum():
+            is_named = type(value).__members__.get(value._name_) is value  # not by ``_missing_``
+            return (
+                value._name_,
+                value._value_ if isinstance(value, Flag) or not is_named else None,
+            )
+        case MethodType():
+            return (value.__func__, value.__self__)
+        case BuiltinFunctionType():
+            return (value.__module__, value.__qualname__, value.__self__)
+        case partial():
+            return (value.func, value.args, value.keywords, without_notes(attributes(value)))
+        case logging.Logger():
+            return (value.name,)
+    return None
+
+
+def type_structure(hint: Any, within: tuple[int, ...] = ()) -> Any:
+    """Decompose a type hint such as ``Box[int | None]`` into values that have fingerprints, so that
+    instances of ``Box[int]`` and ``Box[str]`` get different keys. ``within``: the ids of the
+    enclosing definitions, to which a recursive alias refers.
+
+    An unknown form is returned whole, to be fingerprinted or refused like any other object."""
+    if id(hint) in within:
+        return ("again", within.index(id(hint)))
+    form = type(hint).__name__  # all that tells ``Tuple`` from ``Tuple[()]``
+    if (origin := get_origin(hint)) is not None and origin is not hint:
+        kind = "unpacked" if getattr(hint, "__unpacked__", False) else "generic"  # ``*tuple[int]``
+        return (kind, form, type_structure([origin, *get_args(hint)], within))
+    if type(hint) in (list, tuple):  # the parameters of a `Callable`
+        return (form, *(type_structure(one, within) for one in hint))
+    if not isinstance(hint, type) and _is_typing_constant(hint):
+        return ("constant", repr(hint))
+    if module_of(type(hint)) in (*_TYPING, "annotationlib") and form in _DEFINITIONS:
+        held = [(name, getattr(hint, name)) for name in _DEFINITIONS[form] if hasattr(hint, name)]
+        return (form, module_of(hint), repr(hint), type_structure(held, (*within, id(hint))))
+    if module_of(type(hint)) == "pydantic.fields":  # a `Field(...)` in `Annotated`; it has no `==`
+        unset = sys.modules["pydantic_core"].PydanticUndefined
+        given = {name: one for name, one in attributes(hint).items() if one is not unset}
+        return ("field", given | {"metadata": type_structure(given.get("metadata"))})
+    if (module_of(type(hint)), type(hint).__name__) == _PYDANTIC_CONSTRAINTS:
+        return ("constraints", attributes(hint))
+    return hint
+
+
+def _is_typing_constant(hint: object) -> bool:
+    """Whether this is one of a kind, such as `Union` or `NoDefault`, so that its name says all."""
+    if module_of(type(hint)) not in _TYPING and type(hint).__name__ != "NoDefaultType":
+        return False
+    module, _, name = repr(hint).partition(".")
+    return module in _TYPING and getattr(sys.modules.get(module), name, None) is hint

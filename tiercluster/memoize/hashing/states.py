@@ -1,0 +1,274 @@
+"""The general rule for keys: what an object consists of, if no exact rule knows its class.
+
+    the user's class    all its attributes, whatever its ``__getstate__`` says
+    a library's class   what the pickle protocol returns, and the attributes that count beside it
+
+Nothing is pickled or unpickled. See docs/decisions/0081-a-general-rule-for-keys.md.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import re
+import sys
+import weakref
+from array import array
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection, Mapping
+from datetime import datetime, time
+from decimal import Decimal
+from functools import WRAPPER_ASSIGNMENTS, lru_cache, partial
+from ipaddress import IPv6Address
+from types import FunctionType, MappingProxyType, MethodType, SimpleNamespace
+from typing import Any, NamedTuple
+
+from tiercluster.memoize.code.origins import globals_in, is_users
+from tiercluster.values.classes import (
+    MAX_CLASSES,
+    attributes,
+    calendar_of,
+    module_of,
+    native_base,
+    package_of,
+)
+from tiercluster.values.shapes import library_name
+
+from .cache_attributes import names_in_library
+
+_PROTOCOL = 4  # the next one hands out buffers instead of values
+_ARGUMENTS = ("__getnewargs_ex__", "__getnewargs__")
+_PICKLING = ("__reduce_ex__", "__reduce__", "__getstate__", *_ARGUMENTS)
+_PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
+_FORWARDING = ("__class__", "__getattr__", "__setattr__")
+_CODE = (FunctionType, MethodType, partial)
+# An address in the vectorizers of scikit-learn, and what a sparse matrix has noted about itself.
+_NOTES = ("_stop_words_id", "_has_sorted_indices", "_has_canonical_format")
+
+# Python 3.11.2 pickles fe80::1%eth0 as fe80::1, so both would have one key, and a pickled result
+# would lose its zone. This is the method of later versions.
+if "__reduce__" not in vars(IPv6Address):
+    copyreg.pickle(IPv6Address, lambda address: (type(address), (str(address),)))
+
+
+class State(NamedTuple):
+    """What an object consists of.
+
+    Attributes:
+        held: Its attributes, by name.
+        rest: All else.
+        is_direct: It stays the same while the object's attributes do.
+        paths: Those that it holds in another form than as text.
+        omitted: The names in ``held`` that its pickle leaves out.
+    """
+
+    held: dict[str, Any]
+    rest: tuple[Any, ...] = ()
+    is_direct: bool = False
+    paths: tuple[str, ...] = ()
+    omitted: Collection[str] = ()
+
+
+def state_of(value: Any) -> State:
+    """Everything that distinguishes an object from other instances of its class. TypeError, or any
+    error of its own methods, if some of that cannot be read."""
+    kind: type = type(value)
+    base = native_base(kind)
+    if base in _CONTENTS:
+        return State(_attributes(value), (_CONTENTS[base](value),), is_direct=True)
+    if hasattr(base, "__next__"):
+        raise TypeError(f"a {kind.__qualname__} cannot be read without consuming it")
+    if base is object and is_users(kind) and _is_made_of_arguments(kind):
+        return _immutable(value)
+    if _has_no_room(base) and (is_users(kind) or not _is_pickled_its_own_way(kind)):
+        return State(_nonempty_attributes(value), is_direct=True)
+    state = _reduced(value)
+    if base.__module__ == "pandas._libs.tslibs.offsets":
+        return State(state.held, (*state.rest, calendar_of(value)))
+    return state
+
+
+def is_compared_by_identity(kind: Any) -> bool:
+    return kind.__eq__ is object.__eq__
+
+
+def is_proxy(kind: type) -> bool:
+    """Whether the objects of this library's class forward to state that may live elsewhere, such
+    as the current request, session or settings."""
+    if is_standard(kind) or is_users(kind):
+        return False
+    held = {name for base in kind.__mro__[:-1] for name in _FORWARDING if name in vars(base)}
+    forwards = "__class__" in held or held >= {"__getattr__", "__setattr__"}
+    return forwards or kind.__name__.endswith("Proxy")
+
+
+def is_standard(kind: type) -> bool:
+    return package_of(kind) in sys.stdlib_module_names
+
+
+def without_notes(held: dict[str, Any]) -> dict[str, Any]:
+    for name in _NOTES:
+        held.pop(name, None)
+    if "__wrapped__" in held:  # `functools.wraps` has copied the docstring and so on
+        return {name: one for name, one in held.items() if name not in WRAPPER_ASSIGNMENTS}
+    return held
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    return without_notes(attributes(value))
+
+
+def _nonempty_attributes(value: Any) -> dict[str, Any]:
+    held = _attributes(value)
+    if not held and is_proxy(type(value)):
+        raise TypeError(f"a {type(value).__qualname__} keeps its state elsewhere")
+    return held
+
+
+@lru_cache(MAX_CLASSES)
+def _is_made_of_arguments(kind: Any) -> bool:
+    is_hashed_by_value = not is_compared_by_identity(kind) and kind.__hash__ is not None
+    return is_hashed_by_value and any(_overrides(kind, name) for name in _ARGUMENTS)
+
+
+def _immutable(value: Any) -> State:
+    """An object such as an expression of SymPy is made once, by ``__new__``, and is hashed by its
+    value. So its private slots follow from its arguments, or are filled in later, like its hash."""
+    kind: type = type(value)
+    loose = vars(value) if kind.__dictoffset__ else {}
+    held = {name: one for name, one in attributes(value).items() if name[0] != "_" or name in loose}
+    return State(held, (_arguments(kind, value),), is_direct=True)
+
+
+def _arguments(kind: type, value: Any) -> Any:
+    getters = [name for name in _ARGUMENTS if _overrides(kind, name)]
+    return getattr(kind, getters[0])(value) if getters else ()
+
+
+def _has_no_room(base: type) -> bool:
+    return base.__basicsize__ == object.__basicsize__ and not base.__itemsize__
+
+
+# --- the pickle protocol --------------------------------------------------------------------------
+
+
+def _overrides(kind: type, method: str) -> bool:
+    return any(method in vars(base) for base in kind.__mro__[:-1])
+
+
+@lru_cache(MAX_CLASSES)
+def _is_pickled_its_own_way(kind: type) -> bool:
+    return kind in copyreg.dispatch_table or any(_overrides(kind, name) for name in _PICKLING)
+
+
+def _reduced(value: Any) -> State:
+    """If the user's class derives from an extension class, only the library's methods are asked."""
+    kind: type = type(value)
+    base = native_base(kind)
+    theirs: Any = next(one for one in kind.__mro__ if issubclass(one, base) and not is_users(one))
+    if not _is_pickled_its_own_way(theirs):
+        name = base.__qualname__
+        raise TypeError(f"{name} is an extension class whose state cannot be inspected")
+    reduction = _reduction(theirs, value)
+    if isinstance(reduction, str):
+        return _constant(value, reduction)
+    make, arguments, state, items, pairs = (*reduction, None, None, None)[:5]
+    if _has_no_room(base) and any(map(_is_pickle, (*(arguments or ()), state))):
+        return State(_attributes(value), is_direct=True)
+    if state is None and items is None and pairs is None:
+        _check_no_handle(value)
+    is_named = type(state) is dict and all(type(name) is str for name in state)
+    kept: Any = state if is_named else {}
+    rest = make, arguments, None if is_named else state, list(items or ()), list(pairs or ())
+    omitted = _omitted(value, kept)
+    return State(without_notes(kept | omitted), rest, omitted=omitted.keys())
+
+
+def _is_pickle(part: Any) -> bool:
+    """A pickle inside the pickle hides what it holds, and has addresses and line numbers."""
+    return type(part) is bytes and part.startswith(_PICKLE_STARTS) and part.endswith(b".")
+
+
+def _reduction(kind: Any, value: Any) -> Any:
+    """What ``__reduce_ex__`` returns. That of `object` would ask the user's subclass."""
+    if registered := copyreg.dispatch_table.get(kind):
+        return registered(value)
+    has_reduce = _overrides(kind, "__reduce__")
+    if _overrides(kind, "__reduce_ex__") and (type(value) is kind or not has_reduce):
+        return kind.__reduce_ex__(value, _PROTOCOL)
+    if has_reduce:
+        return kind.__reduce__(value)
+    state = kind.__getstate__(value) if _overrides(kind, "__getstate__") else attributes(value)
+    return kind, _arguments(kind, value), state
+
+
+def _constant(value: Any, name: str) -> State:
+    """A name says all only of a library's constant, such as ``pandas.NA``."""
+    kind: type = type(value)
+    homes = (module_of(kind), package_of(kind))
+    is_there = any(globals_in(sys.modules.get(home)).get(name) is value for home in homes)
+    if not is_there or attributes(value):
+        raise TypeError(f"a {kind.__qualname__} is pickled as a mere name")
+    return State({}, (name,))
+
+
+def _check_no_handle(value: Any) -> None:
+    """A pickle without state may only say where to find the object again, as that of shared memory
+    does. The object then holds what it has opened."""
+    for one in attributes(value).values():
+        kind: type = type(one)
+        base = native_base(kind)
+        if module_of(base) in ("mmap", "_socket", "_io") or base.__name__ == "_local":
+            raise TypeError(f"a {type(value).__qualname__} keeps its state elsewhere")
+
+
+def _omitted(value: Any, kept: Mapping[str, Any]) -> dict[str, Any]:
+    """The attributes that count although the pickle leaves them out."""
+    kind: type = type(value)
+    others = {name: one for name, one in attributes(value).items() if name not in kept}
+    if is_users(kind) or not others:
+        return others
+    known = names_in_library(kind)
+    return {
+        name: one for name, one in others.items() if name not in known or _counts(kind, name, one)
+    }
+
+
+def _counts(owner: type, name: str, value: Any) -> bool:
+    """For an attribute that the library knows, and has chosen to leave out. A function counts, as
+    the pickle may have only its name. A pool of connections does not: the library makes it anew.
+    A table is here because its exact rule has found an attribute too many, maybe a private one."""
+    kind: type = type(value)
+    if kind in _CODE:
+        return True
+    is_machinery = is_compared_by_identity(kind) and not is_users(kind) and value is not None
+    return not is_machinery and (not name.startswith("_") or bool(library_name(owner)))
+
+
+# How to read each built-in type. These call the base's methods, as an override could hide state.
+_CONTENTS: dict[type, Callable[[Any], Any]] = {
+    SimpleNamespace: lambda value: None,
+    int: int.__int__,
+    float: float.__float__,
+    complex: complex.__complex__,
+    Decimal: lambda value: tuple(Decimal.as_tuple(value)),
+    datetime: lambda value: datetime.__reduce_ex__(value, 4)[1],
+    time: lambda value: time.__reduce_ex__(value, 4)[1],
+    str: str.__str__,
+    bytes: bytes.__bytes__,
+    bytearray: lambda value: bytes(memoryview(value)),
+    array: lambda value: (value.typecode, array.tobytes(value)),
+    deque: lambda value: (value.maxlen, list(deque.__iter__(value))),
+    tuple: lambda value: list(tuple.__iter__(value)),
+    list: list.copy,
+    MappingProxyType: lambda value: list(value.items()),
+    dict: lambda value: list(dict.items(value)),
+    OrderedDict: lambda value: list(OrderedDict.items(value)),
+    defaultdict: lambda value: (value.default_factory, list(dict.items(value))),
+    set: lambda value: set(set.__iter__(value)),
+    frozenset: lambda value: set(frozenset.__iter__(value)),
+    re.Pattern: lambda value: (value.pattern, value.flags),
+    weakref.ref: lambda value: weakref.ref.__call__(value),
+    **dict.fromkeys(
+        map(type, ({}.keys(), {}.values(), {}.items())), lambda value: (list(value), value.mapping)
+    ),
+}

@@ -1,0 +1,10 @@
+"""What a result depends on outside the program: files, the environment and URLs.
+
+watching      what Python is seen to read during a run
+named_files   the files that its strings name, which native code may read unseen
+environment   which environment variables matter
+recording     which of all those are inputs
+traces        the inputs as they are stored with the result, and checked at a hit
+files         the state of a path, by way of `file_hashes` and `hashing_process`
+depends_on    the option of that name
+"""

@@ -1,0 +1,92 @@
+"""Environment variables as inputs: which of them count, and by what."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection
+from typing import Final
+
+from tiercluster.common.patterns import lazy_pattern
+from tiercluster.memoize.code.bytecode import digest_of
+
+MIN_KEY_CHARS: Final = 16  # letters and digits in a row; with fewer, S3_KEY holds no secret
+
+_SECRET_NAME = lazy_pattern(
+    r"PASS(WORD|WD|PHRASE)|SECRET|CREDENTIAL|(API|ACCESS|PRIVATE|LICEN[CS]E|HMAC)_?KEY"
+    r"|(TOKEN|(^|_)(PASS|PAT|JWT|AUTH|COOKIE))(_\d+)?$",
+    re.I,
+)
+_SPECIAL_TOKEN = lazy_pattern(r"(^|_)(MAX|MIN|PAD|[BE]OS|UNK|SEP|STOP)_TOKEN$", re.I)
+_RANDOM = lazy_pattern(rf"[A-Za-z\d]{{{MIN_KEY_CHARS}}}")
+_SETTING = lazy_pattern(r"\d{1,2}(\.\d+)?|true|false|yes|no|on|off", re.I)  # as of USE_AUTH
+_LOGIN = lazy_pattern(r"@|(password|pwd|secret|token|key)=", re.I)
+_BASE64 = lazy_pattern(r"(?=.*[a-z])(?=.*[A-Z])[A-Za-z\d+/]{20,}=*")
+_CREDENTIALS_IN_URL = lazy_pattern(r"(?<=://)([^/:@]*):[^/@]*@")
+_ASSIGNMENT = lazy_pattern(r"\s*(?:export\s+)?(\w+)\s*=(.*)")
+# These differ among shells and users, and have names that programs also use for other things.
+_OF_SESSION = frozenset(
+    (
+        *("PATH", "HOME", "USER", "USERNAME", "LOGNAME", "HOSTNAME", "HOST", "NAME", "PWD"),
+        *("SHELL", "TERM", "LANG", "LANGUAGE", "DISPLAY", "EDITOR", "MAIL", "TMP", "TEMP", "CI"),
+        *("TMPDIR", "LINES", "COLUMNS", "_"),
+    )
+)
+# The standard library reads these for the user's code.
+OF_PYTHON: Final = re.compile(
+    r"HOME|PATH|TZ|LANG(UAGE)?|LC_\w+|COLUMNS|LINES|SSLKEYLOGFILE|REQUEST_METHOD|_?PYTHON\w+"
+)
+# `tempfile` reads these for the user's code, and a scheduler sets them anew for each job.
+OF_TEMPFILE: Final = ("TMPDIR", "TEMP", "TMP")
+
+
+def is_secret(name: str, value: str | None) -> bool:
+    """Whether this looks like a credential. One that is not set is none: the function may have
+    used a fallback in its place."""
+    if not value or _SETTING().fullmatch(value):
+        return False
+    if name.upper().endswith("KEY") and _RANDOM().search(value) and not value.islower():
+        return True
+    return bool(_SECRET_NAME().search(name)) and not _SPECIAL_TOKEN().search(name)
+
+
+def may_be_credential(text: str) -> bool:
+    """Whether this string has the form of an address, a connection string or a key."""
+    return bool(_LOGIN().search(text) or _BASE64().fullmatch(text))
+
+
+def value_digest(value: str | None) -> bytes:
+    """The hash of a variable's value, without the password in a URL."""
+    return digest_of(value and _CREDENTIALS_IN_URL().sub(r"\1@", value))
+
+
+def may_be_named(name: str) -> bool:
+    """Whether a program that has this word in its code probably means the variable."""
+    return name not in _OF_SESSION
+
+
+def named_settings(words: Collection[str], strings: Collection[str]) -> dict[str, str]:
+    """The variables that code with these attributes and strings may pick from a copy of the whole
+    environment: by their names, as the fields of a settings class, or by a prefix."""
+    prefixes = tuple(one.upper() for one in strings if one.endswith("_") and one[0].isalpha())
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if name in strings or name in words or name.lower() in words or name.startswith(prefixes)
+        if may_be_named(name) and not is_secret(name, value)
+    }
+
+
+def is_dotenv(path: str) -> bool:
+    name = os.path.basename(path)
+    return name.endswith(".env") or name.startswith(".env.")
+
+
+def dotenv_digest(text: str) -> bytes:
+    """The hash of a ``.env`` file without the values of its secrets."""
+    return digest_of([_without_secret(line) for line in text.splitlines()])
+
+
+def _without_secret(line: str) -> str | bytes:
+    found = _ASSIGNMENT().fullmatch(line)
+    return found[1] if found and is_secret(found[1], found[2]) else value_digest(line)

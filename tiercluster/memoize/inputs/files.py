@@ -1,0 +1,214 @@
+"""The state of files and directories, by which they count as inputs of cached functions.
+
+See docs/decisions/0064-files-as-inputs.md.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import glob
+import os
+import re
+import stat
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from hashlib import sha256
+from itertools import islice
+from typing import Final, NamedTuple
+
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.code.bytecode import digest_of
+
+from .depends_on import NoValidator
+from .environment import dotenv_digest, is_dotenv
+from .file_hashes import hashes
+from .hashing_process import DIGEST_BYTES
+
+MAX_FILES: Final = 100_000  # in one directory and those below it
+MAX_DOTENV_BYTES: Final = 2**20
+# In place of a hash.
+DIRECTORY: Final = b"directory"
+ABSENT: Final = b""
+EMPTY: Final = sha256().digest()[:DIGEST_BYTES]
+
+_NO_DATA = re.compile(r"__pycache__|\.git|\.ipynb_checkpoints|tiercluster-\d+")
+_KERNEL = ("/proc/", "/sys/", "/dev/")
+_SYSTEM = ("/etc/", "/run/", "/bin/", "/sbin/", "/lib/", "/System/", "/Library/")
+_OF_SOFTWARE = ("bin/", "sbin/", "lib/", "lib64/", "share/", "etc/", "ssl/")
+_CODE = re.compile(r"\.(py|pyc|so)$|\.(egg|dist)-info/|/<[^/]*>$|/\.git/")
+_LOGS = ("-wal", ".wal")  # only they hold SQLite's and DuckDB's last commits
+_SINGLE = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".parquet", ".png", ".jpg", ".wav")
+# The files that make up one data set with the file of this suffix.
+_COMPANIONS = {
+    ".shp": (".dbf", ".shx", ".prj", ".cpg"),
+    ".tif": (".tfw", ".tif.aux.xml"),
+    ".onnx": (".onnx.data", ".onnx_data"),
+}
+
+
+def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
+    """The hash of the file at this path, or of each file below it, by path. Empty if there is none.
+    SerializationError for a directory with more than `MAX_FILES`, `NoValidator` for a pipe or a
+    device, and as in `hashes`."""
+    found: dict[str, bytes] = {}
+    regular: dict[str, os.stat_result] = {}
+    waiting, entered = [path], set[tuple[int, int]]()
+    waiting += [side for side in side_files(path) if (held := status_of(side)) and held.st_size]
+    while waiting:
+        one = waiting.pop()
+        try:
+            status = os.stat(one)
+            if stat.S_ISREG(status.st_mode):
+                regular[one] = status
+            elif stat.S_ISDIR(status.st_mode) and with_directories:
+                found[one] = DIRECTORY
+                if (status.st_dev, status.st_ino) not in entered:  # links can form a loop
+                    entered.add((status.st_dev, status.st_ino))
+                    names = sorted(name for name in os.listdir(one) if not _NO_DATA.fullmatch(name))
+                    waiting += [os.path.join(one, name) for name in names]
+        except (FileNotFoundError, NotADirectoryError, ValueError):
+            continue
+        except OSError as error:
+            found[one] = b"error %d" % (error.errno or 0)
+        else:
+            if one == path and _is_stream(status):
+                raise NoValidator(f"the stream {path} cannot be checked without consuming it")
+        if len(found) + len(regular) + len(waiting) > MAX_FILES:
+            raise SerializationError(
+                f"{path} holds more than {MAX_FILES} files; pass it as a str, and give depends_on= "
+                "a file that changes with them"
+            )
+    return found | hashes(regular)
+
+
+def _is_stream(status: os.stat_result) -> bool:
+    """Whether this is a pipe or a device, as ``/dev/stdin`` may be. ``/dev/null`` has no input."""
+    if stat.S_ISCHR(status.st_mode):
+        return status.st_rdev != os.stat(os.devnull).st_rdev
+    return stat.S_ISFIFO(status.st_mode) or stat.S_ISBLK(status.st_mode)
+
+
+def side_files(path: str) -> list[str]:
+    """The files that a reader of this one may also read."""
+    stem, suffix = os.path.splitext(path)
+    if suffix in _COMPANIONS:
+        return [stem + one for one in _COMPANIONS[suffix]]
+    return [] if suffix in _SINGLE else [path + one for one in _LOGS]
+
+
+def status_of(path: str) -> os.stat_result | None:
+    try:
+        return os.stat(path)
+    except (OSError, ValueError):
+        return None
+
+
+def states(paths: Iterable[str]) -> dict[str, bytes]:
+    """The hash of the file at each path, or `ABSENT`. `NoValidator` as in `hashes`."""
+    found: dict[str, bytes] = {}
+    regular: dict[str, os.stat_result] = {}
+    for path in paths:
+        found[path] = ABSENT
+        if (status := status_of(path)) is None:
+            continue
+        if not stat.S_ISREG(status.st_mode):
+            found[path] = DIRECTORY
+        elif ".env" in path and is_dotenv(path) and status.st_size <= MAX_DOTENV_BYTES:
+            with suppress(OSError), open(path, encoding="latin-1") as file:
+                found[path] = dotenv_digest(file.read())
+        else:
+            regular[path] = status
+    return found | hashes(regular)
+
+
+def outline(path: str) -> bytes:
+    """What stands for the contents of a file that is not worth hashing."""
+    status = status_of(path)
+    return digest_of([status.st_size, status.st_mtime_ns]) if status else ABSENT
+
+
+class Listing(NamedTuple):
+    """The names in a directory that match a pattern of `glob`."""
+
+    directory: str
+    pattern: str
+
+    @classmethod
+    def of(cls, pattern: str, start: str) -> Listing:
+        """For a pattern that may begin with directories, and is relative to ``start``."""
+        directory, rest = os.path.split(pattern)
+        while glob.has_magic(directory):
+            directory, last = os.path.split(directory)
+            rest = f"{last}/{rest}"
+        return cls(os.path.normpath(os.path.join(start, directory)), rest)
+
+    def names(self) -> list[str]:
+        """At most `MAX_FILES`, without the hidden ones."""
+        return sorted(islice(self._matches(), MAX_FILES))
+
+    def _matches(self) -> Iterator[str]:
+        with suppress(OSError, ValueError):
+            for name in glob.iglob(self.pattern, root_dir=self.directory, recursive=True):
+                if not any(map(_NO_DATA.fullmatch, name.split("/"))):
+                    yield name
+
+    def paths(self) -> list[str]:
+        return [os.path.join(self.directory, name) for name in self.names()]
+
+
+def is_searchable(directory: str) -> bool:
+    """Whether at most `MAX_FILES` names are below it. Like `glob`, this follows links, and skips
+    what is hidden."""
+    count = 0
+    for _, directories, names in os.walk(directory, followlinks=True):
+        directories[:] = [name for name in directories if not name.startswith(".")]
+        count += len(directories) + len(names)
+        if count > MAX_FILES:
+            return False
+    return True
+
+
+def changed_at_ns(path: str, status: os.stat_result) -> int:
+    """The Unix time of a file's last change. Of a database's log only writes count: under root,
+    SQLite sets the log's owner whenever it opens it, even to read."""
+    return status.st_mtime_ns if path.endswith(_LOGS) else status.st_ctime_ns
+
+
+def open_for_writing() -> set[tuple[int, int]]:
+    """The device and inode of each file that this process has open, and cannot read."""
+    found = set()
+    with suppress(OSError):
+        for descriptor in map(int, os.listdir("/dev/fd")):
+            with suppress(OSError):  # it has been closed since
+                if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_WRONLY:
+                    status = os.fstat(descriptor)
+                    found.add((status.st_dev, status.st_ino))
+    return found
+
+
+def working_directory() -> str:
+    """Empty if it has been deleted."""
+    try:
+        return os.getcwd()
+    except OSError:
+        return ""
+
+
+def is_of_kernel(path: str) -> bool:
+    return path.startswith(_KERNEL) and not path.startswith("/dev/shm/")
+
+
+def is_of_system(path: str) -> bool:
+    """Whether this absolute path belongs to the machine or its software."""
+    prefixes = ("/usr", "/usr/local", sys.prefix, sys.base_prefix)
+    software = tuple(f"{prefix}/{one}" for prefix in prefixes for one in _OF_SOFTWARE)
+    return is_of_kernel(path) or path.startswith(_SYSTEM + software)
+
+
+def is_of_libraries(path: str, directory: str) -> bool:
+    """Whether this is where libraries keep their code, settings and downloads. ``directory``: the
+    working directory, which may itself lie in such a place."""
+    hidden = os.path.expanduser("~/.")
+    is_at_work = directory.startswith(hidden) and path.startswith(f"{directory}/")
+    return (path.startswith(hidden) and not is_at_work) or bool(_CODE.search(path))

@@ -1,0 +1,478 @@
+"""Guesses which files a run has read unseen, from the strings in its code, globals and arguments.
+
+Polars, DuckDB, XGBoost and other processes open files without Python's knowing, but Python has to
+give them the names. A wrong guess can only make a function recompute too often.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import sys
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from functools import cached_property
+from itertools import chain, islice, product
+from pathlib import PurePath
+from typing import Any, Final, NamedTuple
+
+from tiercluster.common.patterns import lazy_pattern
+from tiercluster.memoize.code.bytecode import PARAMETER
+from tiercluster.memoize.code.origins import is_users
+from tiercluster.values.classes import attributes
+
+from . import environment
+from .files import MAX_FILES, Listing, is_searchable
+
+MAX_SEARCHED: Final = 1000  # items of a value that may be names, and places that may be directories
+MAX_NAME_CHARS: Final = 1024
+MIN_SECRET_CHARS: Final = 8  # a shorter secret may be a part of a name by chance
+MAX_GUESSED: Final = 100  # matches of a helper's f-string; of more, the call's arguments choose
+
+_NAMELESS = (float, int, bool, type(None))
+_FRAMES = (".csv", ".tsv", ".parquet", ".arrow", ".feather", ".ipc", ".ndjson", ".jsonl", ".h5")
+_WEIGHTS = (".safetensors", ".onnx", ".ubj", ".model", ".gguf")
+# The files that count in a directory that is named as a whole, if one of these libraries is loaded.
+_NATIVE_READERS = {
+    ("polars", "pyarrow", "duckdb", "pyspark"): (*_FRAMES, ".pq", ".orc", ".gz", ".zst"),
+    ("polars", "duckdb", "pyspark"): (".json", ".xlsx", ".avro", ".duckdb"),
+    ("h5py", "tables", "netCDF4"): (".h5", ".hdf5", ".h5ad", ".nc"),
+    ("pyogrio", "fiona", "rasterio"): (".shp", ".gpkg", ".geojson", ".tif", ".tiff"),
+    ("cv2", "torchvision", "soundfile"): (".png", ".jpg", ".jpeg", ".mp4", ".wav", ".flac"),
+    ("safetensors", "onnxruntime", "xgboost"): _WEIGHTS,
+}
+NATIVE_SUFFIXES: Final = frozenset(chain.from_iterable(_NATIVE_READERS.values()))
+_WORKERS = r"|Pool|Process\w*Executor|Parallel"  # in other processes, which may do anything
+_READER = lazy_pattern(
+    r"(read|scan|load|open)_\w+|imread|sql|execute|File|\w*[dD]ataset|from_pretrained|parquet"
+    r"|Sentence\w+" + _WORKERS
+)
+_VERBS = frozenset(
+    ("read", "load", "open", "parse")
+)  # only beside a pattern do these mean a reader
+_WRITER = lazy_pattern(
+    r"(im)?write\w*|\w*Writer|(sink|save|dump|export)\w*|COPY|copy\w+|create_\w+|download\w*"
+    r"|to_(csv|parquet|file|hdf|netcdf|feather|zarr|disk|raster)" + _WORKERS
+)
+_OF_DIRECTORY = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute"))
+_OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))  # these are seen
+_EXISTENCE_TESTS = frozenset(("exists", "isfile", "is_file"))
+_FILE_NAME = lazy_pattern(r"[^\n\0]*[^\n\0/.]\.[A-Za-z\d][\w-]{0,11}|[^\s\0]*/[^\s\0]+")
+_PLAIN_PATH = lazy_pattern(r"[\w./@-]+")
+_USUAL_SUFFIXES = (
+    *NATIVE_SUFFIXES,
+    *(".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".env", ".xml", ".txt", ".md"),
+    *(".pkl", ".pickle", ".joblib", ".npy", ".npz", ".pt", ".xlsx", ".pdf", ".db", ".zip", ".gz"),
+)
+_URL_OR_DOCUMENT = lazy_pattern(r'\w\w:/|["\n]')  # as a path, a URL has lost its second slash
+_SUFFIX = lazy_pattern(r"(\.\w{1,11}){1,2}")
+_QUOTED = lazy_pattern(r"""['"]([^'"\n]{1,255})['"]""")  # as a file in a query
+_VARIABLE = lazy_pattern(r"\b[A-Z][A-Z0-9_]{1,63}\b")
+_FIELD = lazy_pattern(rf"\{{(?:{PARAMETER}(\w+):)?([^{{}}]*)\}}|%\d*[sd]")
+
+
+def strings_in(value: Any) -> list[str]:
+    """The strings and paths in a value that may name files, as in a list or a configuration."""
+    if type(value) is str:  # it may be a directory, or a part of a name
+        return [value]
+    if type(value) is int and abs(value) < 2**64:
+        return [str(value)]
+    found = [value]
+    for one in found:  # it grows
+        if len(found) >= MAX_SEARCHED:
+            break
+        if type(one) is not str and type(one) not in _NAMELESS:
+            found += islice(_held_by(one), MAX_SEARCHED - len(found))
+    texts = [_text_of(one) for one in found if type(one) not in _NAMELESS]
+    return [text for text in texts if 0 < len(text) <= MAX_NAME_CHARS]
+
+
+def _held_by(value: Any) -> Iterable[Any]:
+    """This runs no code of a subclass."""
+    kind = type(value)
+    if issubclass(kind, dict):
+        keys = list(islice(dict.keys(value), MAX_SEARCHED))
+        names = [key for key in keys if "." in (key if type(key) is str else _text_of(key))]
+        return chain(dict.values(value), names)
+    if issubclass(kind, list):
+        return list.__iter__(value)
+    if issubclass(kind, tuple):
+        return tuple.__iter__(value)
+    if kind in (set, frozenset):
+        return list(islice(value, MAX_SEARCHED))
+    has_attributes = kind.__dictoffset__ or "__slots__" in vars(kind)
+    if has_attributes and not callable(value) and _is_record(kind):
+        return attributes(value).values()
+    return ()
+
+
+def _text_of(value: Any) -> str:
+    """Empty for anything but a string or a path."""
+    if issubclass(type(value), str):
+        return str.__str__(value)
+    return str(value) if issubclass(type(value), PurePath) else ""
+
+
+def names_of_item(item: Any) -> list[str]:
+    """What the files that belong to one item of a batch may be called."""
+    return [os.path.basename(one) for one in strings_in(item)]
+
+
+def names_of_file(path: str) -> set[str]:
+    """Those of `names_of_item` that may mean this file."""
+    name = os.path.basename(path)
+    stem = name.partition(".")[0]
+    return {name, stem, *(str(int(one)) for one in re.findall(r"[0-9]+$", stem))}
+
+
+def _is_record(kind: type) -> bool:
+    return kind.__name__ in ("Namespace", "SimpleNamespace") or is_users(kind)
+
+
+class Extent(Enum):
+    """Which of the files that a string stands for the function reads, if it reads any."""
+
+    ONE = auto()  # a whole name, in whichever of the places
+    ALL = auto()  # a pattern that the reader expands
+    SOME = auto()  # an f-string or a directory
+
+
+class Guess(NamedTuple):
+    """The files that one string stands for.
+
+    Attributes:
+        listings: What would name more files, if there were more.
+        absent: If there are no files, where one would be.
+    """
+
+    extent: Extent
+    files: Sequence[str]
+    listings: Sequence[Listing] = ()
+    absent: Sequence[str] = ()
+
+
+class Names:
+    """What the text of one call says about files.
+
+    Attributes:
+        words: The attributes and globals that its code uses.
+        texts: All its strings.
+        unsearched: The directories that they name, and that were too large for a guess.
+    """
+
+    def __init__(
+        self,
+        words: Collection[str],
+        written: Collection[str],
+        own: Collection[str],
+        arguments: Mapping[str, Any],
+        given: Collection[str],
+        paths: Sequence[str],
+    ) -> None:
+        """``written``: the strings in its code and globals. Only they may be patterns, as visitors
+        choose the ``given`` ones, those in the arguments and the environment. ``own``: those of the
+        cached function itself. ``paths``: the `Path` objects, which may be directories."""
+        self.words = set(words) - _OF_PATHLIB
+        self._written = _with_quoted(written)
+        self._own = _with_quoted(own)
+        self._arguments = arguments
+        self._given = _with_quoted(given)
+        self._paths = paths
+        self._expanded: list[str] = []
+        self.texts = self._written | self._given
+        self.unsearched: set[str] = set()
+
+    @cached_property
+    def may_read(self) -> bool:
+        return any(map(_READER().fullmatch, self.words))
+
+    @cached_property
+    def _may_open(self) -> bool:
+        return self.may_read or not _VERBS.isdisjoint(self.words)
+
+    @cached_property
+    def may_write(self) -> bool:
+        queries = (word for text in self._written for word in text.upper().split()[:1])
+        return "w" in self._written or any(map(_WRITER().fullmatch, chain(self.words, queries)))
+
+    @cached_property
+    def tests_existence(self) -> bool:
+        return not _EXISTENCE_TESTS.isdisjoint(self.words)
+
+    def covers(self, path: str) -> bool:
+        """Whether a string names this absolute path, or a directory above it."""
+        return self.spells_out(path) or bool(self.directory_above(path))
+
+    def directory_above(self, path: str) -> str:
+        """The nearest named directory that is or holds this absolute path, with a final slash.
+        Empty if there is none."""
+        return max(filter(f"{path}/".startswith, self._starts), default="")
+
+    def spells_out(self, path: str) -> bool:
+        """Whether a string ends with the name of this file."""
+        return os.path.basename(path) in self._last_segments
+
+    def spells_stem(self, path: str) -> bool:
+        """Whether a string is the name of this file without its suffix."""
+        return os.path.basename(path).partition(".")[0] in self.texts
+
+    def is_in_code(self, path: str) -> bool:
+        """Whether the code or a global spells out the name of this file."""
+        return os.path.basename(path) in self._names_in_code
+
+    @cached_property
+    def _names_in_code(self) -> set[str]:
+        return set(map(os.path.basename, self._written))
+
+    @cached_property
+    def _last_segments(self) -> set[str]:
+        return {os.path.basename(text.rstrip("/")) for text in self.texts}
+
+    @cached_property
+    def _starts(self) -> tuple[str, ...]:
+        return tuple(f"{os.path.abspath(one)}/" for one in self.directories)
+
+    # --- directories ----------------------------------------------------------------------------
+
+    @cached_property
+    def _places(self) -> list[str]:
+        """Where a name may be: the working directory, a `Path`, and what strings add to those."""
+        found = dict.fromkeys(["", *filter(os.path.isdir, self._paths[:MAX_SEARCHED])])
+        steps = sorted((one for one in self.texts if _may_be_directory(one)), key=self._rank)
+        newest = list(found)
+        for _ in range(2):  # as in ``ROOT / "data" / "raw"``
+            below = (os.path.join(place, _expanded(step)) for step, place in product(steps, newest))
+            newest = list(filter(os.path.isdir, islice(below, MAX_SEARCHED)))
+            found.update(dict.fromkeys(newest))
+        return list(found)
+
+    def _rank(self, text: str) -> tuple[bool, bool, str]:
+        return "/" not in text, text not in self._own, text
+
+    @cached_property
+    def directories(self) -> list[str]:
+        """The places but those that hold the program, which all paths begin with, and the one that
+        all programs share."""
+        homes = (os.path.abspath(""), os.path.expanduser("~"), "/tmp", *filter(None, sys.path[:1]))
+        starts = {one: os.path.join(os.path.abspath(one), "") for one in self._places}
+        return [
+            place
+            for place, start in starts.items()
+            if not any(f"{home}/".startswith(start) for home in homes)
+            and not os.path.exists(f"{start}pyproject.toml")
+        ]
+
+    def can_search(self, directory: str) -> bool:
+        """Whether a guess may go through everything below it, as each hit then does."""
+        if is_searchable(directory):
+            return True
+        if directory != os.curdir:
+            self.unsearched.add(directory)
+        return False
+
+    # --- files ----------------------------------------------------------------------------------
+
+    def guesses(self, commands: Iterable[str], expanded: Iterable[Listing]) -> Iterator[Guess]:
+        """``commands``: the arguments of the programs that the run has started. ``expanded``: the
+        patterns that Python has expanded, which need no guess."""
+        self._expanded = [f"{one.directory}/{one.pattern}" for one in expanded]
+        for word in sorted(commands):
+            yield Guess(Extent.ONE, [word] if os.path.isfile(word) else [])
+        for text in sorted(self._given | set(self._with_suffixes())):
+            if _FILE_NAME().fullmatch(text) and "://" not in text:
+                yield self._exactly(text)
+        for text in sorted(self._written):
+            if _FILE_NAME().fullmatch(text) and "://" not in text:
+                yield self._guess(text)
+        yield from map(_of_long_list, self._arguments.values()) if self._may_open else ()
+
+    def _with_suffixes(self) -> Iterator[str]:
+        """Names that are joined with ``+``."""
+        suffixes = sorted(filter(_SUFFIX().fullmatch, self._written))
+        starts = ["", *sorted(one for one in self._written if "/" in one and " " not in one)]
+        return map("".join, islice(product(starts, sorted(self._given), suffixes), MAX_SEARCHED))
+
+    def _guess(self, text: str) -> Guess:
+        if not _FIELD().search(text):
+            return self._partly(text)
+        filled = _FIELD().sub(self._filled, text)
+        if text in self._own and (chosen := self._partly(filled)).files:
+            return chosen
+        anything = self._partly(_FIELD().sub("{}", text))
+        if len(anything.files) > MAX_GUESSED and (chosen := self._partly(filled)).files:
+            return chosen
+        if not anything.files:
+            return self._partly(filled)
+        return anything._replace(absent=self._partly(filled).absent if self.tests_existence else ())
+
+    def _filled(self, field: re.Match[str]) -> str:
+        if field[1] in self._arguments:
+            value = self._arguments[field[1]]
+            if type(value) in (str, int) or issubclass(type(value), PurePath):
+                with suppress(TypeError, ValueError):
+                    return format(value, field[2])
+        return "{}"
+
+    def _partly(self, template: str) -> Guess:
+        """``template``: a name with ``{}`` for what is unknown."""
+        # An unknown start is one of the places. A named one spares us searching the whole project.
+        if template.startswith("{}/**") and (named := self._partly(template[2:])).files:
+            return named
+        template = template.removeprefix("{}/")
+        if "{}" not in template and "*" not in template:
+            return self._exactly(template)
+        is_expanded = any(one.endswith(template) for one in self._expanded)
+        if is_expanded or not self._may_open or not re.search(r"\w", template):
+            return Guess(Extent.SOME, [])
+        if "{}" in template:
+            return Guess(Extent.SOME, self._matching(re.sub(r"(\{\}|\*)+", "*", template)).files)
+        return self._matching(template)
+
+    def _exactly(self, name: str) -> Guess:
+        paths = self._in_places(name)
+        found = list(filter(os.path.isfile, paths))
+        may_be_missed = not found and self.tests_existence and _is_clearly_path(name)
+        return Guess(Extent.ONE, found, absent=paths if may_be_missed else ())
+
+    def _in_places(self, name: str) -> list[str]:
+        name = _expanded(name)
+        inside = (os.path.join(place, name.lstrip("/")) for place in self._places if place)
+        return list(dict.fromkeys(map(os.path.normpath, (name, *inside))))
+
+    def _matching(self, pattern: str) -> Guess:
+        inside = (Listing.of(pattern.lstrip("/"), place) for place in self._places if place)
+        possible = (Listing.of(_expanded(pattern), ""), *inside)
+        found = {one: one.paths() for one in possible if self._can_list(one)}
+        listings = [one for one, paths in found.items() if paths]
+        paths = filter(os.path.isfile, chain.from_iterable(found.values()))
+        return Guess(Extent.ALL, list(paths), listings)
+
+    def _can_list(self, listing: Listing) -> bool:
+        if not listing.directory.strip("/"):  # the end of a name, as in ``root + "/*.csv"``
+            return False
+        return "**" not in listing.pattern or self.can_search(listing.directory)
+
+    # --- for the trace --------------------------------------------------------------------------
+
+    def shows_secret(self, name: str) -> bool:
+        """Whether this name holds a credential, as when code accepts a key or the path of one."""
+        rest = _missing_part(name)
+        if _has_usual_name(rest) and rest in self._names_in_code:
+            return False
+        if name.startswith(self._logins) or _URL_OR_DOCUMENT().search(rest):
+            return True
+        return any(
+            one in rest if len(one) >= MIN_SECRET_CHARS else one == rest for one in self._secrets
+        )
+
+    @cached_property
+    def _logins(self) -> tuple[str, ...]:
+        """Its strings that have the form of a credential."""
+        found = filter(environment.may_be_credential, self.texts)
+        return tuple(os.path.normpath(one) for one in found if not _is_clearly_path(one))
+
+    @cached_property
+    def _secrets(self) -> set[str]:
+        named = [*self._arguments.items(), *os.environ.items()]
+        for value in self._arguments.values():
+            named += islice(value.items(), MAX_SEARCHED) if type(value) is dict else ()
+        texts = ((_text_of(name), _text_of(value)) for name, value in named)
+        found = [text for name, text in texts if environment.is_secret(name, text)]
+        return {os.path.normpath(one).lstrip("/") for one in found if not _is_clearly_path(one)}
+
+    def variables(self) -> list[str]:
+        """The words in its strings that may be environment variables."""
+        return sorted({name for text in self.texts for name in _VARIABLE().findall(text)})
+
+    def spellings(self) -> set[str]:
+        """Its strings and paths, and what its arguments make of its f-strings and suffixes. ``{}``
+        stands for what is unknown."""
+        templates = sorted(filter(_FIELD().search, self._written))
+        filled = (
+            _FIELD().sub("{}", template).replace("{}", text)
+            for template, text in islice(product(templates, sorted(self._given)), MAX_SEARCHED)
+        )
+        return {
+            *self.texts,
+            *self._paths,
+            *self._with_suffixes(),
+            *filled,
+            *(_FIELD().sub(how, one) for one in templates for how in ("{}", self._filled)),
+            *("{}" + one for one in self._written if _SUFFIX().fullmatch(one)),
+        }
+
+    def fixed_starts(self, project: str) -> tuple[str, ...]:
+        """The absolute paths that the key spells out, and that are thus the same for everybody. It
+        holds the paths in variables relative to the ``project``."""
+        movable = {one for one in self._paths if project and f"{one}/".startswith(project)}
+        texts = {*self.texts, *self._paths} - movable
+        starts = (re.split(r"[{*]", text)[0] for text in texts if text.startswith("/"))
+        return tuple(one for one in starts if one.count("/") > 1)
+
+    def has_start_in(self, project: str) -> bool:
+        """Whether its code has an absolute path in the project from which to build others."""
+        has_path = any(f"{one}/".startswith(project) for one in self._paths)
+        return has_path or not _OF_DIRECTORY.isdisjoint(self.words)
+
+    def first_segments(self) -> set[str]:
+        """What its relative paths may begin with."""
+        paths = map(os.path.normpath, (*self.texts, *self._paths))
+        return {path.partition("/")[0] for path in paths} - {"", ".."}
+
+
+def _of_long_list(value: Any) -> Guess:
+    """`strings_in` sees only its start, which tells whether it is a list of files."""
+    is_long = type(value) in (list, tuple) and len(value) >= MAX_SEARCHED
+    if not (is_long and os.path.isfile(_text_of(value[0]))):
+        return Guess(Extent.SOME, [])
+    return Guess(Extent.SOME, list(filter(os.path.isfile, map(_text_of, value[:MAX_FILES]))))
+
+
+def is_table(path: str) -> bool:
+    return path.endswith(_FRAMES)
+
+
+def read_natively(paths: Iterable[str], *, only_weights: bool = False) -> dict[str, list[str]]:
+    """Those of these files that a loaded library would open unseen, by their suffix."""
+    loaded = (ends for names, ends in _NATIVE_READERS.items() if any(map(sys.modules.get, names)))
+    suffixes = set(_WEIGHTS if only_weights else chain.from_iterable(loaded))
+    found: dict[str, list[str]] = {}
+    for path in paths:
+        if (suffix := os.path.splitext(path)[1]) in suffixes and os.path.isfile(path):
+            found.setdefault(suffix, []).append(path)
+    return found
+
+
+def _is_clearly_path(text: str) -> bool:
+    """Whether its directory exists or its form is a file's, so that it is no credential."""
+    path = _expanded(text)
+    return _has_usual_name(path) or os.path.isdir(os.path.dirname(path).rstrip("/"))
+
+
+def _has_usual_name(text: str) -> bool:
+    return text.endswith(_USUAL_SUFFIXES) and bool(_PLAIN_PATH().fullmatch(text))
+
+
+def _missing_part(path: str) -> str:
+    """What follows the last directory that exists."""
+    directory = os.path.dirname(path)
+    while directory.strip("/") and not os.path.isdir(directory):
+        directory = os.path.dirname(directory)
+    return path.removeprefix(directory).lstrip("/")
+
+
+def _expanded(name: str) -> str:
+    return os.path.expanduser(name) if name.startswith("~/") else name
+
+
+def _may_be_directory(text: str) -> bool:
+    is_plain = len(text) <= MAX_NAME_CHARS and text.isprintable() and not glob.has_magic(text)
+    return is_plain and os.path.normpath(text) not in (".", "/", "//")
+
+
+def _with_quoted(texts: Collection[str]) -> set[str]:
+    found = {one for one in texts if len(one) <= MAX_NAME_CHARS}
+    found.update(*(_QUOTED().findall(one[: 64 * MAX_NAME_CHARS]) for one in texts))
+    return {one.removeprefix("file://") for one in found if "\0" not in one}

@@ -1,0 +1,507 @@
+"""Decides which of the things that a run has used are its inputs, and notes their states."""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
+from functools import cached_property
+from itertools import chain
+from pathlib import PurePath
+from typing import Any, Final, NamedTuple
+
+from tiercluster.common.file_stamps import TICK_NS, stamp_of
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.code.bytecode import digest_of
+
+from . import environment, files
+from .files import ABSENT, EMPTY, Listing
+from .named_files import (
+    Extent,
+    Guess,
+    Names,
+    is_table,
+    names_of_file,
+    names_of_item,
+    read_natively,
+    strings_in,
+)
+from .traces import STATE_BYTES, Input, Kind, Root, Surroundings, settings_digest
+from .watching import Read, Reader, Watch
+
+MAX_HASHED_BYTES: Final = 2**30  # of files that were only maybe read; more count by their outlines
+
+_ENVIRONMENT = frozenset(("environ", "getenv"))
+
+
+class File(NamedTuple):
+    """A file that is an input.
+
+    Attributes:
+        also: The states that will do besides the present one.
+        guess: The number of the guess that it is from, if that may mean only some of its files.
+    """
+
+    name: str
+    also: tuple[bytes, ...] = ()
+    guess: int = 0
+    kind: Kind = Kind.FILE
+
+
+class Recording:
+    """The inputs of one run that has ended. Files are known by their real paths."""
+
+    def __init__(
+        self,
+        watch: Watch,
+        names: Names,
+        surroundings: Surroundings,
+        keyed: Collection[str],
+        began_ns: int,
+    ) -> None:
+        """``keyed``: the paths that are in the call's key. ``began_ns``: a Unix time."""
+        self._watch = watch
+        self._names = names
+        self._surroundings = surroundings
+        self._keyed = set(map(os.path.realpath, keyed))
+        self._began_ns = began_ns
+        self._named_absent: list[str] = []
+        self._listings: dict[Listing, Sequence[str]] = {}
+        self._states: dict[str, bytes] = {}
+        self._outputs: Collection[str] = ()
+        self._guesses = 0
+        self._files: dict[str, File] = {}
+
+    def inputs(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
+        """Those of the result, or of each of the ``items`` of a batch. SerializationError if one
+        has changed while the function ran, or cannot be checked."""
+        try:
+            return self._inputs(result, items)
+        except (OSError, ValueError) as error:  # as without a working directory
+            raise SerializationError(f"its files cannot be checked ({error})") from error
+
+    def is_incomplete(self) -> bool:
+        """Whether there were too many files, seen or named."""
+        unsearched = map(os.path.realpath, self._names.unsearched)
+        return self._watch.is_incomplete or any(map(self._counts, unsearched))
+
+    def _inputs(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
+        self._collect(result)
+        others = list(self._other_inputs())
+        inputs = {path: self._inputs_of_file(path) for path in sorted(self._files)}
+        return [
+            (*chain.from_iterable(map(inputs.__getitem__, paths)), *others)
+            for paths in self._files_by_item(items)
+        ]
+
+    def seen(self) -> dict[str, bytes]:
+        """The state of each file and variable that the run has read itself."""
+        return {thing: state for thing, state in self._all_states() if self._is_seen(thing)}
+
+    def guessed(self) -> dict[str, bytes]:
+        """The same for those that its code only names."""
+        return {thing: state for thing, state in self._all_states() if not self._is_seen(thing)}
+
+    def _all_states(self) -> Iterator[tuple[str, bytes]]:
+        for path, file in self._files.items():
+            yield path, self._states.get(self._absolute(file.name), ABSENT)
+        for name, value in self._variables.items():
+            yield name, environment.value_digest(value)
+
+    def _is_seen(self, thing: str) -> bool:
+        return thing in self._watch.read or thing in self._watch.variables
+
+    def _files_by_item(self, items: Sequence[Any]) -> list[list[str]]:
+        """If each item names some files, it needs none that only other items name, nor the rest of
+        a guess that has found them. Otherwise an edit would recompute the whole batch."""
+        by_name = defaultdict[str, set[str]](set)
+        for path, file in self._files.items() if items else ():
+            if not self._names.is_in_code(file.name):
+                for name in names_of_file(file.name):
+                    by_name[name].add(path)
+        owned = []
+        if by_name:
+            owned = [
+                {path for name in names_of_item(one) for path in by_name[name]} for one in items
+            ]
+        if not (owned and all(owned)):
+            return [sorted(self._files)] * max(len(items), 1)
+        named = set[str]().union(*owned)
+        guesses = {self._files[path].guess for path in named} - {0}
+        shared = {path for path, file in self._files.items() if file.guess not in guesses} - named
+        return [sorted(shared | one) for one in owned]
+
+    def _collect(self, result: Any) -> None:
+        for path, read in list(self._watch.read.items()):
+            if self._is_input(path, read):
+                self._add_read(path, read)
+        self._add_listings()
+        self._add_guesses()
+        self._add_absent()
+        self._add_outputs(result)
+        hashed = (self._absolute(one.name) for one in self._files.values() if one.kind is Kind.FILE)
+        self._states = files.states(hashed)
+        # Only now: a change between this test and the hashing would go into the trace.
+        if changed := next(filter(self._has_changed, self._files), None):
+            name = self._files[changed].name
+            raise SerializationError(
+                f"the file {name} changed while it was running; if that cannot change the result, "
+                f"pass untracked=[{os.path.basename(name)!r}]"
+            )
+
+    # --- what Python has opened -----------------------------------------------------------------
+
+    def _is_input(self, path: str, read: Read) -> bool:
+        if path in self._keyed or files.is_of_kernel(path):
+            return False
+        if read.status is None:  # if there is a file now, the run has made it
+            is_missed = not self._has_changed(path) and self._is_users(read)
+            return is_missed and not self._names.shows_secret(read.name)
+        if not stat.S_ISREG(read.status.st_mode) or self._is_made(path):
+            return False
+        if read.status.st_ctime_ns > self._began_ns - TICK_NS and not os.path.exists(path):
+            return False  # a temporary file, which native code or another process has written
+        if read.reader is Reader.USER or self._names.spells_out(read.name):
+            return True
+        # A library keeps its own state in files, and is the only one that changes them.
+        if path in self._watch.rewritten or (read.is_database and self._has_changed(path)):
+            return False
+        is_software = files.is_of_system(path) or files.is_of_libraries(path, self._watch.directory)
+        return self._is_users(read) or not is_software
+
+    def _is_users(self, read: Read) -> bool:
+        return read.reader is Reader.USER or self._names.covers(self._absolute(read.name))
+
+    def _add_read(self, path: str, read: Read) -> None:
+        # A colleague's machine may lack the downloads and settings of a library.
+        is_optional = not self._is_users(read) and not self._is_near(path)
+        self._files[path] = File(read.name, (ABSENT,) if is_optional else ())
+        if read.is_database:
+            self._add_side_files(self._files[path])
+
+    def _add_absent(self) -> None:
+        """Add what the run has looked for in vain, and has not made since.
+
+        A library looks for its own files, and tries whether a text that it gets is a path."""
+        for name, reader in list(self._watch.absent.items()):
+            path = os.path.realpath(self._absolute(name))
+            if reader is Reader.USER or (self._is_near(path) and self._names.is_in_code(name)):
+                self._add_if_absent(path, name)
+        for name in filter(self._may_have_missed, self._named_absent):
+            self._add_if_absent(os.path.realpath(self._absolute(name)), name)
+
+    def _may_have_missed(self, name: str) -> bool:
+        """Whether to record an absent file that the call names.
+
+        A name in the code counts, since a worker may have tested for it unseen. One from the
+        arguments may be private, so it counts only if a lookup of it has really failed."""
+        if self._names.is_in_code(name):
+            return True
+        return name in self._watch.absent or self._absolute(name) in self._watch.absent
+
+    def _add_if_absent(self, path: str, name: str) -> None:
+        is_own = os.path.exists(path) or path in self._watch.written or path in self._watch.made
+        if not is_own and self._counts(path) and not self._names.shows_secret(name):
+            self._files.setdefault(path, File(name))
+
+    def _is_near(self, path: str) -> bool:
+        return path.startswith((f"{self._watch.directory}/", self._surroundings.project or "\0"))
+
+    def _add_side_files(self, file: File) -> None:
+        for side in files.side_files(file.name):
+            status = files.status_of(side)
+            found = file._replace(name=side)
+            if status is None or not status.st_size:  # an empty log is like none
+                found = File(side, (ABSENT, EMPTY), file.guess)
+            self._files.setdefault(os.path.realpath(side), found)
+
+    def _is_made(self, path: str) -> bool:
+        """Whether this is in a directory that the run has created, and so is its own work."""
+        made = self._watch.made
+        return bool(made) and not made.isdisjoint((path, *map(str, PurePath(path).parents)))
+
+    def _has_changed(self, path: str) -> bool:
+        now = files.status_of(path)
+        if (read := self._watch.read.get(path)) is not None:
+            return (read.status and stamp_of(read.status)) != (now and stamp_of(now))
+        if path in self._outputs or now is None or not now.st_size:
+            return False
+        return self._began_ns < files.changed_at_ns(path, now) <= time.time_ns()
+
+    def _add_listings(self) -> None:
+        for listing, (names, reader) in list(self._watch.listings.items()):
+            directory = os.path.realpath(self._absolute(listing.directory))
+            if directory in self._keyed:
+                continue
+            # A directory that the run has made is an input if it stays as it was listed: an inbox.
+            if self._is_made(directory) and not _is_still(listing, names):
+                continue
+            if reader is Reader.USER or self._is_given_to_library(listing, directory):
+                self._listings[listing] = names
+
+    def _is_given_to_library(self, listing: Listing, directory: str) -> bool:
+        """Not if the library writes there: it may be looking for the next free number."""
+        own = (*self._watch.written, *self._watch.made)
+        is_named = self._names.covers(self._absolute(listing.directory))
+        return is_named and not any(path.startswith(f"{directory}/") for path in own)
+
+    # --- what native code may have opened -------------------------------------------------------
+
+    def _add_guesses(self) -> None:
+        listed = [
+            one for one, seen in list(self._watch.listings.items()) if seen.reader is Reader.USER
+        ]
+        guesses = list(self._names.guesses(list(self._watch.commands), listed))
+        exact = {
+            os.path.realpath(path)
+            for one in guesses
+            if one.extent is Extent.ONE
+            for path in one.files
+        }
+        if self._names.may_read:
+            for directory in self._named_as_a_whole(guesses, listed):
+                guesses += self._guesses_in(directory)
+            for listing in listed:
+                guesses += (
+                    Guess(Extent.SOME, one) for one in read_natively(listing.paths()).values()
+                )
+        for guess in guesses:
+            self._named_absent += guess.absent
+            paths = {os.path.realpath(one): one for one in guess.files}
+            if not self._is_explained(guess.extent, paths.keys(), exact):
+                self._add_guess(guess, paths)
+            elif guess.extent is Extent.ONE:
+                self._follow_links(paths)
+            elif not any(path in self._watch.read or path in self._keyed for path in paths):
+                self._add_beside_output(paths)
+
+    def _follow_links(self, paths: Mapping[str, str]) -> None:
+        """The code has resolved a link such as "latest", which may point elsewhere at a hit."""
+        for path, name in paths.items():
+            file = self._files.get(path)
+            if file and self._absolute(file.name) == path and self._absolute(name) != path:
+                self._files[path] = file._replace(name=name)
+
+    def _add_beside_output(self, paths: Mapping[str, str]) -> None:
+        """One f-string may serve both ``load("sales")`` and ``save("totals")``."""
+        named = {path: name for path, name in paths.items() if self._names.spells_stem(name)}
+        self._add_guess(Guess(Extent.ONE, list(named.values())), named)
+
+    def _named_as_a_whole(self, guesses: list[Guess], listed: list[Listing]) -> list[str]:
+        """The directories to which the code adds no name of its own."""
+        real = {one: os.path.realpath(one) for one in self._names.directories}
+        known = [os.path.realpath(path) for one in guesses for path in one.files]
+        known += (
+            path for path, read in list(self._watch.read.items()) if read.reader is Reader.USER
+        )
+        known += (f"{os.path.realpath(one.directory)}/" for one in listed)
+        known += (*self._keyed, *real.values())
+        return [
+            directory
+            for directory, path in real.items()
+            if self._counts(path) and not any(one.startswith(f"{path}/") for one in known)
+        ]
+
+    def _guesses_in(self, directory: str) -> Iterator[Guess]:
+        """A library that has opened files there, such as a model's settings, uses Python for all
+        but the weights."""
+        start = f"{os.path.realpath(directory)}/"
+        is_opened = any(path.startswith(start) for path in list(self._watch.read))
+        if not (is_opened or self._names.can_search(directory)):
+            return
+        within = "*" if is_opened else "**/*"
+        found = read_natively(Listing(directory, within).paths(), only_weights=is_opened)
+        for suffix, paths in found.items():
+            yield Guess(Extent.SOME, paths, [Listing(directory, within + suffix)])
+
+    def _is_explained(self, extent: Extent, paths: Set[str], exact: Set[str]) -> bool:
+        """Whether the string has meant a file that Python has opened, that is in the key, or that
+        the run has written. ``exact``: the files that strings name in full."""
+        if extent is Extent.ALL:
+            return False
+        meant = paths if extent is Extent.ONE else paths - exact
+        return any(
+            one in self._watch.read or one in self._keyed or self._is_output(one) for one in meant
+        )
+
+    def _add_guess(self, guess: Guess, paths: Mapping[str, str]) -> None:
+        """``paths``: the names of its files, by real path."""
+        for listing in guess.listings:
+            if self._counts(os.path.realpath(listing.directory)):
+                self._listings.setdefault(listing, listing.names())
+        found = File("")
+        if guess.extent is Extent.SOME:
+            self._guesses += 1
+            size_bytes = sum(one.st_size for one in map(files.status_of, paths) if one)
+            kind = Kind.FILE if size_bytes <= MAX_HASHED_BYTES else Kind.OUTLINE
+            found = File("", guess=self._guesses, kind=kind)
+        for path, name in paths.items():
+            if self._counts(path) and not (self._is_output(path) or self._is_log(path)):
+                self._add_side_files(self._files.setdefault(path, found._replace(name=name)))
+
+    def _counts(self, path: str) -> bool:
+        is_own = path in self._keyed or (self._is_made(path) and os.path.exists(path))
+        return not (is_own or files.is_of_system(f"{path}/") or self._watch.leaves_out(path))
+
+    def _is_output(self, path: str) -> bool:
+        """Native code writes unseen. Without a sign of that, a changed file is a changed input."""
+        if path in self._watch.written:
+            return True
+        may_write = self._names.may_write or bool(self._watch.commands)
+        return may_write and path not in self._watch.read and self._has_changed(path)
+
+    def _is_log(self, path: str) -> bool:
+        """Only the first call opens a log, but all of them name it."""
+        status = None if is_table(path) else files.status_of(path)
+        return status is not None and (status.st_dev, status.st_ino) in self._open_for_writing
+
+    @cached_property
+    def _open_for_writing(self) -> set[tuple[int, int]]:
+        return files.open_for_writing()
+
+    # --- what it has written --------------------------------------------------------------------
+
+    def _add_outputs(self, result: Any) -> None:
+        """A file that the run has made counts only if a hit would rely on it."""
+        outputs: dict[str, File] = {}
+        if self._names.tests_existence:  # the next run may skip the download, and read this
+            for path, name in list(self._watch.read_back.items()):
+                if self._names.covers(self._absolute(name)) and os.path.isfile(path):
+                    outputs[path] = File(name, (ABSENT,))
+        for name in strings_in(result):
+            if ("/" in name or "." in name) and self._is_written(name):
+                outputs[os.path.realpath(name)] = File(name)
+            elif self._watch.written and os.path.isdir(name):
+                outputs.update(self._written_below(name))
+        self._outputs = outputs.keys() - self._keyed - self._files.keys()
+        self._files.update((path, outputs[path]) for path in sorted(self._outputs))
+
+    def _written_below(self, directory: str) -> Iterator[tuple[str, File]]:
+        start = os.path.join(os.path.realpath(directory), "")
+        if f"{self._watch.directory}/".startswith(start):  # such a string names nothing of the run
+            return
+        for path in self._watch.written - self._watch.appended:
+            if path.startswith(start) and os.path.isfile(path):
+                yield path, File(os.path.join(directory, path.removeprefix(start)))
+
+    def _is_written(self, name: str) -> bool:
+        if not os.path.isfile(name) or self._watch.leaves_out(path := os.path.realpath(name)):
+            return False
+        return self._is_output(path)
+
+    # --- the trace ------------------------------------------------------------------------------
+
+    def _inputs_of_file(self, path: str) -> list[Input]:
+        file = self._files[path]
+        name = self._absolute(file.name)
+        state = self._states[name] if file.kind is Kind.FILE else files.outline(name)
+        return list(self._located(file.kind, file.name, "", state, file.also))
+
+    def _other_inputs(self) -> Iterator[Input]:
+        for listing, names in self._listings.items():
+            is_made = self._is_made(os.path.realpath(self._absolute(listing.directory)))
+            also = [digest_of([])] if is_made else []  # the run would make it again
+            yield from self._located(Kind.LISTING, *listing, digest_of(names), also)
+        for name, value in sorted(self._variables.items()):
+            # The run may have set the variable itself, as `load_dotenv` does.
+            values = (value, self._watch.replaced.get(name, value))
+            if not environment.is_secret(name, value):
+                yield _input(
+                    Kind.VARIABLE, Root.NONE, name, "", map(environment.value_digest, values)
+                )
+        if self._watch.copied is not None:
+            now = self._surroundings.settings()
+            earlier = now | {one: old for one, old in self._watch.replaced.items() if one in now}
+            before = {name: value for name, value in earlier.items() if value is not None}
+            yield _input(Kind.SETTINGS, Root.NONE, "", "", map(settings_digest, (now, before)))
+
+    @cached_property
+    def _variables(self) -> dict[str, str | None]:
+        """Those that the user's code has read, and those that it names: a library, a worker, or a
+        helper that remembers its result may have read them in its place."""
+        seen = dict(self._watch.variables)
+        found = {
+            name: one.value
+            for name, one in seen.items()
+            if one.reader is Reader.USER and name not in environment.OF_TEMPFILE
+        }
+        uses_any = not _ENVIRONMENT.isdisjoint(self._names.words)
+        if uses_any or len(found) < len(seen):
+            for name in self._names.variables():
+                if name in seen:
+                    found[name] = seen[name].value
+                elif uses_any and name in self._names.texts and environment.may_be_named(name):
+                    found[name] = os.environ.get(name)
+        return {
+            name: one for name, one in found.items() if not self._watch.leaves_out(f"env:{name}")
+        }
+
+    def _located(
+        self, kind: Kind, name: str, pattern: str, state: bytes, also: Sequence[bytes]
+    ) -> Iterator[Input]:
+        """The input at the places where another run would look for it, maybe in another checkout.
+
+        Libraries make paths absolute, so one below the working directory may have been relative.
+        It is then checked in both places, and need not exist in the less likely one."""
+        strict = [state, *also]
+        lenient = [*strict, digest_of([]) if kind is Kind.LISTING else ABSENT]
+        root, rest = self._rooted(name)
+        is_fixed = not os.path.isabs(name) or name.startswith(self._fixed_starts)
+        relative = "" if is_fixed else os.path.relpath(name, self._watch.directory or os.sep)
+        if is_fixed:
+            yield _input(kind, Root.NONE, name, pattern, strict)
+        elif relative.partition("/")[0] not in self._first_segments:
+            yield _input(kind, root, rest, pattern, strict)
+        elif root is Root.PROJECT:
+            yield _input(kind, root, rest, pattern, strict)
+            yield _input(kind, Root.NONE, relative, pattern, lenient)
+        else:
+            yield _input(kind, Root.NONE, relative, pattern, strict)
+            yield _input(kind, root, rest, pattern, lenient)
+        # A path outside the project may have been built from one inside:
+        # 1. /a/project/train.py reads `Path(__file__).parents[1] / "data.csv"`, so /a/data.csv.
+        # 2. The same script in /b/project has the same key, but would read /b/data.csv.
+        # 3. If only /a/data.csv were checked, it would get the result for that file.
+        project = self._surroundings.project
+        is_outside = project and os.path.isabs(name) and root is not Root.PROJECT
+        may_move = "__file__" in self._names.words or (self._has_own_start and not is_fixed)
+        if is_outside and may_move:
+            yield _input(kind, Root.PROJECT, os.path.relpath(name, project), pattern, lenient)
+
+    def _rooted(self, path: str) -> tuple[Root, str]:
+        for root, start in self._roots:
+            if len(start) > 1 and f"{path}/".startswith(start):
+                return root, path[len(start) :]
+        return Root.NONE, path
+
+    @cached_property
+    def _roots(self) -> list[tuple[Root, str]]:
+        project, home = map(self._surroundings.start_of, (Root.PROJECT, Root.HOME))
+        resolved = project and os.path.join(os.path.realpath(project), "")
+        return [(Root.PROJECT, project), (Root.PROJECT, resolved), (Root.HOME, home)]
+
+    @cached_property
+    def _has_own_start(self) -> bool:
+        return self._names.has_start_in(self._surroundings.project)
+
+    @cached_property
+    def _fixed_starts(self) -> tuple[str, ...]:
+        return self._names.fixed_starts(self._surroundings.project)
+
+    @cached_property
+    def _first_segments(self) -> set[str]:
+        return self._names.first_segments()
+
+    def _absolute(self, name: str) -> str:
+        return os.path.normpath(os.path.join(self._watch.directory, name))
+
+
+def _is_still(listing: Listing, names: Sequence[str]) -> bool:
+    return os.path.isdir(listing.directory) and listing.names() == names
+
+
+def _input(kind: Kind, root: Root, name: str, pattern: str, states: Iterable[bytes]) -> Input:
+    distinct = tuple(dict.fromkeys(one[:STATE_BYTES] for one in states))
+    return Input(kind, root, os.fsencode(name), os.fsencode(pattern), distinct)

@@ -1,0 +1,276 @@
+"""The trace of a result: what its run was seen to read, and its caveats.
+
+A trace is stored in the result's envelope, so a read gets both in one round trip. The result is a
+hit only if every input is as the run found it, as in ccache's direct mode. Otherwise the function
+runs, and its new result takes the place of the old one. Only a result from another *place* (a host
+and its directories) stays: see `variants`.
+
+See docs/decisions/0083-traces.md.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import platform
+import zlib
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from fnmatch import fnmatchcase
+from functools import lru_cache
+from typing import Annotated, Any, Final, NamedTuple, assert_never
+
+from tiercluster.common import codec
+from tiercluster.common.codec import Size
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.values.classes import class_named
+from tiercluster.values.limits import MAX_VALUE_BYTES
+from tiercluster.values.sections import Buffer
+
+from . import environment, files, watching
+from .depends_on import NoValidator
+from .files import Listing
+from .named_files import strings_in
+from .watching import Reader
+
+STATE_BYTES: Final = 8
+SIGNATURE_BYTES: Final = 16  # after the compressed trace; see `trust`
+MAX_TRACE_BYTES: Final = MAX_VALUE_BYTES // 2  # compressed and signed
+MAX_PLAIN_BYTES: Final = 16 * MAX_TRACE_BYTES
+MAX_ITEMS: Final = 2**22  # in its CBOR: an input has about seven
+MAX_CAVEATS: Final = 1000
+MAX_KEPT: Final = 256  # traces that are kept in their parsed form
+MAX_KEPT_BYTES: Final = 2048  # of such a one
+SAMPLES: Final = 64  # of a large result, in which to search for a path
+SAMPLE_BYTES: Final = 16 * 1024
+
+
+class Kind(StrEnum):
+    """What an input is; the value names it in explanations."""
+
+    FILE = "file"
+    OUTLINE = "size or time of the file"  # see `files.outline`
+    LISTING = "list of"
+    VARIABLE = "environment variable"
+    SETTINGS = "environment variables"  # see `environment.named_settings`
+    CHECKOUT = "location of the checkout"  # the result holds a path there
+    UNTRACKED = "option untracked"  # a pattern in it that has left something out of this trace
+
+
+class Root(StrEnum):
+    """What a path starts from. A relative path without one starts from the working directory."""
+
+    NONE = ""
+    PROJECT = "."
+    HOME = "~"
+
+
+@dataclass(frozen=True, slots=True)
+class Input:
+    """``name``: a path or a name, encoded like a file's. ``pattern``: that of a `Listing`.
+    ``states``: the beginnings of the hashes with which the result is still right."""
+
+    kind: Kind
+    root: Root
+    name: bytes
+    pattern: bytes = b""
+    states: tuple[Annotated[bytes, Size(STATE_BYTES)], ...] = ()
+
+    @property
+    def label(self) -> str:
+        name = os.path.join(self.root, os.fsdecode(self.name))
+        if self.pattern:
+            name = os.path.join(name, os.fsdecode(self.pattern))
+        return f"{self.kind} {name}".rstrip()
+
+
+@dataclass(frozen=True, slots=True)
+class Trace:
+    """``place``: the `Surroundings.place` of its run, if that has read anything."""
+
+    inputs: tuple[Input, ...] = ()
+    caveats: Annotated[tuple[Caveat, ...], Size(MAX_CAVEATS)] = ()
+    place: Annotated[bytes, Size(STATE_BYTES)] = b""
+
+    def packed(self) -> bytes:
+        """Empty if there is nothing in it. SerializationError if it is too large."""
+        if not (self.inputs or self.caveats):
+            return b""
+        plain = codec.dumps(codec.to_plain(self))
+        data = zlib.compress(plain)
+        if len(data) + SIGNATURE_BYTES > MAX_TRACE_BYTES or len(plain) > MAX_PLAIN_BYTES:
+            raise SerializationError(
+                f"the names of its {len(self.inputs):,} inputs are too long to be stored; list "
+                "their directory in untracked=, and a file that changes with them in depends_on="
+            )
+        return data
+
+
+def unpacked(data: bytes) -> Trace | None:
+    """None if it is from another release, or forged."""
+    return _kept(data) if len(data) <= MAX_KEPT_BYTES else _parsed(data)
+
+
+def _parsed(data: bytes) -> Trace | None:
+    try:
+        plain = zlib.decompressobj().decompress(data, MAX_PLAIN_BYTES)
+        return codec.from_plain(Trace, codec.loads(plain, MAX_PLAIN_BYTES, MAX_ITEMS))
+    except (ValueError, zlib.error):
+        return None
+
+
+_kept = lru_cache(MAX_KEPT)(_parsed)
+
+
+class Surroundings(NamedTuple):
+    """Where a function's inputs are, in this process.
+
+    Attributes:
+        project: The directory of its checkout with a final slash, or empty.
+        untracked: That option of the function.
+        settings: Returns its `environment.named_settings`.
+    """
+
+    project: str
+    untracked: Collection[str]
+    settings: Callable[[], dict[str, str]]
+
+    def place(self) -> bytes:
+        """Tells this host and these directories from those of a colleague."""
+        directories = map(os.fsencode, (self.project, files.working_directory()))
+        return digest_of([platform.node(), *directories])[:STATE_BYTES]
+
+    def spellings(self) -> frozenset[str]:
+        """Return what the paths in the checkout may begin with; nothing without a checkout."""
+        if not self.project:
+            return frozenset()
+        return frozenset((self.project, os.path.join(os.path.realpath(self.project), "")))
+
+    def tied(self, data: bytes) -> bytes:
+        """Add the location of the checkout to a packed trace, for a result that holds a path there.
+
+        Keys and inputs have such paths in a relative form, but a colleague who got that result
+        would go on to use the files of this checkout."""
+        trace, state = unpacked(data) or Trace(), digest_of(self.project)[:STATE_BYTES]
+        inputs = (*trace.inputs, Input(Kind.CHECKOUT, Root.NONE, b"", states=(state,)))
+        return replace(trace, inputs=inputs, place=self.place()).packed()
+
+    def untracked_by(self, thing: str) -> str:
+        """The pattern in ``untracked`` that matches an absolute path or ``env:NAME``, if any."""
+        return min((one for one in self.untracked if self._matches(thing, one)), default="")
+
+    def _matches(self, thing: str, pattern: str) -> bool:
+        if thing.startswith("env:"):
+            return fnmatchcase(thing, pattern) or fnmatchcase(thing.removeprefix("env:"), pattern)
+        if "/" not in pattern:
+            return fnmatchcase(os.path.basename(thing), pattern)
+        starts = (files.working_directory(), self.project or os.sep)
+        wholes = (os.path.join(glob.escape(one), os.path.expanduser(pattern)) for one in starts)
+        return any(
+            fnmatchcase(thing, whole) or fnmatchcase(thing, f"{whole}/*")
+            for whole in map(os.path.normpath, wholes)
+        )
+
+    def changed(self, inputs: Sequence[Input]) -> list[Input]:
+        """Those that are not as the run has found them. This reads files."""
+        paths = [self.path_of(one) if one.kind is Kind.FILE else "" for one in inputs]
+        try:
+            hashes = files.states([path for path in paths if path])
+        except NoValidator:
+            hashes = {}
+        return [
+            one
+            for one, path in zip(inputs, paths, strict=True)
+            if hashes.get(path, b"?")[:STATE_BYTES] not in one.states and not self._holds(one)
+        ]
+
+    def _holds(self, one: Input) -> bool:
+        """``untracked`` may have been extended since the run. `changed` compares the files."""
+        name = os.fsdecode(one.name)
+        may_be_left_out = self.untracked and one.kind not in (Kind.CHECKOUT, Kind.UNTRACKED)
+        if may_be_left_out and self._is_left_out(one):
+            return True
+        match one.kind:
+            case Kind.FILE:
+                return False
+            case Kind.OUTLINE:
+                state = files.outline(self.path_of(one))
+            case Kind.LISTING:
+                state = digest_of(self._listing(one).names())
+            case Kind.VARIABLE:
+                state = environment.value_digest(os.environ.get(name))
+            case Kind.SETTINGS:
+                state = settings_digest(self.settings())
+            case Kind.CHECKOUT:
+                state = digest_of(self.project)
+            case Kind.UNTRACKED:
+                return name in self.untracked
+            case _:
+                assert_never(one.kind)
+        return state[:STATE_BYTES] in one.states
+
+    def _is_left_out(self, one: Input) -> bool:
+        if one.kind in (Kind.VARIABLE, Kind.SETTINGS):
+            return bool(self.untracked_by(f"env:{os.fsdecode(one.name)}"))
+        return bool(self.untracked_by(os.path.abspath(self.path_of(one))))
+
+    def path_of(self, one: Input) -> str:
+        if one.root is Root.NONE:
+            return os.fsdecode(one.name)
+        return self.start_of(one.root) + os.fsdecode(one.name)
+
+    def start_of(self, root: Root) -> str:
+        return self.project if root is Root.PROJECT else os.path.expanduser("~/")
+
+    def _listing(self, one: Input) -> Listing:
+        return Listing(self.path_of(one), os.fsdecode(one.pattern))
+
+    def pass_on(self, inputs: Sequence[Input]) -> None:
+        """Make these the inputs of the enclosing runs, too."""
+        for one in inputs if watching.is_watched() else ():
+            name = self.path_of(one)
+            match one.kind:
+                case Kind.FILE | Kind.OUTLINE:
+                    watching.note_files([name])
+                case Kind.LISTING:
+                    for watch in watching.watches_of_file(name):
+                        watch.note_listing(self._listing(one), Reader.USER)
+                case Kind.VARIABLE:
+                    for watch in watching.watches_of_variable(name):
+                        watch.note_variable(name, os.environ.get(name), Reader.USER)
+                case Kind.SETTINGS:
+                    watching.note_copy()
+                case Kind.CHECKOUT | Kind.UNTRACKED:
+                    pass
+                case _:
+                    assert_never(one.kind)
+
+
+def holds_path(starts: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:
+    """Return whether a result's strings or its encoded form hold a path with such a start."""
+    kind: type = type(value)
+    if not starts or (kind is class_named("numpy:ndarray") and value.dtype.kind == "f"):
+        return False  # searching an array of floats would take as long as writing it
+    if any(start in text or text == start[:-1] for text in strings_in(value) for start in starts):
+        return True
+    return any(start in sample for sample in _samples(buffers) for start in _encoded(starts))
+
+
+@lru_cache(MAX_KEPT)
+def _encoded(texts: frozenset[str]) -> tuple[bytes, ...]:
+    """Encode the texts as file names, and as in NumPy's arrays."""
+    return *map(os.fsencode, texts), *(text.encode("utf-32-le", "replace") for text in texts)
+
+
+def _samples(buffers: Sequence[Buffer]) -> Iterator[bytes]:
+    step = max(sum(map(len, buffers)) // SAMPLES, SAMPLE_BYTES)
+    for buffer in buffers:
+        for start in range(0, len(buffer), step):
+            yield memoryview(buffer)[start : start + SAMPLE_BYTES].tobytes()
+
+
+def settings_digest(settings: dict[str, str]) -> bytes:
+    return digest_of(sorted((name, environment.value_digest(settings[name])) for name in settings))

@@ -1,0 +1,570 @@
+"""Watches a running function for the files, directories and environment variables that it uses.
+
+Python's audit hooks report files, listings and programs. They do not report a test for a file, the
+reading of a variable or work that goes to another thread, so those functions are wrapped. All this
+is installed at the first miss, and does nothing outside a watched run.
+
+Native code and other processes open files unseen; `named_files` guesses those.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from enum import IntEnum
+from functools import cache, partial, update_wrapper, wraps
+from types import FrameType
+from typing import Any, Final, NamedTuple
+from urllib.parse import unquote, urlsplit
+from weakref import WeakKeyDictionary, ref
+
+from tiercluster.memoize.bugs import is_bug
+from tiercluster.memoize.code.origins import (
+    STANDARD_LIBRARY,
+    THIS_LIBRARY,
+    is_installed,
+    is_users_frame,
+)
+
+from . import files
+from .files import Listing
+
+MAX_WATCHED: Final = files.MAX_FILES  # things of each kind that are noted for one run
+
+# What these open is no data: modules, source lines for tracebacks, and the client's credentials.
+_MACHINERY = ("<frozen importlib", "/importlib/metadata/", "/linecache.py", "/zmq/auth/")
+_EVENT_LOOP = "/asyncio/events.py"  # the frames above this one say nothing about a task
+_LOOKUPS = ("get", "__contains__")  # the methods of a mapping that no copy uses
+_GLOBS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursive_step")
+_RESOLVERS = ("realpath", "resolve")  # these give the same path whether or not a file is there
+
+
+class Reader(IntEnum):
+    """Whose code has asked for a thing, directly or through the standard library."""
+
+    LIBRARY = 1
+    USER = 2
+
+
+class Read(NamedTuple):
+    """A file that was opened for reading.
+
+    Attributes:
+        name: Its path. A relative one starts from where the run began.
+        status: As it was then; None if there was no file.
+        is_database: SQLite has opened it, which also uses side files, and writes unseen.
+    """
+
+    name: str
+    status: os.stat_result | None
+    reader: Reader
+    is_database: bool = False
+
+
+class Listed(NamedTuple):
+    names: Sequence[str]
+    reader: Reader
+
+
+class Variable(NamedTuple):
+    value: str | None
+    reader: Reader
+
+
+class Watch:
+    """What one run has used. Files are known by their real paths.
+
+    Attributes:
+        read: The files that it has read before it wrote them, if it did.
+        written: The files that it has written before it read them, if it did.
+        appended: Those in ``written`` whose old contents it has kept.
+        rewritten: Those in ``read`` that it has then written.
+        read_back: Those in ``written`` that it has then read, with their names.
+        absent: The names at which it has looked for a file or a directory, and found none.
+        made: The directories that it has created.
+        listings: What it has found in directories.
+        variables: The value of each variable when it was first read.
+        replaced: The value of each variable before the run first set it.
+        copied: None unless it has gone through all variables; then those not yet read in doing so.
+        commands: The arguments of the programs that it has run.
+        unpickled: The module and name of the classes and functions that pickles have referred to.
+        imports: The modules that Python has begun to import.
+        is_incomplete: There were more than `MAX_WATCHED` things of one kind.
+        bug: An unexpected error in noting something, which `running` raises at its end.
+    """
+
+    def __init__(self, leaves_out: Callable[[str], bool]) -> None:
+        """``leaves_out``: takes the absolute path of a file, or ``env:NAME``."""
+        self.leaves_out = leaves_out
+        self.directory = files.working_directory()
+        self.read: dict[str, Read] = {}
+        self.written: set[str] = set()
+        self.appended: set[str] = set()
+        self.rewritten: set[str] = set()
+        self.read_back: dict[str, str] = {}
+        self.absent: dict[str, Reader] = {}
+        self.made: set[str] = set()
+        self.listings: dict[Listing, Listed] = {}
+        self.variables: dict[str, Variable] = {}
+        self.replaced: dict[str, str | None] = {}
+        self.copied: set[str] | None = None
+        self.commands: set[str] = set()
+        self.unpickled: set[tuple[str, str]] = set()
+        self.imports: set[str] = set()
+        self.is_incomplete = False
+        self.is_running = False
+        self.bug: Exception | None = None
+        self._copier = Reader.LIBRARY
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        _install()
+        self.is_running = True
+        try:
+            with _watched_by((self, *_watches())):
+                yield
+        finally:
+            self.is_running = False
+        if self.bug is not None:
+            raise self.bug
+
+    def note_read(self, name: str, reader: Reader, *, is_database: bool = False) -> None:
+        path = os.path.realpath(name)
+        if path in self.written and path not in self.appended:
+            self.read_back[path] = self._from_start(name)
+        elif known := self.read.get(path):
+            self.read[path] = known._replace(reader=max(reader, known.reader))
+        elif self._has_room(len(self.read)):
+            self.written.discard(path)
+            self.read[path] = Read(
+                self._from_start(name), files.status_of(path), reader, is_database
+            )
+
+    def note_write(self, name: str, *, is_append: bool = False) -> None:
+        path = os.path.realpath(name)
+        if path in self.read:
+            self.rewritten.add(path)
+        elif path not in self.written and self._has_room(len(self.written)):
+            self.written.add(path)
+            if is_append:
+                self.appended.add(path)
+
+    def note_absent(self, name: str, reader: Reader) -> None:
+        name = self._from_start(name)
+        if name in self.absent or self._has_room(len(self.absent)):
+            self.absent[name] = max(reader, self.absent.get(name, reader))
+
+    def note_directory(self, name: str) -> None:
+        if not os.path.exists(name) and self._has_room(len(self.made)):
+            self.made.add(os.path.realpath(name))
+
+    def note_listing(self, listing: Listing, reader: Reader) -> None:
+        """List it now, since a file that arrives later is one that the run has not seen."""
+        from_start = listing._replace(directory=self._from_start(listing.directory))
+        if from_start not in self.listings and self._has_room(len(self.listings)):
+            self.listings[from_start] = Listed(listing.names(), reader)
+
+    def note_iteration(self, names: Iterable[str], reader: Reader) -> None:
+        self.copied = set(names)
+        self._copier = reader
+
+    def note_item(self, name: str, value: str | None, reader: Reader) -> None:
+        """``os.environ[name]``, which is also how a copy gets each value."""
+        if self.copied and name in self.copied and reader is self._copier:
+            self.copied.discard(name)
+        else:
+            self.note_variable(name, value, reader)
+
+    def note_variable(self, name: str, value: str | None, reader: Reader) -> None:
+        if known := self.variables.get(name):
+            self.variables[name] = known._replace(reader=max(reader, known.reader))
+        elif self._has_room(len(self.variables)):
+            self.variables[name] = Variable(value, reader)
+
+    def _has_room(self, count: int) -> bool:
+        if count >= MAX_WATCHED:
+            self.is_incomplete = True
+        return count < MAX_WATCHED
+
+    def _from_start(self, name: str) -> str:
+        has_moved = files.working_directory() != self.directory
+        return os.path.abspath(name) if has_moved else os.path.normpath(name)
+
+
+# --- which runs a thread works for, the innermost first -------------------------------------------
+
+_in_context: ContextVar[tuple[Watch, ...]] = ContextVar("tiercluster_watches", default=())
+_of_threads: WeakKeyDictionary[object, tuple[ref[Watch], ...]] = WeakKeyDictionary()
+
+
+def _watches() -> list[Watch]:
+    found: Sequence[Watch | None] = _in_context.get()
+    if not found and _of_threads:
+        found = [one() for one in _of_threads.get(threading.current_thread(), ())]
+    return [watch for watch in found if watch and watch.is_running]
+
+
+def is_watched() -> bool:
+    return bool(_watches())
+
+
+def watches_of_file(name: str) -> Iterator[Watch]:
+    """The runs for which this counts. What a function leaves out, its callers leave out, too."""
+    watches = _watches()
+    return _watches_of(os.path.abspath(name), watches) if watches else iter(())
+
+
+def watches_of_variable(name: str) -> Iterator[Watch]:
+    return _watches_of(f"env:{name}", _watches())
+
+
+def _watches_of(thing: str, watches: Sequence[Watch]) -> Iterator[Watch]:
+    for watch in watches:
+        if watch.leaves_out(thing):
+            return
+        yield watch
+
+
+def note_files(names: Sequence[str]) -> None:
+    """Tell the enclosing runs about the files of an inner cached call, as a hit opens none."""
+    for name in names if _watches() else ():
+        for watch in watches_of_file(name):
+            watch.note_read(name, Reader.USER)
+
+
+def note_copy() -> None:
+    """Tell the enclosing runs that all variables were gone through."""
+    for watch in _watches():
+        watch.copied = watch.copied or set()
+
+
+@contextmanager
+def _watched_by(watches: tuple[Watch, ...]) -> Iterator[None]:
+    token = _in_context.set(watches)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # an abandoned task is closed in another context
+            _in_context.reset(token)
+
+
+@contextmanager
+def _deferring_bugs() -> Iterator[None]:
+    """Keep a bug in a hook away from the user's function, until its run has ended."""
+    try:
+        yield
+    except Exception as error:
+        if not is_bug(error):
+            raise
+        for watch in _watches():
+            watch.bug = error
+
+
+def _run_job(
+    watches: tuple[Watch, ...], job: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    with _watched_by(watches):
+        return job(*args, **kwargs)
+
+
+def _reader_at(frame: FrameType | None) -> Reader | None:
+    """None if this frame works for an import or for the cache, and not for the function."""
+    reader = None
+    while frame is not None and frame.f_code is not _run_job.__code__:
+        file = frame.f_code.co_filename
+        if file.startswith(THIS_LIBRARY):
+            return reader
+        if file.endswith(_EVENT_LOOP):
+            break
+        if any(one in file for one in _MACHINERY):
+            return None
+        if reader is None and not _is_standard(file):
+            reader = Reader.USER if is_users_frame(frame) else Reader.LIBRARY
+        frame = frame.f_back
+    return reader or Reader.USER  # as in ``asyncio.to_thread(path.read_text)``
+
+
+def _is_standard(file: str) -> bool:
+    return file.startswith((STANDARD_LIBRARY, "<frozen")) and "-packages/" not in file
+
+
+def _is_within(frame: FrameType | None, functions: Sequence[str]) -> bool:
+    """Whether the frame works for one of these functions of the standard library."""
+    while frame is not None and _is_standard(frame.f_code.co_filename):
+        if frame.f_code.co_name in functions:
+            return True
+        frame = frame.f_back
+    return False
+
+
+# --- audit events: each handler takes the frame that has raised one, and its arguments ------------
+
+
+def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
+    if is_installed(name := os.fsdecode(path)) or not (reader := _reader_at(frame)):
+        return
+    for watch in watches_of_file(name):
+        if flags & (os.O_TRUNC | os.O_EXCL):
+            watch.note_write(name)
+        elif flags & os.O_WRONLY:
+            watch.note_write(name, is_append=True)
+        else:
+            watch.note_read(name, reader)
+            if flags & os.O_RDWR:
+                watch.note_write(name)
+
+
+def _on_connect(frame: FrameType, database: Any) -> None:
+    name = os.fsdecode(database)
+    if name.startswith("file:"):
+        name = unquote(urlsplit(name).path)
+    if name not in ("", ":memory:") and (reader := _reader_at(frame)):
+        for watch in watches_of_file(name):
+            watch.note_read(name, reader, is_database=True)
+
+
+def _on_rename(frame: FrameType, source: Any, target: Any, *descriptors: object) -> None:
+    if _reader_at(frame):
+        for watch in watches_of_file(name := os.fsdecode(target)):
+            watch.note_write(name)
+
+
+def _on_mkdir(frame: FrameType, path: Any, *options: object) -> None:
+    for watch in _watches():
+        watch.note_directory(os.fsdecode(path))
+
+
+def _on_listdir(frame: FrameType, path: Any) -> None:
+    if not _is_within(frame, _GLOBS):  # which cares only about the names that match
+        _note_listing(frame, Listing(os.fsdecode(path or "."), "*"))
+
+
+def _on_glob(
+    frame: FrameType, pattern: Any, recursive: bool, root: Any, descriptor: object
+) -> None:
+    _note_listing(frame, Listing.of(os.fsdecode(pattern), os.fsdecode(root or "")))
+
+
+def _on_path_glob(frame: FrameType, directory: Any, pattern: Any) -> None:
+    _note_listing(frame, Listing.of(os.fspath(pattern), os.fspath(directory)))
+
+
+def _on_path_rglob(frame: FrameType, directory: Any, pattern: Any) -> None:
+    _on_path_glob(frame, directory, f"**/{pattern}")
+
+
+def _note_listing(frame: FrameType, listing: Listing) -> None:
+    if is_installed(f"{listing.directory}/") or not (reader := _reader_at(frame)):
+        return
+    if reader is Reader.USER or not files.is_of_system(f"{listing.directory}/"):
+        for watch in watches_of_file(listing.directory):
+            watch.note_listing(listing, reader)
+
+
+def _on_popen(frame: FrameType, executable: object, arguments: Any, *options: object) -> None:
+    if _reader_at(frame) is Reader.USER:
+        listed = arguments if isinstance(arguments, list | tuple) else [arguments]
+        texts = [*map(os.fsdecode, listed)]
+        words = [word.strip("'\"") for text in texts for word in text.replace("=", " ").split()]
+        for watch in _watches():
+            if len(watch.commands) < MAX_WATCHED:
+                watch.commands.update(texts, words)
+
+
+def _on_system(frame: FrameType, command: Any) -> None:
+    _on_popen(frame, None, command)
+
+
+def _on_putenv(frame: FrameType, key: Any, value: object = None) -> None:
+    name = os.fsdecode(key)
+    for watch in _watches():
+        watch.replaced.setdefault(name, os.environ.get(name))
+
+
+def _on_import(frame: FrameType, module: str, *details: object) -> None:
+    for watch in _watches():
+        watch.imports.add(module)
+
+
+def _on_find_class(frame: FrameType, module: str, name: str) -> None:
+    new = [watch for watch in _watches() if (module, name) not in watch.unpickled]
+    for watch in new if new and _reader_at(frame) else ():
+        watch.unpickled.add((module, name))
+
+
+_HANDLERS: dict[str, Callable[..., None]] = {
+    "open": _on_open,
+    "sqlite3.connect": _on_connect,
+    "os.rename": _on_rename,
+    "os.mkdir": _on_mkdir,
+    "os.listdir": _on_listdir,
+    "os.scandir": _on_listdir,
+    "glob.glob/2": _on_glob,
+    "pathlib.Path.glob": _on_path_glob,
+    "pathlib.Path.rglob": _on_path_rglob,
+    "subprocess.Popen": _on_popen,
+    "os.system": _on_system,
+    "os.putenv": _on_putenv,
+    "os.unsetenv": _on_putenv,
+    "import": _on_import,
+    "pickle.find_class": _on_find_class,
+}
+
+
+def _audit_hook() -> Callable[[str, tuple[Any, ...]], None]:
+    """When Python ends, it sets our globals to None while other objects' ``__del__`` still run. So
+    the hook and the wrappers of ``os.environ`` use no global before they have ruled that out."""
+    handlers = _HANDLERS
+    is_finalizing = sys.is_finalizing
+
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in handlers and not is_finalizing() and _watches():
+            # An error here would fail the user's own call. A path may be a descriptor, or invalid.
+            with _deferring_bugs(), suppress(TypeError, ValueError, OSError):
+                handlers[event](sys._getframe(1), *arguments)
+
+    return audit
+
+
+# --- what raises no event -------------------------------------------------------------------------
+
+
+class _WatchedLookup:
+    """`os.stat` or its like, on which all tests for a file in `os.path` and `pathlib` build.
+
+    Like the built-in function, it does not become a method in a class, and is pickled by name. It
+    equals that function, and so is found in `os.supports_fd` and the like."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._look_up = getattr(os, name)
+        self._is_finalizing = sys.is_finalizing
+        update_wrapper(self, self._look_up, updated=())
+        self.__module__ = "os"
+
+    def __call__(self, path: Any, *args: Any, **options: Any) -> Any:
+        try:
+            found = self._look_up(path, *args, **options)
+        except (FileNotFoundError, NotADirectoryError):
+            self._note_failure(path, options)
+            raise
+        if found is False:  # as from `os.access`
+            self._note_failure(path, options)
+        return found
+
+    def _note_failure(self, path: Any, options: dict[str, Any]) -> None:
+        if not self._is_finalizing() and _watches():
+            with _deferring_bugs(), suppress(TypeError, ValueError, OSError):  # as for audits
+                _on_absent(sys._getframe(2), os.fsdecode(path), options.get("dir_fd"))
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or bool(self._look_up == other)
+
+    def __hash__(self) -> int:
+        return hash(self._look_up)
+
+    def __reduce__(self) -> str:
+        return self._name
+
+
+def _on_absent(frame: FrameType, name: str, descriptor: int | None) -> None:
+    if is_installed(name) or _is_within(frame, _GLOBS + _RESOLVERS):
+        return
+    if descriptor is not None and not os.path.isabs(name):
+        directory = _opened_as(descriptor)
+        name = directory and os.path.join(directory, name)
+    if name and (reader := _reader_at(frame)):
+        for watch in watches_of_file(name):
+            watch.note_absent(name, reader)
+
+
+def _opened_as(descriptor: int) -> str:
+    """The path of this open directory. Empty unless a watched run has opened it."""
+    status = os.fstat(descriptor)
+    for watch in _watches():
+        for path, read in list(watch.read.items()):
+            if read.status and os.path.samestat(read.status, status):
+                return path
+    return ""
+
+
+def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
+    is_finalizing = sys.is_finalizing
+
+    def note_lookup(caller: FrameType | None, environ: Any, name: str) -> None:
+        if caller and (reader := _reader_at(caller)):
+            value = None
+            with suppress(KeyError):
+                value = get(environ, name)
+            note = Watch.note_variable if caller.f_code.co_name in _LOOKUPS else Watch.note_item
+            for watch in watches_of_variable(name):
+                note(watch, name, value, reader)
+
+    @wraps(get)
+    def __getitem__(environ: Any, name: str) -> str:
+        if not is_finalizing() and _watches() and type(name) is str:
+            with _deferring_bugs():
+                note_lookup(sys._getframe().f_back, environ, name)
+        return get(environ, name)
+
+    return __getitem__
+
+
+def _watching_copy(iterate: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
+    is_finalizing = sys.is_finalizing
+
+    @wraps(iterate)
+    def __iter__(environ: Any) -> Iterator[Any]:
+        if not is_finalizing() and _watches():
+            with _deferring_bugs():
+                if reader := _reader_at(sys._getframe().f_back):
+                    for watch in _watches():
+                        watch.note_iteration(iterate(environ), reader)
+        return iterate(environ)
+
+    return __iter__
+
+
+def _watching_thread(start: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Not a pool's thread, which may go on to work for others: each job says whose it is."""
+
+    @wraps(start)
+    def watched(thread: threading.Thread) -> None:
+        if watches := tuple(_watches()):
+            starter = sys._getframe().f_back
+            if not starter or starter.f_globals.get("__name__") != ThreadPoolExecutor.__module__:
+                with _deferring_bugs():
+                    _of_threads[thread] = tuple(map(ref, watches))
+        start(thread)
+
+    return watched
+
+
+def _watching_job(submit: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(submit)
+    def watched(pool: Any, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if watches := tuple(_watches()):
+            fn = partial(_run_job, watches, fn)
+        return submit(pool, fn, *args, **kwargs)
+
+    return watched
+
+
+@cache
+def _install() -> None:
+    """Two threads may both get here. Each event is then noted twice, which changes nothing."""
+    sys.addaudithook(_audit_hook())
+    for name in ("stat", "lstat", "access"):
+        setattr(os, name, _WatchedLookup(name))
+    environ: Any = os._Environ
+    environ.__getitem__ = _watching_variable(environ.__getitem__)
+    environ.__iter__ = _watching_copy(environ.__iter__)
+    threads: Any = threading.Thread
+    threads.start = _watching_thread(threads.start)
+    pools: Any = ThreadPoolExecutor
+    pools.submit = _watching_job(pools.submit)

@@ -1,0 +1,150 @@
+"""The arguments of a call, matched to the function's parameters, without the ignored ones."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from inspect import Parameter
+from itertools import pairwise
+from types import FunctionType, MethodType
+from typing import Any, NamedTuple
+
+from tiercluster.memoize.bugs import unshielded
+from tiercluster.memoize.code.bytecode import Use, analyze, shifts_arguments
+from tiercluster.memoize.hashing.fingerprints import StandsFor
+
+_POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+
+_GENERATORS = ("default_rng", "RandomState", "Random", "SeedSequence")
+
+
+class Argument(NamedTuple):
+    """``slot``: its position or its keyword, which stands for it in the key. ``name``: for people.
+    ``default``: that of its parameter, or `Parameter.empty`. ``is_matched``: False if a wrapper
+    hides which parameter it goes to."""
+
+    slot: int | str
+    name: str
+    value: Any
+    default: Any = Parameter.empty
+    is_matched: bool = True
+
+
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
+    """The function's signature, or ``(*args, **kwargs)`` if it has none that can be inspected."""
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    except ValueError:  # not written in Python
+        return inspect.signature(lambda *args, **kwargs: None)
+
+
+class Parameters:
+    """The parameters of one function.
+
+    Calls are matched to the outermost signature: a decorator's wrapper may have other defaults than
+    the function inside it, and can tell a positional argument from a keyword. The inner signature
+    only lends its names to the wrapper's ``*args``."""
+
+    def __init__(self, function: Callable[..., Any], ignored: Collection[str]) -> None:
+        """ValueError if the function cannot take one of the ``ignored`` arguments."""
+        self._outer = signature_of(function, follow_wrapped=False)
+        self._inner = signature_of(function, follow_wrapped=True)
+        self._listed, self._ignored = list(self._outer.parameters.values()), ignored
+        inner = self._inner.parameters.values()
+        self._inner_names = [one.name for one in inner if one.kind in _POSITIONAL]
+        self._is_shifted = hasattr(inspect.unwrap(function, stop=_shifts), "__wrapped__")
+        self._is_simple = all(one.kind in _POSITIONAL for one in self._listed)
+        self.names = {*self._outer.parameters, *self._inner.parameters}
+        takes_any = any(one.kind is one.VAR_KEYWORD for one in inner)
+        if not takes_any and (unknown := set(ignored) - self.names):
+            raise ValueError(
+                f"ignore names {min(unknown)!r}, which is not an argument; "
+                "for a global or a helper, use untracked="
+            )
+
+    def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Argument]:
+        """The same for ``f(1)`` and ``f(x=1)``, with defaults. TypeError if they do not fit. Of an
+        ignored ``self`` the class remains, as the method may call any of its code."""
+        values = args
+        if kwargs or not self._is_simple or len(args) != len(self._listed):
+            values = list(_bound(self._outer, args, kwargs).values())
+        found: list[Argument] = []
+        for at, (one, value) in enumerate(zip(self._listed, values, strict=True)):
+            name, kind, default = one.name, one.kind, one.default
+            if kind is not one.VAR_POSITIONAL and kind is not one.VAR_KEYWORD:
+                # A required parameter may be renamed, and an optional one inserted.
+                is_required = default is one.empty and kind is not one.KEYWORD_ONLY
+                found.append(Argument(at if is_required else f"={name}", name, value, default))
+            elif name in self._ignored and self._outer == self._inner:
+                continue
+            elif kind is one.VAR_KEYWORD:
+                found += [Argument(word, word, item) for word, item in value.items()]
+            else:
+                fits = not self._is_shifted and self._fits(args, kwargs)
+                names = dict(enumerate(self._inner_names)) if fits else {}
+                found += [
+                    Argument(i, names.get(i, f"{name}[{i - at}]"), item, is_matched=fits)
+                    for i, item in enumerate(value, at)
+                ]
+        if not self._ignored:
+            return found
+        return [
+            one._replace(value=ClassOf(type(one.value))) if one.name in self._ignored else one
+            for one in found
+            if one.name not in self._ignored or one.name == "self"
+        ]
+
+    def by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """All arguments, also the ignored ones."""
+        inner = _bound(self._inner, args, kwargs) if self._fits(args, kwargs) else {}
+        return inner | _bound(self._outer, args, kwargs)
+
+    def _fits(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+        """False if a wrapper supplies or removes arguments, so that their positions differ."""
+        try:
+            self._inner.bind(*args, **kwargs)
+        except TypeError:
+            return False
+        return True
+
+
+class ClassOf(NamedTuple):
+    """What remains of an ignored ``self``."""
+
+    kind: type
+
+
+def seed_parameters(function: Any) -> frozenset[str]:
+    """The variables that the function passes straight to the maker of a random generator."""
+    if not isinstance(function, FunctionType):
+        return frozenset()
+    uses = [one for one, _ in analyze(function.__code__).course if isinstance(one, Use)]
+    return frozenset(
+        seed.name
+        for maker, seed in pairwise(uses)
+        if (maker.name, *maker.path)[-1] in _GENERATORS and not seed.is_global and not seed.path
+    )
+
+
+def _shifts(wrapper: Any) -> bool:
+    """Whether a decorator's function or object is seen to move the positional arguments."""
+    is_object = type(wrapper) not in (FunctionType, MethodType)
+    function = type(wrapper).__call__ if is_object else getattr(wrapper, "__func__", wrapper)
+    if type(function) is not FunctionType or isinstance(wrapper, StandsFor):
+        return False
+    code, held = function.__code__, dict(getattr(wrapper, "__dict__", {}))
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # not assigned yet
+            held[name] = cell.cell_contents
+    wrapped = [name for name, one in held.items() if one is wrapper.__wrapped__]
+    rest = inspect.getargs(code).varargs
+    return rest is not None and shifts_arguments(code, rest, code.co_argcount - is_object, wrapped)
+
+
+def _bound(
+    signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    bound = unshielded(signature.bind, *args, **kwargs)
+    bound.apply_defaults()
+    return bound.arguments

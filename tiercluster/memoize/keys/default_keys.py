@@ -1,0 +1,705 @@
+"""The default key of a call, which covers everything that its result is seen to depend on.
+
+    shop.price:{arguments}:version:inputs
+    '-prefix--'
+    '------group---------'
+
+``arguments`` hashes the arguments, with code and files only by name. ``version`` stands for the
+function's `reach` (`versions`), and ``inputs`` hashes everything. So the results that differ only
+in code, globals and files form a *group*, which the braces put into one slot: one request can
+delete it.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from copy import copy
+from importlib import import_module
+from inspect import Parameter
+from pathlib import PurePath
+from types import MappingProxyType
+from typing import Any, Final
+from weakref import WeakKeyDictionary, ref
+
+from tiercluster.common.recent import Recent
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.catalog.versions import version_of
+from tiercluster.memoize.caveats import Caveat, Caveats
+from tiercluster.memoize.code.bytecode import analyze, digest_of
+from tiercluster.memoize.code.origins import (
+    checkout_of,
+    globals_in,
+    innermost,
+    is_users,
+    module_name,
+    portable,
+)
+from tiercluster.memoize.hashing.changes import Fingerprint, is_changed, note_fills
+from tiercluster.memoize.hashing.fingerprints import LEAVES, Description, HashBy, Labels
+from tiercluster.memoize.hashing.models import torch_mode
+from tiercluster.memoize.hashing.references import DataPath
+from tiercluster.memoize.inputs import environment, files
+from tiercluster.memoize.inputs.depends_on import Dependency, Outside
+from tiercluster.memoize.inputs.named_files import Names, strings_in
+from tiercluster.memoize.inputs.traces import Surroundings
+from tiercluster.memoize.inputs.watching import Watch
+from tiercluster.memoize.reach.imports import import_ahead
+from tiercluster.memoize.reach.reach import (
+    INTROSPECTED,
+    Reach,
+    Tracking,
+    UnknownVariable,
+    log_parameters,
+    reach_of,
+)
+from tiercluster.values.classes import module_of
+from tiercluster.values.keys import Key
+
+from .arguments import Argument, ClassOf, Parameters, seed_parameters
+
+MAX_REACHES: Final = 64  # kept by one function, for the classes and functions in its arguments
+MAX_NAMED: Final = 3  # files or variables in one message
+
+_TORCH_MODE = "no_grad or autocast of PyTorch"
+_NONE: Mapping[str, bytes] = MappingProxyType({})
+_CHANGES = "has changed its argument {}, which a hit would not do, so its result is not stored"
+_UNSEEDED = "seeds a random generator with {}, which is None, so all hits return the same draw"
+_RETURN_IT = "Let it change a copy and return that; instead of a random generator, pass a seed"
+_INNER_ARGUMENTS = Caveat(
+    "calls a cached function whose depends_on= takes arguments, and will not notice what that does",
+    remedy="Give it a depends_on= of its own",
+)
+# For each helper under `functools.cache`, the hashes of the inputs since it was last seen empty.
+_memo_inputs: WeakKeyDictionary[Any, Recent[object, bytes]] = WeakKeyDictionary()
+
+
+class ImportedLate(SerializationError):
+    """The function has imported code that its key lacks. ``changed``: the symbols that differ."""
+
+    def __init__(self, modules: Iterable[str], changed: Iterable[str]) -> None:
+        super().__init__(
+            f"it imported {listed(sorted(modules))} while it was running, so that code was not in "
+            "its key; move the import to the top of the module or of the cached function"
+        )
+        self.changed = frozenset(changed)
+
+
+class NoKey(SerializationError):
+    """No key can be derived for a call. ``brief`` holds nothing of the arguments' values."""
+
+    def __init__(self, function: str, brief: str, detail: str = "") -> None:
+        super().__init__(f"{function} cannot be cached: {brief}{detail}")
+        self.brief = brief
+        self.why = brief + detail
+
+
+class ChangedArgument(SerializationError):
+    """The function has changed an argument. A `Caveat` has said so already."""
+
+
+# Arguments that one `Description` has gone through, in that order, with what it has found.
+_Hashed = Sequence[tuple[Argument, Fingerprint]]
+
+
+class Call:
+    """One call of a cached function, and what its key is made of. With a custom key, only the first
+    three attributes are set.
+
+    Attributes:
+        key: Empty until `DefaultKeys.complete` has read the files and URLs, if there are any.
+        reaches: That of the function, then those of the code in the arguments.
+        inputs: The fingerprints of the arguments and of what is outside the program, by label.
+        hashed: The arguments that can change. In a batch, each item has a list of its own.
+        paths: Those in the arguments.
+        has_tensors: The arguments do, as in `Description`.
+        files: The hash of each file in the key, by path.
+        absent: The paths in the key at which there is nothing.
+        slot: See `variants`.
+    """
+
+    group = version = ""
+    has_tensors = False
+    slot = 0
+    arguments: Sequence[Argument] = ()
+    hashed: Sequence[_Hashed] = ()
+    reaches: Sequence[Reach] = ()
+    paths: Sequence[str] = ()
+    absent: Sequence[str] = ()
+    inputs: Mapping[str, bytes] = MappingProxyType({})
+    files: Mapping[str, bytes] = MappingProxyType({})
+
+    def __init__(self, args: Sequence[Any], kwargs: Mapping[str, Any], key: Key = "") -> None:
+        self.args, self.kwargs, self.key = args, kwargs, key
+
+    @property
+    def keyed_paths(self) -> tuple[str, ...]:
+        """The paths in the key, whether or not there is a file."""
+        return (*self.files, *self.absent)
+
+    def including(self, items: Sequence[Call]) -> Call:
+        """A copy that also has the arguments, code and files of these items of a batch."""
+        whole, calls = copy(self), [self, *items]
+        whole.arguments = [*self.arguments, *(one for call in items for one in call.arguments[:1])]
+        whole.reaches = list(dict.fromkeys(one for call in calls for one in call.reaches))
+        whole.hashed = [one for call in calls for one in call.hashed]
+        whole.paths = [path for call in calls for path in call.paths]
+        whole.absent = [path for call in calls for path in call.absent]
+        whole.files = {path: one for call in reversed(calls) for path, one in call.files.items()}
+        return whole
+
+    @property
+    def awaited_modules(self) -> set[str]:
+        """The user's modules that this call may import, if they can as well be imported before."""
+        names = {name for reach in self.reaches for name in reach.unimported}
+        return set() if names and any(one.prepares_imports for one in self.reaches) else names
+
+    @property
+    def reaches_tensors(self) -> bool:
+        return bool(self.has_tensors or [one for one in self.reaches if one.has_tensors])
+
+    @property
+    def looks_outside(self) -> bool:
+        return bool(self.paths or [one for one in self.reaches if one.paths or one.outsides])
+
+
+def tracking_of(
+    function: Callable[..., Any],
+    ignore: Sequence[str],
+    hash_by: HashBy | None,
+    depends_on: Sequence[Dependency],
+    untracked: Sequence[str],
+) -> Tracking:
+    """Check these options of the decorator. TypeError or ValueError."""
+    for option, names in (("ignore", ignore), ("untracked", untracked)):
+        if not isinstance(names, list | tuple | set) or any(type(one) is not str for one in names):
+            raise TypeError(f"{option} must be a list of names, not {names!r}")
+    hash_by = {} if hash_by is None else hash_by
+    if not isinstance(hash_by, Mapping) or not all(
+        isinstance(kind, type) and callable(how) for kind, how in hash_by.items()
+    ):
+        raise TypeError(f"hash_by must map classes to functions, not {hash_by!r}")
+    outside = Outside(depends_on, Parameters(function, ()).names) if depends_on else None
+    return Tracking(frozenset(untracked), dict(hash_by), frozenset(ignore), outside)
+
+
+def listed(names: Sequence[str]) -> str:
+    """The first few names, for a message."""
+    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
+    return ", ".join(names[:MAX_NAMED]) + more
+
+
+class DefaultKeys:
+    """Derives the default keys of one function. ``options``: the fingerprints of those options of
+    the decorator that belong to its version. ``checkout``: that of its `Home`, if it has one.
+    ``has_outdated``: a read has met a result whose trace has failed. ``calls``: those in
+    progress, among which `Trust` finds the one that a read is for."""
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        name: str,
+        prefix: str,
+        tracking: Tracking,
+        options: Mapping[str, bytes],
+        caveats: Caveats,
+        checkout: str = "",
+    ) -> None:
+        self.function, self._name, self._prefix = function, name, prefix
+        self._tracking, self.options = tracking, options
+        self._parameters = Parameters(function, tracking.ignored)
+        self._checkout, inner = checkout or checkout_of(function), innermost(function)
+        self._logs = log_parameters(inner)
+        self._seeds = seed_parameters(inner) - tracking.untracked
+        self.surroundings = Surroundings(self._checkout, tracking.untracked, self._settings)
+        self.has_outdated = False
+        self.calls: set[ref[Call]] = set()  # a `WeakSet` would slow each hit down
+        self._caveats = caveats
+        self._current: tuple[Reach, str] | None = None
+        self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)
+
+    def current(self) -> tuple[Reach, str]:
+        """The function's reach as it is now, and the version that follows from it."""
+        current = self._current
+        if current is None or not current[0].is_current():
+            self._caveats.add(*import_ahead(self.function, self._tracking.leaves_out))
+            reach = self._walk(self.function, self._tracking, is_argument=False)
+            self._parameters = Parameters(self.function, self._tracking.ignored)
+            self._current = current = reach, version_of(digest_of([reach.digest, self.options]))
+        return current
+
+    @property
+    def last_reach(self) -> Reach:
+        """That of the latest key. Unlike `current`, this costs nothing."""
+        return (self._current or self.current())[0]
+
+    def _settings(self) -> dict[str, str]:
+        found = environment.named_settings(self.last_reach.words, self.last_reach.strings)
+        return {
+            name: found[name]
+            for name in found
+            if not self._tracking.leaves_out(name, f"env:{name}")
+        }
+
+    def paths_left_out(self, call: Call) -> tuple[str, ...]:
+        """The paths among the arguments that ``ignore`` or ``hash_by`` speaks for, each with a
+        final slash. The files there are no inputs."""
+        if not (self._tracking.ignored or self._tracking.hash_by):
+            return ()
+        hashed = tuple(self._tracking.hash_by)
+        return tuple(
+            f"{os.path.abspath(value)}/"
+            for name, value in self._parameters.by_name(call.args, call.kwargs).items()
+            if issubclass(type(value), str | PurePath) and str(value) not in ("", ".")
+            if name in self._tracking.ignored or issubclass(type(value), hashed)
+        )
+
+    def names_of(self, call: Call, others: Sequence[Any]) -> Names:
+        """What a call says about files. ``others``: the values that it has besides arguments."""
+        code = getattr(innermost(self.function), "__code__", None)
+        paths = {path for reach in call.reaches for path in reach.paths | reach.directories}
+        written = {text for reach in call.reaches for text in reach.strings}
+        written.update(one for one in call.absent if "*" in one or one[:1] == "~")  # readers expand
+        values = (*others, *(one.value for one in call.arguments))
+        given = {text for value in values for text in strings_in(value)}
+        return Names(
+            words={word for reach in call.reaches for word in reach.words},
+            written=written,
+            own=analyze(code).strings if code else (),
+            arguments={one.name: one.value for one in call.arguments},
+            given=given,
+            paths=sorted({*paths, *call.paths}),
+        )
+
+    def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """The start of all keys for these arguments."""
+        call = Call(args, kwargs)
+        self._add_arguments(call, None)
+        return call.group
+
+    def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+        """Derive all of the key that takes no I/O. TypeError if the arguments do not fit the
+        signature, SerializationError if no exact key can be derived."""
+        call = Call(args, kwargs)
+        reach, call.version = self.current()
+        call.reaches = reaches = [reach]
+        inputs, definitions = self._add_arguments(call, reach)
+        if definitions:
+            inputs |= self._add_definitions(definitions, reaches, {})
+        if reach.askers:
+            texts = (one.value for one in call.arguments if type(one.value) is str)
+            inputs.update(named for text in texts for named in reach.named_by(text))
+        if call.reaches_tensors:
+            inputs[_TORCH_MODE] = digest_of(torch_mode())
+        if not call.looks_outside:
+            return self._with_key(call)
+        inputs |= self._probed(call)
+        return call
+
+    def complete(self, call: Call) -> Call:
+        """Add the files and URLs to the key. This blocks. `NoValidator` if one cannot be
+        checked."""
+        inputs, found, labels = dict(call.inputs), dict[str, bytes](), Labels()
+        # A directory in a global is mostly a project's root, or the place of its output.
+        paths = {path: type(path) is DataPath for reach in call.reaches for path in reach.paths}
+        paths |= dict.fromkeys(call.paths, True)
+        for outside in _outsides(call):
+            for path in outside.paths():
+                paths[path] = True
+                if not os.path.exists(path):
+                    self._caveats.add(Caveat("depends on the file {}, which does not exist", path))
+            for label, validator in outside.validators():
+                inputs[labels.of(object(), label)] = digest_of(validator)
+        for path, with_directories in paths.items():
+            held = files.contents(path, with_directories=with_directories)
+            below = sorted((name[len(path) :], digest) for name, digest in held.items())
+            inputs[self._file_label(path)] = digest_of(below)
+            found |= held
+        call.inputs, call.files = inputs, found
+        call.absent = [path for path in paths if path not in found and not os.path.isdir(path)]
+        return self._with_key(call)
+
+    def _file_label(self, path: str) -> str:
+        return f"file {portable(path, self._checkout)}"
+
+    def _with_key(self, call: Call) -> Call:
+        own = [reach.digest for reach in call.reaches[:1]]
+        slot = [call.slot] if call.slot else []
+        everything = digest_of([*own, sorted(call.inputs.items()), *slot])
+        call.key = f"{call.group}:{call.version}:{everything.hex()}"
+        self.calls.add(ref(call, self.calls.discard))
+        return call
+
+    def in_slot(self, call: Call, slot: int) -> Call:
+        """A copy of a complete call, with the key of that slot."""
+        other = copy(call)
+        other.slot = slot
+        return self._with_key(other)
+
+    # --- imports that only some calls carry out (see `imports`) ---------------------------------
+
+    def imports_id(self, calls: Sequence[Call]) -> str:
+        """The same for runs that import the same modules, also after an edit of those. ``calls``:
+        one, or the items of a batch."""
+        paths = {path for call in calls for reach in call.reaches for path in reach.sources}
+        sources = set(map(self._file_label, paths))
+        inputs = [sorted(one for one in c.inputs.items() if one[0] not in sources) for c in calls]
+        return digest_of([calls[0].version, inputs]).hex()
+
+    def with_imports(self, call: Call, noted: Sequence[str]) -> Call:
+        """Import the modules that such a call has imported before, and derive its key again. Only
+        those that its code names: any writer of the cache can forge a note."""
+        waiting = list(dict.fromkeys(noted))
+        while name := next(filter(call.awaited_modules.__contains__, waiting), None):
+            waiting.remove(name)
+            with suppress(Exception):  # the function will find out
+                import_module(name)
+            call = self.call(call.args, call.kwargs)
+        return call
+
+    def after_imports(self, call: Call, late: ImportedLate, older: Iterable[object]) -> Call:
+        """The call with the modules that it has just imported. Raises ``late`` unless that is
+        certain to describe what the function has read. ``older``: the modules from before it."""
+        now, ids = self.call(call.args, call.kwargs), {id(globals_in(one)) for one in older}
+        importers = {label for reach in call.reaches for label in reach.importers}
+        differing = (label for label, _ in now.inputs.items() - call.inputs.items())
+        if (
+            late.changed <= importers
+            and all(label.startswith("code of ") for label in differing)
+            and all(one.adds_only_constants(call.reaches, ids) for one in now.reaches)
+        ):
+            return now
+        raise late
+
+    # --- the items of a batched function --------------------------------------------------------
+
+    def item_group(self, shared: str, name: str, item: Any) -> str:
+        """The `group` of one item of the argument ``name``. ``shared``: that without any items."""
+        found = self._fingerprint(Argument(name, name, item), self._description(), None)
+        return self._group_of([shared, found.settled])
+
+    def complete_items(
+        self, shared: Call, name: str, items: Iterable[tuple[Call, Any]], mode: object
+    ) -> None:
+        """Give each call the key for its item. All else is in ``shared``, the call without any
+        items, so that a model is hashed once and not for each item. ``mode``: the caller's
+        `torch_mode`. Blocks, like `complete`."""
+        shared = shared if shared.key else self.complete(shared)
+        ending, walked = str(shared.key).removeprefix(shared.group), dict[int, Reach]()
+        others = [one for one in shared.arguments if one.name != name]
+        label = f"argument {name}"
+        # Describing a string or a number leaves nothing behind, so all of them share a description.
+        primitives = LEAVES - self._tracking.hash_by.keys()
+        of_primitives = self._description()
+        forget = self.calls.discard
+        for call, item in items:
+            description = of_primitives if type(item) in primitives else self._description()
+            argument = Argument(name, name, item)
+            found = self._fingerprint(argument, description, None)
+            if found.refusal:
+                raise self._refusal(argument, found.refusal)
+            call.group = self._group_of([shared.group, found.settled])
+            call.version = shared.version
+            call.key = call.group + ending
+            call.arguments = (argument, *others)
+            call.reaches = shared.reaches
+            call.inputs = {label: found.digest}
+            if type(item) not in LEAVES:
+                call.hashed = [[(argument, found)]]
+            if description.definitions or description.paths or description.has_tensors:
+                self._add_item_inputs(call, description, walked, mode)
+            call.inputs = {**shared.inputs, **call.inputs}
+            self.calls.add(ref(call, forget))
+
+    def _add_item_inputs(
+        self, call: Call, description: Description, walked: dict[int, Reach], mode: object
+    ) -> None:
+        """Add the code, files and tensors in an item to its key. ``walked``: as for
+        `_add_definitions`."""
+        ending = str(call.key).removeprefix(call.group)
+        reaches = list(call.reaches)
+        inputs = {**call.inputs, **self._add_definitions(description.definitions, reaches, walked)}
+        call.paths = description.paths
+        call.has_tensors = description.has_tensors
+        call.reaches = reaches[len(call.reaches) :]  # the files of the shared ones are known
+        if call.reaches_tensors:
+            inputs[_TORCH_MODE] = digest_of(mode)
+        call.inputs = inputs | self._probed(call)
+        everything = digest_of([ending, self.complete(call).key])
+        call.key = f"{call.group}:{call.version}:{everything.hex()}"
+        call.reaches = reaches
+
+    # --- arguments ------------------------------------------------------------------------------
+
+    def _add_arguments(
+        self, call: Call, reach: Reach | None
+    ) -> tuple[dict[str, bytes], Mapping[str, Any]]:
+        """Returns the call's ``inputs``, and the definitions in its arguments. ``reach``: None if
+        only the group is wanted. That leaves out the arguments' caches, so that an invalidation
+        finds an object's results however it has been used."""
+        description = self._description()
+        call.arguments = self._parameters.arguments(call.args, call.kwargs)
+        inputs: dict[str, bytes] = {}
+        given = []
+        hashed = []
+        for one in call.arguments:
+            found = self._fingerprint(one, description, reach)
+            if found.refusal and reach is not None:
+                raise self._refusal(one, found.refusal)
+            if one.value is None and one.name in self._seeds and reach is not None:
+                self._caveats.add(Caveat(_UNSEEDED, repr(one.name), "Pass a number", one.name))
+            inputs[f"argument {one.name}"] = found.digest
+            if type(one.value) not in LEAVES:
+                hashed.append((one, found))
+            # Without its defaults, a call stays in its group when one is edited or added.
+            if one.default is Parameter.empty or not self._is_default(one, found):
+                given.append((one.slot, found.settled))
+        call.hashed = [hashed]
+        call.group = self._group_of(given)
+        call.inputs, call.paths = inputs, description.paths
+        call.has_tensors = description.has_tensors
+        return inputs, description.definitions
+
+    def _group_of(self, arguments: Sequence[object]) -> str:
+        return f"{self._prefix}{{{digest_of(arguments).hex()}}}"
+
+    def _description(self) -> Description:
+        return Description(Labels(), self._tracking.hash_by, self._checkout)
+
+    def _fingerprint(
+        self, argument: Argument, description: Description, reach: Reach | None
+    ) -> Fingerprint:
+        value, known = argument.value, len(description.paths)
+        if type(value) is ClassOf:
+            digest = digest_of(description.any_class(value.kind))
+            return Fingerprint(digest, digest)
+        try:
+            return description.argument(value)
+        except TypeError as error:
+            if value is not argument.default:
+                raise self._refusal(argument, error) from error
+            # The reach has the defaults, as far as they can be seen.
+            if reach is not None and argument.name in reach.unseen_defaults:
+                if "<" in self._name:  # this may be all that tells a factory's functions apart
+                    raise self._refusal(argument, error) from error
+                self._caveats.add(reach.unseen_defaults[argument.name])
+            return Fingerprint(b"", b"")
+        finally:
+            if argument.name in self._logs:
+                del description.paths[known:]
+
+    def _is_default(self, argument: Argument, found: Fingerprint) -> bool:
+        value, default = argument.value, argument.default
+        if value is default or type(value) is not type(default):
+            return value is default
+        with suppress(TypeError):
+            return self._description().argument(default).settled == found.settled
+        return False
+
+    def _refusal(self, argument: Argument, why: object) -> NoKey:
+        kind = type(argument.value)
+        is_container = module_of(kind) == "builtins"
+        reason = str(why).partition("\n")[0]
+        return NoKey(
+            self._name,
+            f"its argument {argument.name!r} has no key",
+            f" ({reason}). Say what identifies it with hash_by="
+            f"{{{'its class' if is_container else kind.__name__}: a function}} or a __cache_key__ "
+            f"method, or, only if the result does not depend on it, pass ignore=[{argument.name!r}]"
+            " to cached()",
+        )
+
+    # --- code, and the outside ------------------------------------------------------------------
+
+    def _walk(
+        self, root: Any, tracking: Tracking, *, is_argument: bool, beside: Reach | None = None
+    ) -> Reach:
+        try:
+            reach = reach_of(root, tracking, self._checkout, is_argument=is_argument, beside=beside)
+        except UnknownVariable as error:
+            way_out = f", or, only if the result does not depend on it, untracked=[{error.name!r}]"
+            raise NoKey(
+                self._name,
+                f"its variable {error.name!r} has no key" if error.name else "it has no key",
+                f" ({error}). Give cached() hash_by= to say what identifies it"
+                + (way_out if error.name else ""),
+            ) from error
+        self._caveats.add(*reach.warnings)
+        return reach
+
+    def _add_definitions(
+        self, definitions: Mapping[str, Any], reaches: list[Reach], walked: dict[int, Reach]
+    ) -> dict[str, bytes]:
+        """Append the reach of each definition, and return their ``inputs``. ``walked``: those that
+        this call has checked already, by the definition's id."""
+        inputs, ordered = {}, sorted(definitions.items())
+        for _, one in ordered:
+            if id(one) not in walked:
+                walked[id(one)] = self._reach_in_argument(one, reaches)
+            reaches.append(walked[id(one)])
+        for label, one in ordered:
+            # `isinstance` tells a class from an identical one that has replaced it.
+            known_as = [reach.classes.get(id(one)) for reach in reaches]
+            inputs[f"code of {label}"] = digest_of([walked[id(one)].digest, known_as])
+        return inputs
+
+    def _reach_in_argument(self, definition: Any, others: Sequence[Reach]) -> Reach:
+        """``others``: those of the call so far, beginning with the function's."""
+        introspected = frozenset(others[0].mentioned.intersection(INTROSPECTED))
+        skimming = [one for one in others if one.origin.large]
+        beside = max(skimming, key=lambda one: len(one.origin.large), default=None)
+        key = id(definition), introspected  # a reach keeps its root, and so that id, alive
+        reach = self._reaches.get(key)
+        if reach is None or reach.origin.beside is not beside or not reach.is_current():
+            tracking = self._tracking._replace(outside=None, introspected=introspected)
+            reach = self._walk(definition, tracking, is_argument=True, beside=beside)
+            if "<" not in getattr(definition, "__qualname__", ""):  # a closure may hold much
+                self._reaches.put(key, reach)
+        return reach
+
+    def _probed(self, call: Call) -> dict[str, bytes]:
+        """The fingerprints of the variables, packages and functions in ``depends_on``."""
+        found, labels = {}, Labels()
+        for outside in _outsides(call):
+            arguments = None
+            if outside.arguments and outside is self._tracking.outside:
+                arguments = self._parameters.by_name(call.args, call.kwargs)
+            elif outside.arguments:
+                self._caveats.add(_INNER_ARGUMENTS)
+            for label, value in outside.values(arguments):
+                description = Description(labels, self._tracking.hash_by, self._checkout)
+                try:
+                    found[labels.of(object(), label)] = description.digest(value)
+                except TypeError as error:
+                    raise NoKey(self._name, f"the {label} has no key", f" ({error})") from error
+                call.paths = [*call.paths, *description.paths]
+        return found
+
+    def check_memos(
+        self, call: Call, guessed: Mapping[str, bytes], seen: Mapping[str, bytes] = _NONE
+    ) -> Iterator[Caveat]:
+        """Whether `functools.cache` may hand the function a value from before a change, which would
+        then be stored as a new result and outlive the process. Clearing that memo is not for us to
+        do: it may hold a singleton.
+
+        Call this before the run, and again afterwards with the states of the other inputs: those
+        that it has ``seen`` itself, and the ``guessed`` ones, which a memo may stand in for."""
+        rules = self._tracking.untracked, *self._tracking.hash_by  # the hash depends on these
+        shared = [one for one in call.inputs.items() if one[0].startswith(("environment ", "URL "))]
+        for memo, digest in (one for reach in call.reaches for one in reach.memos.items()):
+            known, is_filled = _memo_inputs.get(memo), memo.cache_info().currsize
+            since = "its first call" if known is None and is_filled else ""
+            if known is None or not is_filled:
+                known = _memo_inputs[memo] = Recent(files.MAX_FILES)
+            for thing, state in seen.items():
+                known.put(thing, state)
+            for source, now in ((rules, digest), *call.files.items(), *shared, *guessed.items()):
+                if (then := known.get(source)) is None:
+                    known.put(source, now)
+                elif then != now:
+                    since = "a change of the code or its inputs"
+            if since:
+                name = getattr(memo, "__name__", "the helper")
+                what = f"may store what {{}} remembers from before {since}"
+                remedy = f"If that is outdated, call {name}.cache_clear() and clear() this function"
+                yield Caveat(what, name, remedy, name)
+
+    # --- after the function has run -------------------------------------------------------------
+
+    def check_arguments(self, call: Call) -> None:
+        """`ChangedArgument` if one is no longer as the key describes it. A hit would not change it,
+        and the program would go on with other data. This hashes the arguments a second time."""
+        pairs = [pair for hashed in call.hashed for pair in self._hashed_again(hashed)]
+        if not pairs:
+            return
+        code = getattr(innermost(self.function), "__code__", None)
+        assigned = analyze(code).assigned if code else ()
+        changed = {name: None for name, old, new in pairs if is_changed(old, new, assigned)}
+        if changed:
+            self._caveats.add(*(Caveat(_CHANGES, repr(name), _RETURN_IT) for name in changed))
+            raise ChangedArgument(f"it has changed its argument {listed([*map(repr, changed)])}")
+        for _, before, after in pairs:
+            note_fills(before, after)
+
+    def _hashed_again(self, hashed: _Hashed) -> Iterator[tuple[str, Fingerprint, Fingerprint]]:
+        """Each name, with the old and the new fingerprint. A default is a variable of the reach."""
+        description = self._description()
+        for argument, before in hashed:
+            try:
+                after = self._fingerprint(argument, description, None)
+            except NoKey:
+                after = Fingerprint(b"", b"")
+            if argument.value is not argument.default:
+                yield argument.name, before, after
+
+    def after(self, call: Call) -> Call:
+        """The call with the outside as it is now, to be completed like a new one.
+        SerializationError if something else has changed the code or the variables."""
+        try:
+            changed = [label for reach in call.reaches for label in reach.adopt_changes()]
+        except UnknownVariable as error:
+            changed = [f"variable {error.name}"]
+        late = {name for reach in call.reaches for name in reach.unimported if name in sys.modules}
+        if changed and late:
+            raise ImportedLate(late, changed)
+        if changed:
+            raise SerializationError(
+                f"the {listed(changed)} changed while it was running; if that cannot change the "
+                "result, list the name in untracked="
+            )
+        self.current()  # warns about what the function has changed
+        return self.probed_again(call)
+
+    def probed_again(self, call: Call) -> Call:
+        if not call.looks_outside:
+            return call
+        now = copy(call)
+        now.key = ""
+        now.inputs = {**call.inputs, **self._probed(now)}
+        return now
+
+    def check_files(self, before: Call, after: Call, watch: Watch) -> None:
+        """SerializationError if anything in the key has changed during the call but the files that
+        the function has made."""
+        changed = [
+            label
+            for label, digest in before.inputs.items()
+            if after.inputs.get(label) != digest and not label.startswith("file ")
+        ] + [
+            f"file {path}"
+            for path in sorted({path for path, _ in before.files.items() ^ after.files.items()})
+            if not _is_output(path, before, after, watch)
+        ]
+        if changed:
+            raise SerializationError(f"the {listed(changed)} changed while it was running")
+
+    def unreached(self, call: Call, unpickled: Iterable[tuple[str, str]]) -> Iterator[Caveat]:
+        """A saved model holds only the names of the user's transformers, not their code."""
+        for home, path in sorted(unpickled):
+            if (module := sys.modules.get(home)) is None or not is_users(module):
+                continue
+            start, name = module_name(vars(module)), path.rpartition(".")[2]
+            labels = f"class {start}.{name}", f"function {start}.{path}"
+            is_reached = any(label in reach.symbols for reach in call.reaches for label in labels)
+            if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):
+                what = "finds {} through a pickle, and will not notice changes of its code"
+                yield Caveat(what, f"{start}.{path}", "List it in depends_on=", name)
+
+
+def _outsides(call: Call) -> Iterable[Outside]:
+    return dict.fromkeys(one for reach in call.reaches for one in reach.outsides)
+
+
+def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
+    """Whether the function has made this file or directory, which differs after the call."""
+    real = os.path.realpath(path)
+    if real in watch.written:
+        return path in after.files
+    # Native code writes unseen, so a new file is taken for the function's own if it was given that
+    # very path. In a directory that was there, it may be an input that has arrived meanwhile.
+    if path in before.files or real in watch.read:
+        return False
+    is_named = any(f"{path}/".startswith(f"{one}/") for one in before.absent)
+    return is_named or (after.files[path] == files.DIRECTORY and bool(watch.written))

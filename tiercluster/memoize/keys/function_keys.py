@@ -1,0 +1,306 @@
+"""The cache key and the tags for each call of a cached function.
+
+The ``key`` option of the decorator selects one of three kinds of key:
+
+    None         the arguments, and the code, variables and files that it reads (`default_keys`)
+    a template   "user:{id}" or "cart:{self.id}", formatted with the arguments (`KeyTemplate`)
+    a function   whatever it returns for the arguments
+
+With the first, two calls share a key only if the function cannot tell them apart. With the others,
+the user decides what the result depends on. See docs/decisions/0030-cached-functions.md.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from string import Formatter
+from types import FunctionType
+from typing import Any, NamedTuple
+
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.bugs import unshielded
+from tiercluster.memoize.caveats import Caveats
+from tiercluster.memoize.code.bytecode import analyze, digest_of
+from tiercluster.memoize.code.origins import innermost
+from tiercluster.memoize.code.projects import Home
+from tiercluster.memoize.reach.reach import Tracking, fingerprint
+from tiercluster.values.classes import module_of
+from tiercluster.values.keys import Key, decode_text, encode_key, encode_text
+from tiercluster.values.limits import MAX_KEY_BYTES
+from tiercluster.values.serialization import checked_tags
+
+from .arguments import signature_of
+from .default_keys import Call, DefaultKeys, NoKey
+
+KeyMaker = str | Callable[..., Key] | None
+Version = int | str | None
+
+_ATTRIBUTE_OR_ITEM = re.compile(r"[.\[]")
+_DEFAULTS = Tracking()
+_PRINTED = (int, float, bool, type(None))
+_AS_PRINTED = re.compile(r"None|True|False|nan|-?(inf|[0-9]+(\.[0-9]+)?(e[-+][0-9]+)?)")
+_NUMPY_SCALAR = re.compile(r"u?int\d+|u?longlong|float(16|32|64)|bool_?|str_")
+_PUNCTUATION = re.compile(r"[^\w%]|_")
+
+
+class FunctionKeys:
+    """Derives the keys and tags for the calls of one function.
+
+    Attributes:
+        name: The function's module and qualified name.
+        prefix: The start of all its default keys, in all versions. `clear` deletes by it.
+        caveats: Its warnings.
+        default: Derives those keys; None if there is a ``key``.
+        template: The key template, if ``key`` is one.
+        own_tag: A tag added to every result if `clear` could not recognize the results by their
+            keys; otherwise None.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        key: KeyMaker,
+        tags: Sequence[str],
+        version: Version,
+        tracking: Tracking = _DEFAULTS,
+        home: Home | None = None,
+        serializer: str = "",
+        has_ttl: bool = False,
+    ) -> None:
+        """ValueError or TypeError for an invalid template, tag or version. ``home``: see
+        `home_of`. ``serializer``: its name, if the function has one of its own."""
+        if not (key is None or isinstance(key, str) or callable(key)):
+            raise TypeError(f"key must be a template, a function or None, not {key!r}")
+        if not (version is None or type(version) in (int, str)):
+            raise TypeError(f"version must be an integer or a string, not {version!r}")
+        if key is not None and any(tracking):
+            raise ValueError(
+                "key= replaces the default key, so it cannot be combined with ignore=, hash_by=, "
+                "depends_on= or untracked="
+            )
+        named = function if hasattr(function, "__qualname__") else innermost(function)
+        named = named if hasattr(named, "__qualname__") else type(named)
+        self.name = f"{module_of(named)}.{named.__qualname__}"
+        script, checkout = home or Home()
+        self.prefix = _prefix(self.name, function, script)
+        options = {"option version": digest_of(version), "option serializer": digest_of(serializer)}
+        # A result from before these were added would never expire, or be out of the tags' reach.
+        options["option ttl"] = digest_of(has_ttl)
+        options["option tags"] = digest_of(sorted(map(str, unshielded(checked_tags, tags))))
+        code = getattr(innermost(function), "__code__", None)  # equal after each compilation
+        self.caveats = Caveats(self.name, (self.name, code, code and code.co_filename))
+        self.default = (
+            DefaultKeys(function, self.name, self.prefix, tracking, options, self.caveats, checkout)
+            if key is None
+            else None
+        )
+        self._inner_signature = signature_of(function, follow_wrapped=True)
+        self._function, self._key, self._tags = function, key, checked_tags(tags)
+        self._suffix = "" if version is None else f"%v{version}"
+        self._for_key = self._arguments_for([key] if isinstance(key, str) else [])
+        self._for_tags = self._arguments_for(tags)
+        self.template = KeyTemplate(key) if isinstance(key, str) else None
+        is_findable_by_key = key is None or (
+            self.template is not None and self.template.is_distinct
+        )
+        self.own_tag = None if is_findable_by_key else f"\0{self.name}"
+        checked_tags(self._with_own_tag(self._tags))
+
+    def _arguments_for(self, templates: Sequence[str]) -> _TemplateArguments:
+        """Check the fields of these templates, and build the binder that supplies their values for
+        each call."""
+        names = {name for template in templates for name in self._names_in(template)}
+        return _TemplateArguments(self._function, self._inner_signature, names)
+
+    def _names_in(self, template: str) -> Iterator[str]:
+        """The parameters that a template's fields refer to by name. ValueError for one that the
+        function does not have, so that a typo fails at decoration."""
+        for _, field, _, _ in unshielded(lambda: list(Formatter().parse(template))):
+            name = _ATTRIBUTE_OR_ITEM.split(field or "", maxsplit=1)[0]
+            if not name or name.isdigit():
+                continue
+            if name not in self._inner_signature.parameters:
+                raise ValueError(
+                    f"{template!r} names {name!r}, which is not an argument of {self.name}"
+                )
+            yield name
+
+    def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+        """The call with its key, unless that takes I/O (see `Call`). TypeError if the arguments do
+        not fit the signature, SerializationError if no exact key can be derived."""
+        if self.default is not None:
+            return self.default.call(args, kwargs)
+        return Call(args, kwargs, self._custom_key(args, kwargs))
+
+    def key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
+        """The key for these arguments, the same for ``f(1)`` and ``f(x=1)``."""
+        call = self.call(args, kwargs)
+        return call.key if call.key or self.default is None else self.default.complete(call).key
+
+    def _custom_key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
+        if callable(self._key):
+            key = unshielded(self._key, *args, **kwargs)
+            return decode_text(encode_key(key)) + self._suffix if self._suffix else key
+        assert self.template is not None
+        bound = self._for_key.bound(args, kwargs)
+        try:
+            return self.template.filled(bound.args, bound.arguments, self._suffix)
+        except (TypeError, ValueError, LookupError, AttributeError) as error:
+            brief = f"its arguments do not fit the key {self._key!r}"
+            raise NoKey(self.name, brief, f" ({error})") from error
+
+    def is_unchanged(self, call: Call) -> bool:
+        """Whether the arguments are still as they were when the key was derived. Always True for a
+        key function, which is called only once for each call."""
+        try:
+            if self.default is not None:
+                return self.default.group(call.args, call.kwargs) == call.group
+            return callable(self._key) or self._custom_key(call.args, call.kwargs) == call.key
+        except SerializationError:
+            return False
+
+    def pattern(self, template: KeyTemplate) -> re.Pattern[str]:
+        """Matches every key that the template can produce for this ``version``, for `clear`."""
+        return re.compile(template.pattern() + re.escape(self._suffix))
+
+    def tags(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Key, ...]:
+        """The tags of a call's result. Unlike keys, tag templates are formatted without escaping,
+        so that they equal the strings that users pass to `invalidate_tag`."""
+        if not self._tags:
+            return self._with_own_tag(())
+        bound = self._for_tags.bound(args, kwargs)
+        filled = [unshielded(str(tag).format, *bound.args, **bound.arguments) for tag in self._tags]
+        return self._with_own_tag(filled)
+
+    def _with_own_tag(self, tags: Sequence[Key]) -> tuple[Key, ...]:
+        """Add the tag by which `clear` invalidates this function's results, if one is needed."""
+        return tuple(tags) if self.own_tag is None else (*tags, self.own_tag)
+
+
+def _prefix(name: str, function: Callable[..., Any], home: str) -> str:
+    """The name, and a hash if others have that name too: those of other scripts, or lambdas."""
+    code = getattr(innermost(function), "__code__", None)
+    body = analyze(code).digest if code and name.endswith("<lambda>") else None
+    if home or body:
+        place = re.sub(r"[^\w.-]", "_", os.path.basename(home))
+        name += f"@{place}{'-' if place else ''}{digest_of([home, body]).hex()[:12]}"
+    return re.sub(r"[{}:]", "_", name) + ":"
+
+
+class _TemplateArguments:
+    """Binds the arguments of a call to the parameter ``names`` that templates refer to.
+
+    The function may be wrapped by other decorators, whose wrappers can have other defaults or
+    supply some arguments themselves. So the outermost wrapper that lists all of the names, and has
+    no ``*args`` or ``**kwargs``, provides the signature; failing that, the ``inner`` function does.
+    The defaults of outer wrappers take precedence."""
+
+    def __init__(self, function: Any, inner: inspect.Signature, names: set[str]) -> None:
+        self._signature, self._defaults = inner, dict[str, Any]()
+        while isinstance(function, FunctionType) and hasattr(function, "__wrapped__"):
+            own = signature_of(function, follow_wrapped=False)
+            listed = own.parameters.values()
+            defaults = {one.name: one.default for one in listed if one.default is not one.empty}
+            self._defaults = defaults | self._defaults
+            is_open = any(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in listed)
+            if not is_open and names <= own.parameters.keys():
+                self._signature = own
+                break
+            function = function.__wrapped__
+
+    def bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
+        """The call's arguments by name, with defaults; TypeError if they do not fit."""
+        bound = unshielded(self._signature.bind, *args, **kwargs)
+        for name, default in self._defaults.items():
+            bound.arguments.setdefault(name, default)
+        bound.apply_defaults()
+        return bound
+
+
+class _Converted(NamedTuple):
+    """The text of a field after ``!s``, ``!r`` or ``!a``. The wrapper lets `format_field` tell it
+    from an argument that is a string."""
+
+    text: str
+
+
+class KeyTemplate(Formatter):
+    """A key template such as ``"price:{shop}:{item}"``, formatted so that keys cannot collide.
+
+    With plain `str.format`, the arguments ``("a:b", "c")`` and ``("a", "b:c")`` would share a key,
+    and so would ``12`` and ``"12"``. Fields are therefore written like this:
+
+    | argument | in the key |
+    | --- | --- |
+    | an int, a float, a bool, None | as Python prints it |
+    | text | as it is, but ``%3A`` for a colon and so for the template's other punctuation |
+    | such a scalar of numpy | like the Python value |
+    | text that reads like the first row | ``%s`` before it: ``"12"`` is ``%s12`` |
+    | with a format (``{id!s}``, ``{day:%Y}``) | that text, with punctuation as above |
+    | anything else | ``%h`` and its fingerprint |
+
+    If the key would be empty or too long, each field becomes ``%k`` and the fingerprint of that
+    key.
+
+    Attributes:
+        head: The literal text before the first field.
+        is_distinct: The template has no fields, or has punctuation in its head, so `clear` can
+            recognize its keys without matching unrelated ones.
+    """
+
+    def __init__(self, template: str) -> None:
+        """ValueError if two fields have no punctuation between them, because a key would not show
+        where the first one ends."""
+        self._template = template
+        self._texts = [""]  # the literal texts before, between and after the fields
+        for text, field, _, _ in self.parse(template):
+            self._texts[-1] += text
+            self._texts += [] if field is None else [""]
+        if not all(map(_PUNCTUATION.search, self._texts[1:-1])):
+            raise ValueError(f"{template!r} needs a colon or other punctuation between its fields")
+        self.head = self._texts[0]
+        self.is_distinct = len(self._texts) == 1 or bool(_PUNCTUATION.search(self.head))
+        self._separators = re.escape("".join({":", *_PUNCTUATION.findall("".join(self._texts))}))
+        # Lone surrogates would be encoded to the bytes of other characters.
+        self._unsafe = re.compile(f"[%{self._separators}\ud800-\udfff]")
+
+    def pattern(self) -> str:
+        """A regular expression for all keys that this template can produce."""
+        return f"[^{self._separators}]*".join(map(re.escape, self._texts))
+
+    def filled(self, args: Sequence[Any], named: Mapping[str, Any], suffix: str) -> str:
+        """The key for these arguments. One of invalid length is hashed instead of refused, because
+        the arguments may be untrusted input."""
+        key = self.vformat(self._template, args, named)
+        if not 0 < len(encode_text(key + suffix)) <= MAX_KEY_BYTES:
+            key = f"%k{fingerprint(key)}".join(self._texts)
+        return key + suffix
+
+    def convert_field(self, value: Any, conversion: str | None) -> Any:
+        """Apply ``!s``, ``!r`` or ``!a``, and mark the result so that `format_field` does not treat
+        it as a string argument."""
+        return _Converted(super().convert_field(value, conversion)) if conversion else value
+
+    def format_field(self, value: Any, format_spec: str) -> str:
+        """The text of one field, as in the table above."""
+        if type(value) is _Converted:
+            return self._escaped(format(value.text, format_spec))
+        if module_of(type(value)) == "numpy" and _NUMPY_SCALAR.fullmatch(type(value).__name__):
+            value = "".join(value) if isinstance(value, str) else value.item()
+        if format_spec or type(value) in _PRINTED:
+            return self._escaped(format(value, format_spec))
+        if type(value) is not str:
+            return f"%h{fingerprint(value)}"
+        return ("%s" if _AS_PRINTED.fullmatch(value) else "") + self._escaped(value)
+
+    def _escaped(self, text: str) -> str:
+        """Percent-encode the characters that could be mistaken for the template's own text."""
+        return self._unsafe.sub(lambda found: _quoted(found[0]), text)
+
+
+def _quoted(character: str) -> str:
+    """Percent-encode one character, even one that `urllib.parse.quote` would leave alone."""
+    return "".join(f"%{byte:02X}" for byte in character.encode("utf-8", "surrogatepass"))

@@ -1,0 +1,180 @@
+"""Finds the credentials in a pickled result, which every reader of the cache could export.
+
+    anywhere              a line of ours, or the value of a secret environment variable
+    in a dict or a pair   a credential's name, with a value in the form of a key or a header
+    in an attribute       also any text under a name like ``password``, a URL or form with a login
+    in a cookie           the ID of a session, if it was sent, or is kept to be sent
+
+Data needs both name and form, because a vocabulary or a translation has the word "password", too.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any, Final
+
+from tiercluster.common.credentials import PREFIX
+from tiercluster.common.patterns import lazy_pattern
+from tiercluster.memoize.inputs.environment import is_secret
+from tiercluster.values.classes import attributes
+
+from .pickling import Dump
+
+MAX_NAME_CHARS: Final = 48
+MAX_VALUE_CHARS: Final = 8192  # that are looked at
+MAX_TOKENS: Final = 16  # with more different values, a name like "token" is a column of data
+
+_PASSWORDS = (
+    *("password", "passwd", "passphrase", "api_key", "apikey", "secret_key", "access_key"),
+    *("private_key", "client_secret", "secret_value", "api_token", "auth_token", "access_token"),
+    "refresh_token",
+)
+_HEADERS = ("authorization", "auth", "auth_header")
+_KEYS = (*_PASSWORDS, *_HEADERS, "token", "secret", "hmac_key", "subscription_key")
+_URLS = ("url", "uri", "dsn", "connection_string")
+_NAMES = (*_KEYS, *_URLS, "cookie", "body")
+_CURSOR = lazy_pattern("(page|pagination|next|continuation|resumption|sync)_?token$")
+# The last letters of all those names, which rule out most texts at little cost.
+_ENDINGS = frozenset(
+    ending
+    for name in _NAMES
+    for text in (name[-3:], name[-3:].upper(), name[-3:].title())
+    for ending in (text, text.encode())
+)
+
+_LINE = lazy_pattern(rf"{PREFIX}[\w-]{{80}}".encode())
+_KEY = lazy_pattern(r"(?=.*\d|.*[a-z][A-Z])(?=.*[A-Za-z])[\w+][\w+/=.:~-]{15,}", re.ASCII)
+_IDENTIFIER = lazy_pattern(r"(0x)?[\da-fA-F-]+")  # data sets call their hashes and UUIDs "token"
+_HEADER = lazy_pattern(r"(?i:bearer|basic|token|bot|(api-?)?key) \S+$|\S+ (\w+=|\S*\d\S{8})")
+_LOGIN = lazy_pattern(
+    r"://[^/:@]*:[^/@]+@|[?&;](api[_-]?key|access_token|password|pwd)=[^&;]", re.I
+)
+_LOGIN_FORM = lazy_pattern(
+    rf'([^\s&=]+=[^\s&]*&)*({"|".join(_PASSWORDS)})=[^&\s]|{{.*"({"|".join(_PASSWORDS)})": ?"[^"]',
+    re.I,
+)
+_SESSION_COOKIE = lazy_pattern(
+    r"(^|; ?)(?![^=]*[cx]srf)[^=;]*((sess|auth|token|jwt|login)[^=;]*|sid)=[^;]{16}", re.I
+)
+_STRONG_PASSWORD = lazy_pattern(r"(?=.*\d)(?=.*[A-Za-z])(?=.*[^a-z\d_./-])[^\s/.~]\S{11,}")
+_LONG_RUN = lazy_pattern(r"[A-Za-z\d]{12,}")
+_WORDS = lazy_pattern(r"([A-Z]?[a-z]++)([A-Z][a-z]++)*\d*")  # as in ``getElementsByTagName``
+_NOT_THE_SECRET = ("_NAME", "_ID", "_ARN", "_FILE", "_PATH", "_DIR", "_URL")  # as in SECRET_NAME
+_PLAIN = frozenset((str, bytes, tuple, list, dict))
+
+
+def credential_in(dump: Dump) -> str:
+    """Describe a credential in the pickle, without its value; empty if there is none."""
+    if PREFIX.encode() in dump.stream and _LINE().search(dump.stream):
+        return "the credentials of a tiercluster client"
+    for name, value in os.environ.items():
+        if _is_secret_variable(name, value) and os.fsencode(value) in dump.stream:
+            return f"the value of ${name}"
+    if _has_session_in_jar(dump):
+        return "the cookie of a session"
+    name = _named_credential(dump)
+    return name and f"a credential under the name {name!r}"
+
+
+def _is_secret_variable(name: str, value: str) -> bool:
+    """Return False for a password like "postgres", which a result may hold for other reasons."""
+    if _LOGIN().search(value):
+        return True
+    is_distinctive = _KEY().fullmatch(value) or _STRONG_PASSWORD().fullmatch(value)
+    if not is_distinctive or name.endswith(_NOT_THE_SECRET):
+        return False
+    return is_secret(name, value) and not os.path.exists(value)
+
+
+def _has_session_in_jar(dump: Dump) -> bool:
+    """The jar of a response does not count: many public pages give each visitor a session."""
+    jars = sys.modules.get("http.cookiejar")
+    if jars is None or "http" not in dump.packages or b"set-cookie" in dump.stream:
+        return False
+    cookies = (one for one in dump.objects if type(one) is jars.Cookie)
+    return any(_SESSION_COOKIE().match(f"{one.name}={one.value}") for one in cookies)
+
+
+def _named_credential(dump: Dump) -> str:
+    likely = {text for text in dump.texts if text[-3:] in _ENDINGS and len(text) <= MAX_NAME_CHARS}
+    names = {text: name for text in likely if (name := _credential_name(text))}
+    if not names:
+        return ""
+    suspects = set()
+    tokens = defaultdict[str, set[str]](set)
+    for text, value in _entries(dump.objects, names.keys()):
+        if names[text].endswith("token") and not names[text].endswith(_PASSWORDS):
+            tokens[_text(text)].add(_text(value))
+        elif _has_form_of_credential(names[text], _text(value)):
+            return _text(text)
+        elif _is_credential_as_attribute(names[text], value):
+            suspects.add((text, id(value)))
+    for name, values in tokens.items():
+        if len(values) <= MAX_TOKENS and any(map(_is_random_token, values)):
+            return name
+    return _attribute_among(suspects, dump.objects) if suspects else ""
+
+
+def _credential_name(text: str | bytes) -> str:
+    """Return the text as our lists would spell it; empty unless it ends with one of their names."""
+    name = _text(text).lower().replace("-", "_")
+    is_listed = name.isidentifier() and name.endswith(_NAMES)
+    return name if is_listed and not _CURSOR().search(name) else ""
+
+
+def _entries(objects: Sequence[Any], names: Collection[Any]) -> Iterator[tuple[Any, Any]]:
+    """Yield each name with its value, from dicts and from pairs. A header may have two spellings
+    of its name before the value."""
+    for item in objects:
+        kind = type(item)
+        if kind is tuple or kind is list:
+            if 2 <= len(item) <= 3 and type(item[0]) in (str, bytes) and item[0] in names:
+                yield item[0], item[-1]
+        elif kind is not str and issubclass(kind, dict):
+            for name in dict.keys(item) & names:
+                yield name, dict.get(item, name)
+
+
+def _has_form_of_credential(name: str, value: str) -> bool:
+    if name.endswith(_HEADERS) and _HEADER().match(value):
+        return True
+    if name == "cookie":
+        return bool(_SESSION_COOKIE().search(value))
+    return name.endswith(_KEYS) and bool(_KEY().fullmatch(value))
+
+
+def _is_random_token(value: str) -> bool:
+    """Return False for what a tokenizer may have cut from a text: words, names and dates."""
+    if not _KEY().fullmatch(value) or _IDENTIFIER().fullmatch(value):
+        return False
+    return not all(map(_WORDS().fullmatch, _LONG_RUN().findall(value)))
+
+
+def _is_credential_as_attribute(name: str, value: object) -> bool:
+    if name == "body":
+        return bool(_LOGIN_FORM().match(_text(value)))
+    if name.endswith(_URLS):
+        return bool(_LOGIN().search(_text(value)))
+    if name.endswith(_HEADERS):  # a user and a password
+        return type(value) is tuple and [*map(type, value)] == [str, str]
+    return name.endswith(_PASSWORDS) and bool(_text(value))
+
+
+def _attribute_among(suspects: set[tuple[Any, int]], objects: Sequence[Any]) -> str:
+    """Return the name of a suspect that is an attribute. Each is a name and the id of a value."""
+    for item in objects:
+        if type(item) not in _PLAIN and not issubclass(type(item), type):
+            for name, value in attributes(item).items():
+                if (name, id(value)) in suspects:
+                    return name
+    return ""
+
+
+def _text(value: object) -> str:
+    if type(value) is bytes:
+        return value[:MAX_VALUE_CHARS].decode("latin-1")
+    return value[:MAX_VALUE_CHARS] if type(value) is str else ""

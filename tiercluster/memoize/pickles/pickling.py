@@ -1,0 +1,552 @@
+"""Pickles a result so that it comes back the same, or refuses it.
+
+Left to itself, pickle drops in silence whatever a class chooses not to keep. Here each object is
+looked at on its way into the pickle:
+
+    a class or function of the user's --> by name, found as in the function's own script
+    a sentinel -------------------------> by name, so that ``is`` still holds
+    a registered type ------------------> by its parts
+    an array or a table ----------------> refused if its shape knows of a loss
+    an object whose class a global made > by that global, as ``units.Quantity``
+    an object that pickles itself ------> refused if that leaves out an attribute of the user's
+
+Nothing is loaded on trial: a copy can have effects, such as a second figure in pyplot. Stored
+pickles name the functions of the last section. See docs/decisions/0082-signed-pickles.md.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import dis
+import io
+import pickle
+import sys
+import weakref
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from functools import cached_property, lru_cache, partial
+from importlib import import_module
+from itertools import chain
+from logging import Logger
+from pathlib import PurePath
+from threading import Lock, RLock
+from types import BuiltinFunctionType, FunctionType
+from typing import Any, Final, NamedTuple
+
+from tiercluster.memoize.code.origins import globals_in, is_users
+from tiercluster.memoize.hashing.states import is_standard
+from tiercluster.values import shapes
+from tiercluster.values.allowed import code_of
+from tiercluster.values.classes import (
+    MAX_CLASSES,
+    SCRIPT,
+    WouldBeLost,
+    attributes,
+    class_named,
+    current_scope,
+    definitions,
+    module_of,
+    name_of,
+    native_base,
+    package_of,
+    set_attributes,
+    with_attributes,
+)
+from tiercluster.values.sections import Buffer
+from tiercluster.values.serialization import stays_in_band
+
+PROTOCOL: Final = 5
+MAX_STATE_DEPTH: Final = 4  # of the containers in which an object's pickle may hold its attributes
+
+_SCALARS = frozenset((type(None), bool, int, float, str, bytes))
+_INERT = (type(Lock()), type(RLock()), Logger)  # a class that restores itself may make these anew
+_HOOKS = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
+_BUILT_IN = (str, bytes, int, float, complex, tuple, list, dict, OrderedDict, defaultdict, deque)
+_FILLING = ("__new__", "__setitem__", "append", "extend")  # pickle calls these to restore contents
+_FIELDS = ("__dataclass_fields__", "__pydantic_fields__", "_fields")
+
+
+class Dump(NamedTuple):
+    """A pickle, and what it refers to.
+
+    Attributes:
+        packages: The top-level packages of its classes and functions, and of their bases.
+        texts: Its strings, paths and bytes, which may name files.
+        objects: All that it holds, except numbers.
+    """
+
+    stream: bytes
+    arrays: Sequence[Buffer]
+    packages: set[str]
+    texts: list[str | bytes]
+    objects: Sequence[Any]
+
+
+def dump(value: Any, *, is_guarded: bool) -> Dump:
+    """Raises whatever the value's classes raise. ``is_guarded``: `WouldBeLost` if the value would
+    not come back the same; otherwise each class decides what is kept."""
+    file = io.BytesIO()
+    arrays: list[list[Buffer]] = []
+    pickler = (_GuardedPickler if is_guarded else _Pickler)(file, arrays)
+    pickler.dump(value)
+    pickler.dump(pickler.expected.copy())  # mostly references to what the first one holds
+    held = [one for _, one in pickler.memo.copy().values()]
+    pickler.check(value, held)
+    texts = [one for one in held if type(one) in (str, bytes)]
+    texts += [str(one) for one in held if issubclass(type(one), PurePath)]
+    return Dump(file.getvalue(), [one for [one] in arrays], pickler.packages, texts, held)
+
+
+def load(stream: bytes, arrays: Iterable[Buffer]) -> Any:
+    """Only for a stream whose signature is valid. Raises whatever the value's classes raise."""
+    unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=arrays)  # noqa: S301
+    value = unpickler.load()
+    for item, expected in unpickler.load():
+        found = attributes(item)
+        for name, one in expected.items():
+            if name not in found or not _is_same(found[name], one):
+                raise WouldBeLost(f"{type(item).__qualname__} does not restore its {name!r}")
+    return value
+
+
+def _is_same(found: Any, expected: Any) -> bool:
+    if found is expected:
+        return True
+    if type(found) is type(expected) is float:
+        return repr(found) == repr(expected)  # NaN equals nothing
+    with suppress(TypeError, ValueError):  # arrays
+        return type(found) is type(expected) and bool(found == expected)
+    return False
+
+
+class _Pickler(pickle.Pickler):
+    """Notes the packages that it meets, and names the user's definitions as all processes can.
+
+    Attributes:
+        expected: Objects, each with attributes that its class's own code must restore.
+    """
+
+    def __init__(self, file: io.BytesIO, arrays: list[list[Buffer]]) -> None:
+        super().__init__(file, PROTOCOL, buffer_callback=partial(stays_in_band, arrays))
+        self._met: set[type] = set()
+        self.packages: set[str] = set()
+        self.expected: list[tuple[Any, dict[str, Any]]] = []
+
+    def reducer_override(self, item: Any) -> Any:
+        """Pickle calls this once for each object that is not a plain scalar or container."""
+        kind: Any = type(item)
+        if issubclass(kind, type):
+            self.packages.update(_packages_of(item))
+            return _class_by_name(item)
+        if kind in (FunctionType, BuiltinFunctionType):
+            self.packages.add(package_of(item))
+            return _function_by_name(item)
+        if kind not in self._met:
+            self._met.add(kind)
+            self._meet(kind)
+        return self._reduced(item)
+
+    def _meet(self, kind: type) -> None:
+        self.packages.update(_packages_of(kind))
+
+    def _reduced(self, item: Any) -> Any:
+        return NotImplemented
+
+    def check(self, value: Any, held: Sequence[Any]) -> None:
+        """Look at the whole value. ``held``: all the objects in it."""
+
+
+class _GuardedPickler(_Pickler):
+    def __init__(self, file: io.BytesIO, arrays: list[list[Buffer]]) -> None:
+        super().__init__(file, arrays)
+        self._sentinels = _Sentinels()
+        self._plain: set[type] = set()  # pickle keeps all the attributes of their objects
+        self._made: dict[type, tuple[str, str]] = {}  # see `_Sentinels.place_of_made`
+        self._tokens: set[int] = set()  # the id of each ``object()`` that has no name
+        self._entrusted: dict[int, Any] = {}  # by id: what a library's ``__setstate__`` will get
+
+    def _meet(self, kind: type) -> None:
+        super()._meet(kind)
+        self._sentinels.search_around(kind)
+        if place := self._sentinels.place_of_made(kind):
+            self._made[kind] = place
+        if shapes.registered_shape(kind) is None:
+            _check_finalizer(kind)
+            if not _hooks_of(kind) and native_base(kind) is object and kind is not object:
+                self._plain.add(kind)
+
+    def _reduced(self, item: Any) -> Any:
+        kind: Any = type(item)
+        if (sentinel := self._sentinels.by_name(item)) is not None:
+            return sentinel
+        if kind in self._plain:
+            return NotImplemented
+        if kind is object:
+            self._tokens.add(id(item))
+        if (shape := shapes.registered_shape(kind)) is not None:
+            return _of_parts, (kind, *shape.components(item))
+        if (reduced := shapes.for_pickle(item)) is not NotImplemented:
+            return reduced
+        if id(item) in self._entrusted and shapes.library_name(kind):
+            return NotImplemented
+        shapes.check_no_known_loss(item)
+        if place := self._made.get(kind):
+            return _of_made_class, (*place, attributes(item))
+        if _converts_its_contents(kind):
+            return _with_contents_as_they_are(item)
+        return self._by_its_hooks(item) if _hooks_of(kind) else NotImplemented
+
+    def check(self, value: Any, held: Sequence[Any]) -> None:
+        """An ``object()`` is of use only by its identity. If the user's own objects hold
+        it, the user may hold it elsewhere, too. A library's are its own affair."""
+        if not self._tokens:
+            return
+        own = set(filter(is_users, self._met))
+        states = [attributes(one) for one in held if type(one) in own]
+        if _not_within([[value], *states], self._tokens) != self._tokens:
+            raise WouldBeLost("a copy of a plain object() is another object; make it a global")
+
+    def _by_its_hooks(self, item: Any) -> Any:
+        """The object's own reduction; `WouldBeLost` if that lacks an attribute that matters."""
+        kind: Any = type(item)
+        reduce = copyreg.dispatch_table.get(kind)
+        reduced: Any = reduce(item) if reduce else item.__reduce_ex__(PROTOCOL)
+        if isinstance(reduced, str) or issubclass(kind, Enum):  # it is looked up, not made
+            return reduced
+        if any(map(is_users, _hooks_of(kind).values())):
+            held = _state_of(item)
+            lost = [name for name in _omitted(held, reduced) if not _may_derive(kind, held[name])]
+            self.expected.append((item, held))
+        else:
+            held = attributes(item)
+            lost = [name for name in _omitted(held, reduced) if _is_added(kind, name, held[name])]
+            self._expect_added(item, held, reduced)
+            self._entrust(kind, reduced)
+            if not _omitted(held, reduced):
+                reduced = _without_other_constructor(kind, reduced)
+        if lost:
+            raise WouldBeLost(f"the pickle of {kind.__qualname__} leaves out its {lost[0]!r}")
+        return reduced
+
+    def _expect_added(self, item: Any, held: Mapping[str, Any], reduced: tuple[Any, ...]) -> None:
+        """A value such as 1 or None may be in the reduction for another reason."""
+        state = reduced[2] if len(reduced) > 2 and type(reduced[2]) is dict else {}
+        kind: type = type(item)
+        added = {
+            name: one
+            for name, one in held.items()
+            if type(one) in _SCALARS and name not in state and _is_added(kind, name, one)
+        }
+        if added:
+            self.expected.append((item, added))
+
+    def _entrust(self, kind: type, reduced: tuple[Any, ...]) -> None:
+        """A library may note things on its own tables, and note them again when it is loaded, as
+        statsmodels does with a formula."""
+        state = reduced[2] if len(reduced) > 2 else None
+        if type(state) is dict and "__setstate__" in _hooks_of(kind) and not is_users(kind):
+            self._entrusted.update({id(one): one for one in state.values()})
+
+
+# --- what a class leaves out ----------------------------------------------------------------------
+
+
+@lru_cache(MAX_CLASSES)
+def _hooks_of(kind: type) -> Mapping[str, Any]:
+    """The ways in which a class takes over its pickling, each with the class that defines it."""
+    bases = reversed(kind.__mro__[:-1])
+    found: dict[str, Any] = {name: base for base in bases for name in _HOOKS if name in vars(base)}
+    return found | {"copyreg": kind} if kind in copyreg.dispatch_table else found
+
+
+def _without_other_constructor(kind: Any, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Python's own classes call a subclass with the arguments that their own constructor takes.
+    An exception that formats its message would do so twice, and most others would not load."""
+    hooks = _hooks_of(kind)
+    owner = hooks.get("__reduce_ex__") or hooks.get("__reduce__")
+    if reduced[0] is not kind or "copyreg" in hooks or owner is None or not is_standard(owner):
+        return reduced
+    base: Any = owner if issubclass(owner, native_base(kind)) else native_base(kind)
+    is_inherited = kind.__init__ is base.__init__ and kind.__new__ is base.__new__
+    if is_inherited or not is_standard(base):
+        return reduced
+    return _made_as_base, (kind, base, *reduced[1]), *reduced[2:]
+
+
+@lru_cache(MAX_CLASSES)
+def _converts_its_contents(kind: type) -> bool:
+    """Whether the user's subclass of a built-in type would be given its contents a second time, as
+    a `str` that adds a prefix or a `dict` that converts its values."""
+    base = native_base(kind)
+    own = {name for one in kind.__mro__ if one not in base.__mro__ for name in vars(one)}
+    has_hooks = not own.isdisjoint((*_HOOKS, "__getnewargs__", "__getnewargs_ex__"))
+    if base not in _BUILT_IN or not is_users(kind) or has_hooks or kind in copyreg.dispatch_table:
+        return False
+    return not own.isdisjoint(_FILLING)
+
+
+def _with_contents_as_they_are(item: Any) -> tuple[Any, ...]:
+    kind: type = type(item)
+    base: Any = native_base(kind)
+    reduced: Any = (*item.__reduce_ex__(PROTOCOL), None, None, None)
+    _, arguments, _, items, pairs = reduced[:5]
+    given = arguments[1:] if arguments[:1] == (kind,) else arguments
+    state = list(items or ()), list(pairs or ()), attributes(item)
+    return _made_as_base, (kind, base, *given), state, None, None, _fill
+
+
+def _check_finalizer(kind: type) -> None:
+    """A copy would close or delete what the original owns. A library is trusted with that, unless
+    pickle would copy the number of an open file."""
+    owner = next((base for base in kind.__mro__ if "__del__" in vars(base)), None)
+    if owner is not None and is_users(owner):
+        raise WouldBeLost(f"{kind.__qualname__} has a __del__ method, so it may own a resource")
+    is_copied_blindly = native_base(kind) is object and not _hooks_of(kind)
+    if kind is weakref.finalize or (is_copied_blindly and "fileno" in definitions(kind)):
+        raise WouldBeLost("it holds an open file or another resource, which a copy would not own")
+
+
+def _state_of(item: Any) -> dict[str, Any]:
+    """The attributes of an object that the user's code pickles, without those that are caches:
+    cached properties, and the private ones of an object that is hashed by its value."""
+    kind: Any = type(item)
+    remade = _INERT if _restores_itself(kind) else ()
+    is_value = kind.__hash__ not in (None, object.__hash__)
+    return {
+        name: one
+        for name, one in attributes(item).items()
+        if not issubclass(type(one), remade)
+        if not isinstance(getattr(kind, name, None), cached_property)
+        if not (is_value and name.startswith("_") and name not in _fields_of(kind))
+    }
+
+
+def _restores_itself(kind: type) -> bool:
+    return _hooks_of(kind).keys() != {"__getstate__"}
+
+
+def _may_derive(kind: type, held: Any) -> bool:
+    """Whether the class may work out this number or flag again. `load` checks that it has."""
+    return _restores_itself(kind) and type(held) in _SCALARS - {str, bytes}
+
+
+def _omitted(held: Mapping[str, Any], reduced: tuple[Any, ...]) -> list[str]:
+    """The names of the attributes whose values are nowhere in the reduction."""
+    missing = _not_within([reduced[1:3]], set(map(id, held.values())))
+    return [name for name, one in held.items() if id(one) in missing]
+
+
+def _not_within(containers: list[Any], ids: set[int]) -> set[int]:
+    """Those ids whose objects are not in the containers, nor in the plain containers in those."""
+    for _ in range(MAX_STATE_DEPTH):
+        if not ids:
+            break
+        containers = list(chain.from_iterable(map(_members, containers)))
+        ids = ids.difference(map(id, containers))
+    return ids
+
+
+def _members(container: Any) -> Iterable[Any]:
+    if type(container) is dict:
+        return container.values()
+    return container if type(container) in (tuple, list) else ()
+
+
+def _is_added(kind: type, name: str, held: Any) -> bool:
+    """Whether the user has put this attribute on an object that a library pickles. A library
+    knows what it can leave out of its own."""
+    if package_of(type(held)) in _packages_of(kind) - {"builtins"} and not is_users(type(held)):
+        return False
+    return _is_users_name(kind, name)
+
+
+@lru_cache(MAX_CLASSES)
+def _is_users_name(kind: type, name: str) -> bool:
+    own = [base for base in kind.__mro__ if is_users(base)]
+    theirs = [base for base in kind.__mro__ if base not in own]
+    if name in definitions(kind) and name not in _own_slots(own):
+        return False
+    if name.startswith("_") and not _assigns(map(vars, own), name):
+        return False
+    modules = [globals_in(sys.modules.get(module_of(base))) for base in theirs]
+    return not _assigns([*map(vars, theirs), *modules], name)
+
+
+def _own_slots(classes: Iterable[type]) -> set[str]:
+    return {name for kind in classes for name in vars(kind).get("__slots__", ())}
+
+
+def _assigns(namespaces: Iterable[Mapping[str, Any]], name: str) -> bool:
+    """Whether a function in one of these assigns to an attribute of this name."""
+    members = chain.from_iterable(list(one.values()) for one in namespaces)
+    return any(
+        step.opname == "STORE_ATTR" and step.argval == name
+        for code in chain.from_iterable(map(code_of, members))
+        if name in code.co_names
+        for step in dis.get_instructions(code)
+    )
+
+
+# --- names ----------------------------------------------------------------------------------------
+
+
+@lru_cache(MAX_CLASSES)
+def _packages_of(kind: type) -> frozenset[str]:
+    return frozenset(map(package_of, kind.__mro__))
+
+
+def _fields_of(kind: type) -> list[str]:
+    defined = definitions(kind)
+    declared = (defined.get(name) for name in _FIELDS)
+    return [str(name) for one in declared if type(one) in (dict, tuple) for name in one or ()]
+
+
+def _full_name(kind: type) -> str:
+    return f"{module_of(kind)}:{kind.__qualname__}"
+
+
+def _class_by_name(kind: type) -> Any:
+    """Pickle would look in ``__main__``, which in a worker is another program."""
+    if module_of(kind) != SCRIPT and not (is_users(kind) and _fields_of(kind)):
+        return NotImplemented
+    return _class, (name_of(kind), _fields_of(kind))
+
+
+def _function_by_name(function: Any) -> Any:
+    with suppress(LookupError, AttributeError):  # then pickle says why it has no name
+        if module_of(function) == SCRIPT and _global(SCRIPT, function.__qualname__) is function:
+            return _global, (SCRIPT, function.__qualname__)
+    return NotImplemented
+
+
+def _script() -> Mapping[str, Any]:
+    scope = current_scope.get()
+    return scope.script if scope and scope.script else globals_in(sys.modules[SCRIPT])
+
+
+class _Sentinels:
+    """Finds the objects that mean something by their identity, such as ``MISSING = object()`` or
+    the global generator of NumPy. Such an object is equal only to itself, holds only scalars, and
+    is a global of the user's, or of the module of a class in the pickle."""
+
+    def __init__(self) -> None:
+        self._searched: set[str] = set()
+        self._places: dict[int, list[tuple[str, str, Any]]] = {}  # by id: module, name, object
+        for module in (SCRIPT, *sorted(_users_modules(len(sys.modules)))):
+            self._search(module)
+
+    def search_around(self, kind: type) -> None:
+        """Also look in this class and its module."""
+        self._search(module_of(kind))
+        if "<locals>" not in kind.__qualname__:
+            self._add(module_of(kind), f"{kind.__qualname__}.", vars(kind))
+
+    def by_name(self, item: Any) -> tuple[Any, ...] | None:
+        """The reduction of a sentinel; None for any other object."""
+        kind: Any = type(item)
+        if id(item) not in self._places or kind.__eq__ is not object.__eq__:
+            return None
+        held = attributes(item)
+        if _SCALARS.issuperset(map(type, held.values())):
+            for module, name, _ in self._places[id(item)]:
+                if _is_constant(item, module, name, held):
+                    return _sentinel, (module, name, kind.__qualname__, held)
+        return None
+
+    def place_of_made(self, kind: type) -> tuple[str, str] | None:
+        """The module and path of a class that a global has made for itself, as a registry of units
+        does. The library's own pickle would tie the object to another registry."""
+        if native_base(kind) is not object or class_named(_full_name(kind)) is kind:
+            return None
+        for held in vars(kind).values():
+            for module, name, maker in self._places.get(id(held), ()):
+                is_made = attributes(maker).get(kind.__name__) is kind
+                if is_made and "." not in name:
+                    return module, f"{name}.{kind.__name__}"
+        return None
+
+    def _search(self, module: str) -> None:
+        if module not in self._searched:
+            self._searched.add(module)
+            known = _script() if module == SCRIPT else globals_in(sys.modules.get(module))
+            self._add(module, "", known)
+
+    def _add(self, module: str, prefix: str, known: Mapping[str, Any]) -> None:
+        for name, one in list(known.items()):
+            if name != "_":  # the last result at a prompt
+                self._places.setdefault(id(one), []).append((module, f"{prefix}{name}", one))
+
+
+def _is_constant(item: Any, module: str, name: str, held: Mapping[str, Any]) -> bool:
+    """Not an ordinary variable of the user's, such as a buffer that the function has filled."""
+    if module != SCRIPT and module not in _users_modules(len(sys.modules)):
+        return True
+    is_named_so = name.rpartition(".")[2].isupper()
+    kind: type = type(item)
+    return native_base(kind) is object and (is_named_so or not held)
+
+
+@lru_cache(1)
+def _users_modules(count: int) -> frozenset[str]:
+    """``count``: of all modules, so that the answer is kept until the next import."""
+    loaded = sys.modules.copy().items()
+    found = (name for name, one in loaded if globals_in(one) and is_users(one))
+    return frozenset(found) - {SCRIPT, "__mp_main__"}
+
+
+# --- what stored pickles call ---------------------------------------------------------------------
+
+
+def _global(module: str, path: str) -> Any:
+    first, *rest = path.split(".")
+    found = _script()[first] if module == SCRIPT else getattr(import_module(module), first)
+    for name in rest:
+        found = getattr(found, name)
+    return found
+
+
+def _class(name: str, fields: list[str]) -> type:
+    module, _, path = name.partition(":")
+    kind: type | None = class_named(name) if module == SCRIPT else _global(module, path)
+    if kind is None:
+        raise LookupError(f"{name} is not defined here")
+    if _fields_of(kind) != fields:
+        raise ValueError(f"{path} has changed since this was written")
+    return kind
+
+
+def _sentinel(module: str, name: str, kind: str, held: dict[str, Any]) -> Any:
+    found = _global(module, name)
+    if type(found).__qualname__ != kind or repr(attributes(found)) != repr(held):
+        raise ValueError(f"{module}.{name} has changed since this was written")
+    return found
+
+
+def _made_as_base(kind: type, base: Any, *arguments: Any) -> Any:
+    made = base.__new__(kind, *arguments)
+    if base.__init__ is not object.__init__:
+        base.__init__(made, *arguments)
+    return made
+
+
+def _fill(made: Any, state: tuple[list[Any], list[Any], dict[str, Any]]) -> None:
+    items, pairs, held = state
+    kind: type = type(made)
+    base: Any = native_base(kind)
+    for item in items:
+        base.append(made, item)
+    for key, item in pairs:
+        base.__setitem__(made, key, item)
+    set_attributes(made, held)
+
+
+def _of_made_class(module: str, path: str, held: dict[str, Any]) -> Any:
+    return with_attributes(_global(module, path), held)
+
+
+def _of_parts(kind: type, *parts: Any) -> Any:
+    if (shape := shapes.registered_shape(kind)) is None:
+        raise LookupError(f"{kind.__qualname__} is not registered here")
+    return shape.make(kind, *parts)

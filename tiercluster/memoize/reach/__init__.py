@@ -1,0 +1,10 @@
+"""The user's code and variables that a function can get to by name.
+
+reach       the walk from a function to all of them; start here
+variables   the fingerprint of one variable, and the test of whether it still holds
+uses        whether code reads a variable or changes it
+members     which members of a class are part of the key
+texts       the globals that queries and formulas name
+imports     imports inside functions
+packages    packages that are too large to follow
+"""

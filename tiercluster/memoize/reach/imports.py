@@ -1,0 +1,203 @@
+"""Imports inside functions: which of them may be carried out before the call, to derive its key.
+
+An import runs code. So a module of the user's is imported ahead only if the call would import it
+anyway, and in the same surroundings. The reach follows only what has been imported.
+
+The bytecode tells what every call imports (`import_ahead`). Other imports, such as one under an
+``if``, are learned from a run:
+
+1. A call misses, and imports a module while it runs. The catalog notes that for its inputs.
+2. Another process misses with the same inputs, and finds the note. So its call would import that
+   module, too. It does so now, and derives the key again, with the module's code and variables.
+
+Counting the module by its source instead would overlook what it reads while it is imported. For
+that reason no result is stored if such an import has failed, or may have happened in a worker.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from importlib.util import find_spec, resolve_name
+from itertools import count
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, Final
+
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.code.bytecode import Access, Import, Use, analyze
+from tiercluster.memoize.code.origins import globals_in, is_users, is_users_package
+
+MAX_CALL_DEPTH: Final = 50  # of the helpers that are searched for imports
+MAX_SEARCHED: Final = 20_000  # instructions of those helpers
+MAX_WRAPPERS: Final = 50  # around one function
+
+# Calls that change the surroundings of an import: functions, and methods as of ``sys.path``.
+_SETTERS = ("putenv", "chdir", "seed", "load_dotenv")
+_MUTATORS = ("append", "insert", "extend", "update", "setdefault")
+_SOME_MODULE = ModuleType("unknown")
+
+
+def absolute_name(one: Import, known: dict[str, Any]) -> str:
+    """``known``: the globals of the importing code. ImportError if it is in no package."""
+    return resolve_name("." * one.level + one.module, known.get("__package__"))
+
+
+def first_unimported(name: str, one: Import) -> str | None:
+    """The first module that this import would run; None if it would run none."""
+    parts = name.split(".")
+    needed = [".".join(parts[: at + 1]) for at in range(len(parts))]
+    known = globals_in(sys.modules.get(name))
+    if one.is_from and "__path__" in known and one.path[0] not in known:
+        with suppress(ImportError, ValueError):
+            if find_spec(submodule := f"{name}.{one.path[0]}"):
+                needed.append(submodule)
+    return next((module for module in needed if module not in sys.modules), None)
+
+
+def source_files(name: str) -> list[str]:
+    """The file of a module whose parent has been imported, if it has one."""
+    with suppress(ImportError, ValueError):
+        if (spec := find_spec(name)) and spec.has_location and spec.origin:
+            return [spec.origin]
+    return []
+
+
+class Workers:
+    """Tells whether this process has had workers since now: those of `multiprocessing`, on which
+    `concurrent.futures`, joblib and PyTorch build."""
+
+    def __init__(self) -> None:
+        self._were_alive, self._made = self._state()
+
+    def have_existed(self) -> bool:
+        return self._were_alive or self._state()[1] != self._made
+
+    @staticmethod
+    def _state() -> tuple[bool, str]:
+        if (process := sys.modules.get("multiprocessing.process")) is None:
+            return False, repr(count(1))  # as its counter begins
+        # A pool in a ``with`` leaves no trace but in the counter that numbers the processes.
+        return bool(process.active_children()), repr(vars(process).get("_process_counter"))
+
+
+def import_ahead(function: Any, leaves_out: Callable[..., bool]) -> list[Caveat]:
+    """Import what every call of the function imports, also through its helpers. Returns warnings.
+    ``leaves_out``: as in `Tracking`."""
+    ahead = _Ahead(leaves_out)
+    with suppress(_Prepares):
+        ahead.follow(function, MAX_CALL_DEPTH, is_called=True)
+    return ahead.warnings
+
+
+def may_prepare(function: FunctionType) -> bool:
+    """Whether any of its instructions may change the surroundings of an import."""
+    code, variables = analyze(function.__code__), closure_of(function)
+    for one in code.imports:
+        module = sys.modules.get(one.module if one.is_from else one.module.partition(".")[0])
+        variables[one.variable] = globals_in(module).get("".join(one.path), _SOME_MODULE)
+    return any(
+        _prepares((function.__globals__ if use.is_global else variables).get(use.name), use)
+        for use in code.uses
+    )
+
+
+class _Prepares(Exception):
+    """The code may change the surroundings here, or is not searched any further. So later imports
+    have to wait for the call."""
+
+
+class _Ahead:
+    def __init__(self, leaves_out: Callable[..., bool]) -> None:
+        self.warnings: list[Caveat] = []
+        self._leaves_out = leaves_out
+        self._followed: set[tuple[FunctionType, bool]] = set()
+        self._searched = 0
+
+    def follow(self, value: Any, levels: int, *, is_called: bool) -> None:
+        """``is_called``: by every call. Other helpers import nothing here, but may prepare."""
+        for function in _functions_in(value) if levels else ():
+            if (function, is_called) not in self._followed and is_users(function):
+                self._followed.add((function, is_called))
+                self._go_through(function, levels - 1, is_called)
+
+    def _go_through(self, function: FunctionType, levels: int, is_called: bool) -> None:
+        if self._searched > MAX_SEARCHED:
+            raise _Prepares
+        self._searched += analyze(function.__code__).size
+        known = function.__globals__
+        variables = closure_of(function)
+        for one, is_always_run in analyze(function.__code__).course:
+            is_certain = is_called and is_always_run
+            if isinstance(one, Import):
+                variables[one.variable] = self._imported(one, known, is_certain)
+                continue
+            value = (known if one.is_global else variables).get(one.name)
+            if _prepares(value, one):
+                raise _Prepares
+            is_certain &= one.access is not Access.COLLECT
+            self.follow(_reached(value, one.path, is_certain), levels, is_called=is_certain)
+
+    def _imported(self, one: Import, known: dict[str, Any], is_certain: bool) -> Any:
+        """What the import assigns, as far as that is known afterwards."""
+        try:
+            name = absolute_name(one, known)
+            package = name.partition(".")[0]
+            is_wanted = is_certain and not self._leaves_out(f"{name}.{one.variable}", one.variable)
+            if is_wanted and is_users_package(package):
+                __import__(name, fromlist=one.path if one.is_from else ())
+        except Exception as error:  # noqa: BLE001 - the user's module may raise anything
+            failure = f"{one.module or '.'}: {error!r}"
+            self.warnings.append(Caveat("will not notice changes of {}", failure))
+            return None
+        module = sys.modules.get(name if one.is_from else package)
+        return _reached(module, one.path, is_wanted)
+
+
+def closure_of(function: FunctionType) -> dict[str, Any]:
+    found = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # not assigned yet
+            found[name] = cell.cell_contents
+    return found
+
+
+def _prepares(value: Any, use: Use) -> bool:
+    """Whether this use changes the environment, the search path or another module."""
+    last = (use.name, *use.path)[-1]
+    if value is os.environ:
+        return use.access is Access.WRITE or last in _MUTATORS
+    if issubclass(type(value), ModuleType):
+        is_mutation = len(use.path) > 1 and last in _MUTATORS  # not ``numpy.append``
+        return use.access is Access.WRITE or is_mutation or last in _SETTERS
+    return callable(value) and last in _SETTERS
+
+
+def _reached(value: Any, path: tuple[str, ...], may_load: bool) -> Any:
+    """What these attributes lead to, or None. Only a lazy module of the user's runs any code."""
+    for name in path:
+        if may_load and issubclass(type(value), ModuleType) and is_users(value):
+            with suppress(Exception):  # if it fails, the function will find out
+                getattr(value, name)
+        value = inspect.getattr_static(value, name, None)
+    return value
+
+
+def _functions_in(value: Any) -> Iterator[FunctionType]:
+    """What a call of this value runs, from the outermost wrapper inwards."""
+    for _ in range(MAX_WRAPPERS):
+        kind = type(value)
+        if kind is FunctionType:
+            yield value
+        if kind in (MethodType, staticmethod, classmethod):
+            value = value.__func__
+        elif kind is partial:
+            value = value.func
+        elif callable(value):
+            inside = "__init__" if issubclass(kind, type) else "__wrapped__"
+            value = inspect.getattr_static(value, inside, None)
+        else:
+            return

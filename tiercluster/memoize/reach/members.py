@@ -1,0 +1,147 @@
+"""Which members of a user's class count in a `reach`, and what counts of each."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import sys
+from contextlib import suppress
+from enum import Enum
+from functools import cached_property, partialmethod, singledispatchmethod
+from types import DynamicClassAttribute, FunctionType, GetSetDescriptorType, MemberDescriptorType
+from typing import Any
+
+from tiercluster.memoize.code.origins import innermost, is_users, module_name
+from tiercluster.memoize.hashing.fingerprints import own_attribute, type_structure
+from tiercluster.values.classes import attributes, package_of
+
+# What Python derives from the other members of a class, and what tells nothing of its behavior.
+_CLASS_NOTES = frozenset(
+    (
+        *("__module__", "__doc__", "__firstlineno__", "__static_attributes__", "__slotnames__"),
+        *("__annotate__", "__annotate_func__", "__tiercluster_class__", "__slots__", "_abc_impl"),
+        *("__qualname__", "__annotations__", "__annotations_cache__"),
+    )
+)
+
+
+def libraries_of(kind: type) -> set[str]:
+    """Those that a class derives from. They may keep objects of their own in it."""
+    found = {package_of(one) for one in (*kind.__mro__, type(kind)) if not is_users(one)}
+    return found - sys.stdlib_module_names
+
+
+def frameworks_of(kind: type) -> set[str]:
+    """The libraries that have *fields* in a class, its bases or its subclasses: descriptors of
+    their own. Their objects in it are too entangled to be inspected: the columns of an ORM lead to
+    all its state, which it fills in lazily."""
+    libraries = libraries_of(kind)
+    family = (*kind.__mro__, *type.__subclasses__(kind)) if libraries else ()
+    members = ((one, *item) for one in filter(is_users, family) for item in vars(one).items())
+    fields = (
+        member
+        for one, name, member in members
+        if hasattr(type(member), "__get__")
+        and is_bare(member)
+        and not is_derived(one, name, member)
+    )
+    return libraries & {package_of(type(one)) for one in fields}
+
+
+def is_bare(member: Any) -> bool:
+    """Whether it is an object in its own right, and not a wrapper of the user's function."""
+    return member_content(member) is member and not is_wrapper(member)
+
+
+def is_wrapper(member: Any) -> bool:
+    return "__wrapped__" in own_attribute(member, "__dict__", ())
+
+
+def is_derived(kind: type, name: str, member: Any) -> bool:
+    """Whether Python or a library has generated this member of a class from what its fields and the
+    other members already say. Such members differ among processes, or are filled in lazily."""
+    if name in _CLASS_NOTES or type(member) in (MemberDescriptorType, GetSetDescriptorType):
+        return True
+    if type(member).__name__ in ("_tuplegetter", "RequestMethod"):  # the second of scikit-learn
+        return True
+    if issubclass(kind, Enum) and name in kind.__members__:
+        return True
+    if not (name.startswith("_") and name.endswith("_")):
+        return issubclass(kind, tuple) and name in ("_make", "_replace", "_asdict")
+    function = member.fget if type(member) is property else member
+    if type(function) in (FunctionType, classmethod, staticmethod):
+        function = innermost(function)
+    if type(function) is not FunctionType:
+        return name.startswith(("__pydantic", "__dataclass", "__attrs"))
+    code = function.__code__
+    is_generated = code.co_qualname.startswith("__create_fn__") or "<attrs " in code.co_filename
+    is_of_tuple = module_name(function.__globals__).startswith("namedtuple_")
+    return is_generated or is_of_tuple or not is_users(function)
+
+
+def is_special_data(name: str, member: Any) -> bool:
+    """Whether this is like ``__signature__`` or ``_member_map_``, which libraries fill in."""
+    if not (name.startswith("_") and name.endswith("_")) or type(member) is str:
+        return False
+    kinds = (FunctionType, property, classmethod, staticmethod, partialmethod, singledispatchmethod)
+    return type(member) not in kinds and not is_wrapper(member)
+
+
+def member_content(member: Any) -> Any:
+    """The functions inside a descriptor of the standard library; any other member as it is."""
+    kind = type(member)
+    if issubclass(kind, staticmethod | classmethod):
+        return kind, member_content(member.__func__)
+    if issubclass(kind, property | DynamicClassAttribute):
+        return (
+            kind,
+            member.fget,
+            member.fset,
+            member.fdel,
+            is_users(kind) and attributes(member) | {"__doc__": None},
+        )
+    if kind.__name__ == cached_property.__name__ and not is_users(kind):  # also that of Django
+        return kind, member.func
+    if kind is partialmethod:
+        return kind, member.func, member.args, member.keywords
+    if kind is singledispatchmethod:
+        return kind, {of: member_content(one) for of, one in member.dispatcher.registry.items()}
+    return member
+
+
+def annotations_of(definition: Any) -> dict[str, Any]:
+    """Empty if they cannot be evaluated, which since Python 3.14 happens only now."""
+    try:
+        return inspect.get_annotations(definition)
+    except (NameError, TypeError, ValueError):
+        return {}
+
+
+def declared_fields(kind: type) -> list[Any]:
+    """What a class declares to `enum`, `namedtuple`, `dataclasses`, pydantic or attrs."""
+    held = vars(kind)
+    found = list[Any]()
+    if held.get("__pydantic_complete__") is False:  # its first use would resolve a quoted name
+        with suppress(Exception):  # raised by the user's annotations; that use will find out
+            kind.model_rebuild(raise_errors=False, _parent_namespace_depth=0)  # type: ignore[attr-defined]
+    found += [(name, type_structure(one)) for name, one in annotations_of(kind).items()]
+    if issubclass(kind, Enum):
+        for name, member in kind.__members__.items():
+            own = {name: one for name, one in vars(member).items() if not name.endswith("_")}
+            found.append((name, member._value_, own))
+    if issubclass(kind, tuple) and "_fields" in held:  # older code assigns these afterwards
+        found.append(getattr(kind.__new__, "__defaults__", None))
+    if "__dataclass_params__" in held:
+        found.append(repr(held["__dataclass_params__"]))
+        for field in dataclasses.fields(kind):
+            options = attributes(field).items()
+            unset = type(dataclasses.MISSING)  # a worker has a copy of it
+            found.append({n: one for n, one in options if n[0] != "_" and type(one) is not unset})
+    found += [
+        (name, type_structure(one)) for name, one in held.get("__pydantic_fields__", {}).items()
+    ]
+    found += [attributes(one) for one in held.get("__private_attributes__", {}).values()]
+    if "__pydantic_decorators__" in held:
+        groups = attributes(held["__pydantic_decorators__"]).values()
+        found += [(name, one.info) for group in groups for name, one in group.items()]
+    return [*found, *map(attributes, held.get("__attrs_attrs__", ()))]

@@ -1,0 +1,1067 @@
+"""The reach of a function: all of the user's code and variables that it can get to by name.
+
+    function --> its globals, closure variables, defaults and imports --> their values
+        ^------- the functions, classes and modules in those values <-------'
+
+Each becomes a *symbol*: a label such as ``global shop.RATES``, and a fingerprint. The walk ends at
+installed libraries, and only skims the `packages` that are too large.
+A `_Walk` is made once and leaves a `Reach`, which serves until one of its
+guards fails. See docs/decisions/0063-what-a-function-reads.md.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from fnmatch import fnmatchcase
+from functools import cached_property, partial
+from pathlib import Path
+from types import (
+    CellType,
+    FunctionType,
+    ModuleType,
+)
+from typing import Any, Final, NamedTuple, get_args
+
+from tiercluster.common.recent import Recent
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.code.bytecode import Access, Code, Import, Use, analyze, digest_of
+from tiercluster.memoize.code.origins import (
+    checkout_of,
+    file_of,
+    globals_in,
+    innermost,
+    is_users,
+    is_users_package,
+    module_name,
+    portable,
+)
+from tiercluster.memoize.hashing.changes import Fingerprint, adopt_fills
+from tiercluster.memoize.hashing.fingerprints import (
+    LEAVES,
+    MEMO,
+    Description,
+    HashBy,
+    Labels,
+    MergingLabels,
+    StandsFor,
+    own_attribute,
+)
+from tiercluster.memoize.hashing.models import is_model
+from tiercluster.memoize.inputs.depends_on import Outside
+from tiercluster.memoize.inputs.named_files import strings_in
+from tiercluster.values.classes import SCRIPT, module_of, package_of
+from tiercluster.values.shapes import library_name
+
+from .imports import absolute_name, closure_of, first_unimported, may_prepare, source_files
+from .members import (
+    annotations_of,
+    declared_fields,
+    frameworks_of,
+    is_bare,
+    is_derived,
+    is_special_data,
+    libraries_of,
+    member_content,
+)
+from .packages import (
+    WORK_OF_VARIABLE,
+    Budget,
+    Skim,
+    TooLarge,
+    is_made_at_runtime,
+    package_with,
+    sources_digest,
+)
+from .texts import (
+    Language,
+    imports_in,
+    library_words,
+    stored_tables,
+    uses_in,
+    uses_in_hints,
+)
+from .uses import (
+    RECORDERS,
+    handed_on,
+    is_lookup,
+    leads_to_input,
+    may_change,
+    only_records,
+    options_in,
+    static_attribute,
+    written_parts,
+)
+from .variables import MISSING, Guards, Reading
+
+MAX_MERGING_WALKS: Final = 8  # after these, copies count separately, which can only cause a miss
+MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
+OWN_CHANGE: Final = "changes {}, which it also reads"  # the caveat; only a run shows it
+
+# Attributes that count only if they are read, and the other names by which code reads them.
+INTROSPECTED: Final = {
+    "__doc__": ("getdoc", "model_json_schema"),
+    "__annotations__": ("get_type_hints", "get_annotations", "annotation"),
+    "__subclasses__": (),
+}
+_UNNOTICED = "will not notice changes of {}"
+_LARGE = "code of large packages"
+_MODULE_NOTES = ("__name__", "__file__", "__package__", "__spec__", "__builtins__")
+
+_Place = tuple[int, str]  # of a variable: the id of its owner, and its name
+
+
+class Unknown(Enum):
+    """What to do about a variable that has no exact fingerprint."""
+
+    REFUSE = auto()  # it may be all that tells two functions of one factory apart
+    WARN = auto()
+    PASS = auto()  # it is a library's own business
+
+
+class Tracking(NamedTuple):
+    """The options of a cached function that say what its reach includes. ``ignored``: parameters,
+    whose defaults do not count. ``introspected``: for the reach of an argument, those of
+    `INTROSPECTED` that the function reads."""
+
+    untracked: frozenset[str] = frozenset()
+    hash_by: HashBy = {}
+    ignored: frozenset[str] = frozenset()
+    outside: Outside | None = None
+    introspected: frozenset[str] = frozenset()
+
+    def leaves_out(self, *names: str) -> bool:
+        return any(fnmatchcase(name, one) for one in self.untracked for name in names)
+
+
+class Tracked(StandsFor):
+    """The base class of cached functions, whose options also apply in the reach of a caller."""
+
+    def _tracking(self) -> Tracking:
+        raise NotImplementedError
+
+    def _become(self, new: Any) -> None:
+        """Take on the code and the options of a reloaded definition."""
+        raise NotImplementedError
+
+    def _has_custom_key(self) -> bool:
+        raise NotImplementedError
+
+
+class UnknownVariable(TypeError):
+    """A variable that must be in the key has no fingerprint."""
+
+    def __init__(self, name: str, label: str, why: object) -> None:
+        super().__init__(f"{label}: {why}")
+        self.name = name
+
+
+class _Origin(NamedTuple):
+    """Where a walk begins. ``is_argument``: the root was passed to a cached function. ``beside``:
+    another reach in the same key, whose work on large packages is not repeated. ``large``: the
+    packages that are known to be."""
+
+    root: Any
+    tracking: Tracking
+    checkout: str
+    is_argument: bool
+    beside: Reach | None
+    large: frozenset[str]
+
+
+class _Variable(NamedTuple):
+    """A variable, and what its value holds."""
+
+    place: _Place
+    address: int
+    digest: bytes
+    definitions: Mapping[str, Any]
+    paths: Sequence[str]
+    has_tensors: bool
+    is_mutable: bool
+    fingerprint: Fingerprint
+
+
+class _Context(NamedTuple):
+    unknown: Unknown
+    tracking: Tracking
+
+    def but(self, unknown: Unknown) -> _Context:
+        return _Context(unknown, self.tracking)
+
+
+class _Texts(NamedTuple):
+    """The strings of one function. ``done``: the uses in them that the walk has followed."""
+
+    label: str
+    function: FunctionType
+    texts: set[str]
+    context: _Context
+    done: set[Use]
+
+
+class _OwnChange(NamedTuple):
+    """``digest``: the fingerprint that a cached function has left a variable with. ``writers``: the
+    labels of the functions that may have made the change."""
+
+    digest: bytes
+    before: _Variable
+    writers: frozenset[str]
+
+
+class _CountingReading(Reading):
+    """``values``: those that it has described, by id."""
+
+    values: dict[int, object]
+
+    def of(self, value: Any, levels: int) -> Any:
+        if type(value) not in LEAVES:
+            self.values[id(value)] = value
+        return super().of(value, levels)
+
+
+_own_changes: Recent[_Place, _OwnChange] = Recent(MAX_OWN_CHANGES)
+
+
+def reach_of(
+    root: Any,
+    tracking: Tracking,
+    checkout: str,
+    *,
+    is_argument: bool = False,
+    beside: Reach | None = None,
+) -> Reach:
+    """The reach of a cached function, or of a definition in an argument. `UnknownVariable` if a
+    variable in its closure has no fingerprint."""
+    large = beside.origin.large if beside else frozenset()
+    reach = _derive(_Origin(root, tracking, checkout, is_argument, beside, large), frozenset())
+    if places := reach.changed_by_itself():  # which is known only after a whole walk
+        return _derive(reach.origin, places)
+    return reach
+
+
+def fingerprint(value: Any) -> str:
+    """Hash a value to 32 hexadecimal digits, with the reach of the functions in it. Classes and
+    paths count by name. TypeError says which part of it has no fingerprint."""
+    description = Description(Labels(), {})
+    description.classes_count = False
+    digest = description.digest(value)
+    reaches = [
+        (label, reach_of(one, Tracking(), "", is_argument=True).digest)
+        for label, one in description.definitions.items()
+        if not isinstance(one, type | ModuleType)
+    ]
+    return digest_of([digest, sorted(reaches)]).hex()
+
+
+@dataclass(eq=False, repr=False)
+class Reach:
+    """What a walk has found. Nothing changes it afterwards.
+
+    Attributes:
+        symbols: The fingerprint of each definition and variable, by label.
+        digest: The hash of all symbols.
+        classes: The label of each class, by its id.
+        paths: The paths in the variables.
+        directories: Those of the modules whose ``__file__`` the code reads.
+        unimported: The user's modules that the code may import, and that nothing has imported yet.
+        delegated: Those of them that code other than the root imports, maybe in a worker.
+        sources: The files of those modules. They are among the ``paths``.
+        importers: The labels of the functions that may import them.
+        outsides: The ``depends_on`` of the cached functions that were reached.
+        warnings: What the code reads that is not in ``symbols``.
+        unseen_defaults: The same for the root's defaults, by parameter. They matter only if used.
+        mentioned: The attributes that the code reads, and its strings.
+        words: The attributes and globals that the code reads, and the fields of its classes.
+        strings: Those in the code and the variables, which may name files.
+        has_tensors: As in `Description`.
+        functions: Those of the user's.
+        variables: By label.
+        written: By a variable's name, the labels of the functions that may change it.
+        assigned: The same for those that put another object in its place.
+        changes: Those by cached functions that are still in effect.
+        memo_options: For each helper under `functools.cache`, the options that it was reached with.
+        askers: The globals and the words of each function that runs queries.
+        skimmed: What it has been through in large packages, by id.
+    """
+
+    origin: _Origin
+    symbols: dict[str, bytes] = field(default_factory=dict)
+    digest: bytes = b""
+    classes: dict[int, str] = field(default_factory=dict)
+    paths: set[str] = field(default_factory=set)
+    directories: set[str] = field(default_factory=set)
+    unimported: set[str] = field(default_factory=set)
+    delegated: set[str] = field(default_factory=set)
+    sources: set[str] = field(default_factory=set)
+    importers: set[str] = field(default_factory=set)
+    outsides: list[Outside] = field(default_factory=list)
+    warnings: list[Caveat] = field(default_factory=list)
+    unseen_defaults: dict[str, Caveat] = field(default_factory=dict)
+    mentioned: set[str] = field(default_factory=set)
+    words: set[str] = field(default_factory=set)
+    strings: set[str] = field(default_factory=set)
+    has_tensors: bool = False
+    functions: list[FunctionType] = field(default_factory=list)
+    variables: dict[str, _Variable] = field(default_factory=dict)
+    written: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    assigned: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    changes: list[_OwnChange] = field(default_factory=list)
+    memo_options: dict[Any, Tracking] = field(default_factory=dict)
+    askers: list[tuple[dict[str, Any], AbstractSet[str]]] = field(default_factory=list)
+    skimmed: Mapping[int, object] = field(default_factory=dict)
+    guards: Guards = field(default_factory=Guards)
+
+    def is_current(self) -> bool:
+        return self.guards.hold()
+
+    @cached_property
+    def memos(self) -> dict[Any, bytes]:
+        """The helpers under `functools.cache`, each with the hash of its own reach."""
+        found = dict.fromkeys(self.memo_options, b"")
+        for memo, tracking in self.memo_options.items():
+            with suppress(UnknownVariable):  # this reach has warned of it
+                reach = reach_of(memo.__wrapped__, tracking, checkout_of(memo), beside=self)
+                found[memo] = reach.digest
+        return found
+
+    @cached_property
+    def prepares_imports(self) -> bool:
+        """Whether an import before the call might give another module than one during it."""
+        return any(map(may_prepare, self.functions))
+
+    def named_by(self, text: str) -> Iterator[tuple[str, bytes]]:
+        """The label and the fingerprint of each global that a query in an argument may name."""
+        tracking = self.origin.tracking
+        for known, words in self.askers:
+            for use in uses_in([text], words):
+                name = f"{module_name(known)}.{use.name}"
+                if use.name in known and not tracking.leaves_out(name, use.name):
+                    reading = Reading(Labels(), tracking.hash_by, self.origin.checkout, False)
+                    yield f"global {name}", reading.digest(known[use.name])
+
+    def adds_only_constants(self, known: Sequence[Reach], older: Collection[int]) -> bool:
+        """Whether nothing can have changed the inputs that are here and not in ``known``, since
+        their modules were imported. ``older``: the ids of the globals of all earlier modules."""
+        places = {one.place for reach in known for one in reach.variables.values()}
+        for one in self.variables.values():
+            owner, name = one.place
+            is_setting = owner in older and not one.definitions  # another thread may assign it
+            may_change = one.is_mutable or is_setting or self.assigned.get(name)
+            if name and may_change and one.place not in places:
+                return False
+        paths = self.sources.union(*(reach.paths for reach in known))
+        outsides = [one for reach in known for one in reach.outsides]
+        return self.paths <= paths and all(one in outsides for one in self.outsides)
+
+    def changed_by_itself(self) -> frozenset[_Place]:
+        """The places of the variables that are as this very code has left them. A change by other
+        code is an input: ``predict`` must see what a cached ``fit`` has done to a model."""
+        return frozenset(
+            one.before.place
+            for one in self.changes
+            if one.writers <= self.written[one.before.place[1]]
+        )
+
+    def adopt_changes(self) -> list[str]:
+        """Call this when the function has run. Returns the labels of the symbols that something
+        else must have changed meanwhile; the result then belongs to neither state.
+
+        A variable that the code itself changes (a memo, a model that is loaded on first use) goes
+        on counting as it was before, until something else changes it. Otherwise each call would
+        change its own key, and a new process would never be in the state that a result is for."""
+        if self.is_current():
+            return []
+        now = _derive(self.origin, frozenset())
+        if now.digest == self.digest:  # at most, equal copies have come or gone
+            return []
+        changed = [
+            label for label, one in self.symbols.items() if now.symbols.get(label, one) != one
+        ]
+        if _LARGE in changed:  # a package has imported more of itself; its source counts, too
+            changed.remove(_LARGE)
+        changed = [label for label in changed if not self._adopt_fills(label, now)]
+        own = {label: writers for label in changed if (writers := self._writers(label, now))}
+        for label, writers in own.items():
+            before = self.variables[label]
+            _own_changes.put(before.place, _OwnChange(now.symbols[label], before, writers))
+        return [label for label in changed if label not in own]
+
+    def _adopt_fills(self, label: str, now: Reach) -> bool:
+        """Whether a variable differs only in the caches of a library, which then do not count."""
+        before = self.variables.get(label)
+        after = now.variables.get(label)
+        if not before or not after or before.address != after.address:
+            return False
+        return adopt_fills(before.fingerprint, after.fingerprint)
+
+    def _writers(self, label: str, now: Reach) -> frozenset[str]:
+        """A method can change its object, but only an assignment puts another in its place."""
+        if (before := self.variables.get(label)) is None:
+            return frozenset()
+        is_replaced = before.address != now.variables[label].address
+        return frozenset((self.assigned if is_replaced else self.written)[before.place[1]])
+
+
+def _derive(origin: _Origin, reverted: frozenset[_Place]) -> Reach:
+    """The variables at the ``reverted`` places count as they were before a cached function changed
+    them; see `Reach.adopt_changes`."""
+    walk = _Walk(origin, reverted, Labels())
+    try:
+        reach = walk.run()
+    except TooLarge as error:
+        return _derive(origin._replace(large=origin.large | {error.package}), reverted)
+    merged = _merged_symbols(origin, reverted) if walk.has_met_copies else None
+    reach.digest = digest_of(sorted((merged or reach.symbols).items()))
+    return reach
+
+
+def _merged_symbols(origin: _Origin, reverted: frozenset[_Place]) -> dict[str, bytes] | None:
+    """The symbols, with equal copies counted once; None if that takes too many walks.
+
+    Whenever cloudpickle loads an instance of a script's class, in a worker or back in the driver,
+    it replaces the methods by copies with their own globals and helpers. So assume that all things
+    of one name are equal, and walk again without the names for which that fails."""
+    distinct = set[str]()
+    for _ in range(MAX_MERGING_WALKS):
+        labels = MergingLabels(distinct)
+        reach = _Walk(origin, reverted, labels).run()
+        symbols = [(labels.hashed(label), symbol) for label, symbol in reach.symbols.items()]
+        if not (differing := _differing(symbols)):
+            return dict(symbols)
+        distinct |= differing
+    return None
+
+
+class _Walk:
+    """Goes from a root to all that it reaches, the nearest first, and fills in a `Reach`.
+
+    A variable is read as soon as it is met. The definitions in its value wait in a queue. The
+    method for each kind of definition returns a description, whose hash becomes its symbol."""
+
+    def __init__(self, origin: _Origin, reverted: frozenset[_Place], labels: Labels) -> None:
+        self._origin = origin
+        self._reverted = reverted
+        self._labels = labels
+        self._found = Reach(origin, mentioned=set(origin.tracking.introspected))
+        self._guards = self._found.guards
+        self._called = None if origin.is_argument else innermost(origin.root)
+        self._queue: deque[tuple[str, Any, _Context]] = deque()
+        self._visited: set[tuple[str, frozenset[str], int]] = set()
+        self._visiting = ""  # the label of the current definition
+        self._package = ""  # that of the current definition, if it is the user's
+        self._budget = Budget(origin.large)
+        self._values: dict[int, object] = {}  # all that were read, by id
+        self._skim = Skim(
+            origin.large, origin.beside.skimmed if origin.beside else (), self._guards
+        )
+        self._texts: list[_Texts] = []
+        self._spoken = set[str]()  # the words of all functions, by which a `Language` is known
+        self._scripts = set[int]()  # the ids of the script's globals, and of their copies
+        self._rules: list[HashBy] = []  # see `_rules_number`
+        self._incremented = set[str]()  # the attributes that the code changes as with ``+=``
+        self._doubtful: list[tuple[str, bool, Callable[[], object]]] = []  # see `_if_read`
+
+    def run(self) -> Reach:
+        root = self._origin.root
+        context = _Context(Unknown.REFUSE, self._origin.tracking)
+        self._variable(None, "", "the callable", lambda: root, context)
+        self._options(None, "the decorator", context)
+        self._walk()
+        self._add_large_packages()
+        self._values.clear()  # the walk refers to itself, and would keep them alive
+        return self._found
+
+    @property
+    def has_met_copies(self) -> bool:
+        return len(self._scripts) > 1
+
+    def _walk(self) -> None:
+        while self._queue:
+            label, definition, context = self._queue.popleft()
+            visit = label, context.tracking.untracked, self._rules_number(context)
+            if visit not in self._visited:
+                self._visited.add(visit)
+                self._visiting = label
+                self._package = package_with(definition)
+                described = self._definition(self._labels.hashed(label), definition, context)
+                self._found.symbols[label] = digest_of([self._found.symbols.get(label), described])
+            if not self._queue:
+                self._settle_texts()
+                self._settle_doubts()
+
+    def _rules_number(self, context: _Context) -> int:
+        """Which ``hash_by`` applies; 0 for the root's. A variable is read once under each, because
+        what identifies it for one cached function may not do so for that function's caller."""
+        if context.tracking.hash_by not in self._rules:
+            self._rules.append(context.tracking.hash_by)
+        return self._rules.index(context.tracking.hash_by)
+
+    def _if_read(self, name: str, add: Callable[[], object], *, is_number: bool = False) -> None:
+        """Add an attribute only if the code turns out to read one of that name. A number is left
+        out only if the code increments it without reading it: it counts calls."""
+        self._doubtful.append((name, is_number, add))
+
+    def _settle_doubts(self) -> None:
+        waiting, self._doubtful = self._doubtful, []
+        for name, is_number, add in waiting:
+            # The code that reads an argument is not in that argument's reach.
+            is_read = name in self._found.mentioned or (
+                self._origin.is_argument and not name.endswith("_")
+            )
+            if is_read or (is_number and name not in self._incremented):
+                add()
+            else:
+                self._doubtful.append((name, is_number, add))
+
+    def _definition(self, label: str, definition: Any, context: _Context) -> Any:
+        if isinstance(definition, Tracked):
+            return self._cached(label, definition, context)
+        if self._is_skimmed(definition):
+            return self._skimmed(definition, context)
+        if isinstance(definition, FunctionType):
+            return self._function(label, definition, context)
+        if isinstance(definition, type):
+            return self._class(label, definition, context.but(Unknown.WARN))
+        if type(definition) is MEMO:
+            if package_with(innermost(definition)) not in self._origin.large:
+                options = Tracking(context.tracking.untracked, context.tracking.hash_by)
+                self._found.memo_options[definition] = options
+            return None
+        # A module that is passed around, or given to `getattr`: any of its names may be used.
+        self._guards.contents(known := globals_in(definition))
+        names = sorted(name for name in known if not _is_dunder(name))
+        return [self._global(known, Use(name, True), context) for name in names]
+
+    # --- large packages -------------------------------------------------------------------------
+
+    def _is_skimmed(self, definition: Any) -> bool:
+        """What a factory has made is more than its source says, so it is followed all the same."""
+        is_large = self._package in self._origin.large
+        return is_large and definition is not self._called and not is_made_at_runtime(definition)
+
+    def _skimmed(self, definition: Any, context: _Context) -> Any:
+        quiet = context.but(Unknown.PASS)
+        for owner, qualified, getter in self._skim.settings(definition):
+            name = qualified.rpartition(".")[2]
+            if not _is_untracked(context, qualified, None):
+                # A skim does not see who assigns what, so a change during a call may be its own.
+                self._found.written[name].add(_LARGE)
+                self._found.assigned[name].add(_LARGE)
+                self._variable(owner, name, f"setting {qualified}", getter, quiet)
+        return type(definition) is FunctionType and analyze(definition.__code__).digest
+
+    def _add_large_packages(self) -> None:
+        found = self._found
+        beside = self._origin.beside
+        self._skim.finish()
+        found.skimmed = self._skim.seen
+        found.strings |= self._skim.file_names
+        packages = self._origin.large.difference(beside.origin.large if beside else ())
+        for package in packages | self._skim.imports:
+            found.symbols[f"source of the package {package}"] = sources_digest(package)
+        if self._skim.code:
+            found.symbols[_LARGE] = digest_of(sorted(self._skim.code))
+
+    # --- variables ------------------------------------------------------------------------------
+
+    def _variable(
+        self,
+        owner: object,
+        name: str,
+        label: str,
+        getter: Callable[[], Any],
+        context: _Context,
+        *,
+        is_log: bool = False,
+    ) -> str:
+        """Add a variable as a symbol, and queue the definitions in its value. Returns its label.
+        ``is_log``: if it is a path, this use only appends to the file."""
+        number = self._rules_number(context)
+        label = self._labels.of(owner, f"{label} (hash_by #{number})" if number else label)
+        if label not in self._found.variables:
+            variable = self._read((id(owner), name), label, getter, context)
+            self._found.variables[label] = variable = self._before_own_change(
+                label, variable, context
+            )
+            self._found.symbols[label] = variable.digest
+            self._found.has_tensors |= variable.has_tensors
+        variable = self._found.variables[label]
+        self._found.paths.update(() if is_log else variable.paths)
+        self._queue += [(*one, context) for one in sorted(variable.definitions.items())]
+        return self._labels.hashed(label)
+
+    def _read(
+        self, place: _Place, label: str, getter: Callable[[], Any], context: _Context
+    ) -> _Variable:
+        name = place[1]
+        is_strict = context.unknown is Unknown.REFUSE
+        how = self._labels, context.tracking.hash_by, self._origin.checkout, is_strict
+        reading = _CountingReading(*how)
+        reading.values = {}
+        value = getter()
+        try:
+            whole = Fingerprint(b"", b"") if value is MISSING else reading.fingerprint(value)
+        except TypeError as error:
+            raise UnknownVariable(name, label, error) from error
+        digest = whole.digest
+        # The user's data takes the time that it takes. Only reading it again is work of the walk.
+        repeated = sum(map(self._values.__contains__, reading.values))
+        self._budget.spend(self._package, WORK_OF_VARIABLE + repeated)
+        self._values |= reading.values
+        if reading.is_volatile:
+            self._guards.expect(partial(_has_digest, partial(Reading, *how), getter, digest), True)
+        else:
+            self._guards.expect(getter, value)
+            self._guards.add(reading.guards)
+        self._found.strings.update(strings_in(value))
+        if reading.unseen:
+            subject = f"the {label} ({reading.unseen})"
+            remedy = "Say what identifies such a value with hash_by="
+            warning = Caveat("will not notice all changes of {}", subject, remedy, name)
+            if place[0] == id(self._called):
+                self._found.unseen_defaults[name] = warning
+            elif context.unknown is Unknown.WARN:
+                self._found.warnings.append(warning)
+        is_mutable = reading.is_volatile or not reading.guards.is_empty
+        found = reading.definitions, reading.paths, reading.has_tensors
+        return _Variable(place, id(value), digest, *found, is_mutable, whole)
+
+    def _before_own_change(self, label: str, variable: _Variable, context: _Context) -> _Variable:
+        change, name = _own_changes.get(variable.place), variable.place[1]
+        if change is None or change.digest != variable.digest:
+            return variable
+        self._found.changes.append(change)
+        if variable.place not in self._reverted:
+            return variable
+        if context.unknown is not Unknown.PASS:
+            remedy = "Its own changes are not in the key, and a hit does not repeat them"
+            warning = Caveat(OWN_CHANGE, f"the {label}", remedy, name)
+            self._found.warnings.append(warning)
+        return change.before._replace(address=variable.address)
+
+    def _used(
+        self, owner: object, label: str, getter: Callable[[], Any], use: Use, context: _Context
+    ) -> str | None:
+        """Add a variable as far as this use reads it."""
+        value = getter()
+        if (_is_users_module(value) and use.path) or leads_to_input(value, use.path):
+            self._guards.expect(getter, value)
+            return self._within(value, use, context)
+        if may_change(value, use):
+            self._found.written[use.name].add(self._visiting)
+        if only_records(value, use):
+            return None
+        for part in handed_on(value, use):
+            inner = partial(_attribute_of, getter, part)
+            inner_label = f"{part.strip('_')} of the {label}"
+            self._variable(owner, use.name, inner_label, inner, context)
+            if inner() is MISSING and context.unknown is not Unknown.PASS:
+                remedy = "List that in depends_on="
+                warning = Caveat(_UNNOTICED, f"the {inner_label}", remedy, use.name)
+                self._found.warnings.append(warning)
+        is_log = use.access is Access.LOG
+        if (
+            use.joined
+            and not is_log
+            and issubclass(type(base := static_attribute(value, use.path)), Path)
+        ):
+            self._found.paths.add(os.path.join(base, *use.joined))
+        return self._variable(owner, use.name, label, getter, context, is_log=is_log)
+
+    def _global(self, known: dict[str, Any], use: Use, context: _Context) -> str | None:
+        name = f"{module_name(known)}.{use.name}"
+        getter = partial(known.get, use.name, MISSING)
+        if module_name(known) == SCRIPT:
+            self._scripts.add(id(known))
+        if use.name == "__file__" and (file := file_of(known)):
+            self._found.directories.add(os.path.dirname(file))
+        if use.name in _MODULE_NOTES or _is_untracked(context, name, getter()):
+            return None
+        self._warn_of_lookup(known, getter(), use)
+        if use.name not in known and use.name not in self._found.assigned:  # mostly a built-in
+            self._guards.expect(getter, MISSING)
+            return None
+        return self._used(known, f"global {name}", getter, use, context.but(Unknown.WARN))
+
+    def _warn_of_lookup(self, known: Mapping[str, Any], value: Any, use: Use) -> None:
+        if is_lookup(value, use):
+            lookup = f"what {module_name(known)} finds with {'.'.join((use.name, *use.path[:1]))}"
+            warning = Caveat(_UNNOTICED, lookup, "List that in depends_on=", use.name)
+            self._found.warnings.append(warning)
+
+    def _within(self, module: ModuleType, use: Use, context: _Context) -> str | None:
+        """Add what the path of a use leads to in a module."""
+        known = globals_in(module)
+        if not use.path or use.path[0] == "__dict__":
+            label = f"import of {module_name(known)}"
+            return self._variable(module, use.name, label, lambda: module, context)
+        if use.path[0] not in known and "__getattr__" in known:
+            self._global(known, Use("__getattr__", True), context)
+        return self._global(known, use._replace(name=use.path[0], path=use.path[1:]), context)
+
+    # --- functions ------------------------------------------------------------------------------
+
+    def _function(self, label: str, function: FunctionType, context: _Context) -> Any:
+        code, known = analyze(self._guards.attribute(function, "__code__")), function.__globals__
+        if function.__closure__:  # read-only, but ``%autoreload`` replaces it all the same
+            self._guards.attribute(function, "__closure__")
+        if not is_users(function):
+            return self._library_function(label, function, code, context)
+        context = context.but(Unknown.WARN) if context.unknown is Unknown.PASS else context
+        self._budget.spend(self._package, code.size)
+        self._found.functions.append(function)
+        words = code.mentioned | {use.name for use in code.uses if use.is_global}
+        self._found.mentioned |= code.mentioned
+        self._found.words |= code.words
+        self._found.strings |= code.strings
+        self._found.mentioned.update(
+            name for name, by in INTROSPECTED.items() if words.intersection(by)
+        )
+        self._note_writes(label, code)
+        imports = *code.imports, *imports_in(self._note_texts(function, words, context))
+        self._defaults(label, function, context)
+        self._attributes(label, function, context)
+        self._if_introspected(label, function, context)
+        script = file_of(known) if module_name(known) == SCRIPT else None
+        return [
+            code.digest,
+            self._guards.attribute(function, "__name__"),  # pandas names a column after it
+            portable(script, self._origin.checkout) if script else None,
+            list(self._closure(label, function, code.uses, context)),
+            [self._global(known, use, context) for use in code.uses if use.is_global],
+            [list(self._imported(function, one, code, context)) for one in imports],
+        ]
+
+    def _note_writes(self, label: str, code: Code) -> None:
+        for name in code.assigned:
+            self._found.written[name].add(label)
+            self._found.assigned[name].add(label)
+        self._incremented |= code.incremented
+        for use in code.uses:  # such as ``self.memo[key] = ...``, or a default that is a memo
+            if use.access is Access.WRITE or {*use.path[-1:]} & {*RECORDERS, "setdefault"}:
+                for name in (use.name, *use.path):
+                    self._found.written[name].add(label)
+
+    def _library_function(
+        self, label: str, function: FunctionType, code: Code, context: _Context
+    ) -> Any:
+        """A function that a library has made, mostly the wrapper of a decorator. It holds the
+        user's function and options; what it changes is the library's own."""
+        is_exact = self._origin.is_argument and context.unknown is Unknown.REFUSE
+        if wrapped := vars(function).get("__wrapped__"):
+            self._variable(function, "", f"what {label} wraps", lambda: wrapped, context)
+            self._annotations(label, function, innermost(wrapped), context.but(Unknown.PASS))
+        written = {} if is_exact and not wrapped else written_parts(code, closure_of(function))
+        uses = [use for use in code.uses if use.name not in written]
+        is_made_for_user = not wrapped and context.unknown is not Unknown.PASS
+        context = context if is_exact and not wrapped else context.but(Unknown.PASS)
+        self._defaults(label, function, context)
+        self._partly_written(label, function, written, context)
+        if is_made_for_user and not is_exact:  # as by ``predict = load_model(name)``
+            context = context.but(Unknown.WARN)
+        # A factory may define several functions of one name.
+        return [is_exact and code.digest, *self._closure(label, function, uses, context)]
+
+    def _partly_written(
+        self, label: str, function: FunctionType, written: Mapping[str, set[str]], context: _Context
+    ) -> None:
+        """A decorator's object often holds its statistics beside its options."""
+        for name, value in closure_of(function).items():
+            for option in options_in(value, written[name]) if name in written else ():
+                getter = partial(own_attribute, value, option, MISSING)
+                self._found.written[option].add(self._visiting)
+                self._variable(value, option, f"option {name}.{option} of {label}", getter, context)
+
+    def _annotations(
+        self, label: str, wrapper: FunctionType, inner: Any, context: _Context
+    ) -> None:
+        """A library's wrapper may check or convert the arguments by their annotations."""
+        if type(inner) is FunctionType and (hints := annotations_of(inner)):
+            self._guards.attribute(inner, "__annotations__")
+            self._variable(wrapper, "", f"the annotations of {label}", _constant(hints), context)
+            self._quoted_of(inner, context)
+
+    def _closure(
+        self, label: str, function: FunctionType, uses: Sequence[Use], context: _Context
+    ) -> Iterator[str | None]:
+        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+        for name, cell in cells:
+            for use in uses if name not in context.tracking.untracked else ():
+                if use.name == name and not use.is_global:
+                    getter = partial(_content, cell)
+                    yield self._used(cell, f"variable {name} of {label}", getter, use, context)
+
+    def _defaults(self, label: str, function: FunctionType, context: _Context) -> None:
+        code, left_out = function.__code__, context.tracking.untracked
+        values = self._guards.attribute(function, "__defaults__") or () if code.co_argcount else ()
+        names = code.co_varnames[: code.co_argcount]
+        defaults = dict(zip(reversed(names), reversed(values), strict=False))
+        if code.co_kwonlyargcount and (named := self._guards.attribute(function, "__kwdefaults__")):
+            self._guards.contents(named.values())
+            defaults |= named
+        if function is self._called:
+            left_out |= self._origin.tracking.ignored
+        is_shared = function is self._called or "<" not in code.co_qualname  # not of a factory
+        if is_shared and context.unknown is Unknown.REFUSE:
+            context = context.but(Unknown.WARN)
+        for name in sorted(defaults.keys() - left_out):
+            getter, is_log = partial(defaults.get, name), name in log_parameters(function)
+            self._variable(
+                function, name, f"default {name} of {label}", getter, context, is_log=is_log
+            )
+
+    def _attributes(self, label: str, function: Any, context: _Context) -> None:
+        """The attributes of a function count if the code reads any of that name. Others are the
+        notes of decorators, or count its calls."""
+        self._guards.contents(held := self._guards.attribute(function, "__dict__"))
+        for name in sorted(held.keys() - context.tracking.untracked):
+            getter = partial(held.get, name, MISSING)
+            add = partial(
+                self._variable, held, name, f"attribute {name} of {label}", getter, context
+            )
+            if not _is_dunder(name):
+                self._if_read(name, add)
+
+    def _imported(
+        self, function: FunctionType, one: Import, code: Code, context: _Context
+    ) -> Iterator[str | None]:
+        """Follow the uses of what an import inside a function gives, without carrying it out."""
+        uses = [u._replace(path=one.path + u.path) for u in code.uses if u.name == one.variable]
+        uses = uses or [Use(one.variable, False, one.path)]  # other code uses it, or its effects
+        try:
+            name = absolute_name(one, function.__globals__)
+            package = name.partition(".")[0]
+            is_own = is_users_package(package)
+        except (ImportError, ValueError):  # the function will find out
+            return
+        if _is_untracked(context, f"{name}.{one.variable}", None):
+            return
+        if is_own and (unimported := first_unimported(name, one)):
+            self._guards.expect(partial(sys.modules.get, unimported), None)
+            self._found.unimported.add(unimported)
+            if function is not self._called or all(one is not own for own, _ in code.course):
+                self._found.delegated.add(unimported)
+            self._found.importers.add(self._visiting)
+            self._found.sources.update(source_files(unimported))  # for workers on other machines
+            self._found.paths |= self._found.sources
+            return
+        # The function may yet find a missing module, by adding to `sys.path`.
+        for watched in (package, name) if is_own else (package,):
+            self._guards.expect(partial(sys.modules.get, watched), sys.modules.get(watched))
+        module: Any = sys.modules.get(name if one.is_from else package)
+        for use in uses:
+            if is_own or leads_to_input(module, use.path):
+                yield self._within(module, use, context)
+            else:
+                self._warn_of_lookup(function.__globals__, module or ModuleType(name), use)
+
+    def _cached(self, label: str, function: Tracked, context: _Context) -> Any:
+        self._guards.attribute(function, "__wrapped__")
+        own, outer, held = function._tracking(), context.tracking, function._stands_for()
+        untracked, hash_by = own.untracked | outer.untracked, {**own.hash_by, **outer.hash_by}
+        context = _Context(context.unknown, own._replace(untracked=untracked, hash_by=hash_by))
+        if function._has_custom_key():
+            name = getattr(function, "__name__", label)
+            what = "may store what {} has cached before an edit, as that has a key="
+            self._found.warnings.append(Caveat(what, name, "Clear both after an edit", name))
+        self._options(function, label, context)
+        self._attributes(label, function, context)
+        return self._variable(function, "", f"the version in {label}", lambda: held, context)
+
+    def _options(self, owner: object, label: str, context: _Context) -> None:
+        """Add the code in ``hash_by`` and ``depends_on``. Of a function that is called for each
+        key, only its own instructions count: its result stands for whatever it reads."""
+        outside, called = context.tracking.outside, list(context.tracking.hash_by.values())
+        if outside is not None and outside not in self._found.outsides:
+            self._found.outsides.append(outside)
+        held = [getattr(one, "__code__", one) for one in called], outside and outside.code
+        if any(held):
+            quiet = context.but(Unknown.PASS)
+            self._variable(owner, "", f"the functions in {label}", lambda: held, quiet)
+
+    # --- names in strings -----------------------------------------------------------------------
+
+    def _note_texts(
+        self, function: FunctionType, words: AbstractSet[str], context: _Context
+    ) -> set[str]:
+        """Return the strings in a function and its globals, and keep them for `_settle_texts`."""
+        known = function.__globals__
+        texts = set(analyze(function.__code__).strings)
+        texts.update(text for name in words for text in strings_in(known.get(name)))
+        words = {*words, *library_words(function)}
+        self._spoken |= words
+        self._texts.append(_Texts(self._visiting, function, texts, context, set()))
+        if any(one.value and one.is_spoken(words) for one in Language):
+            self._found.askers.append((known, words))
+        for name in sorted(stored_tables(texts, words) - _locals_of(function)):
+            if name not in known and not context.tracking.leaves_out(name):
+                remedy = (
+                    "Keep its rows in a global frame, or list what they are made of in depends_on="
+                )
+                self._found.warnings.append(Caveat(_UNNOTICED, f"the table {name}", remedy, name))
+        return texts
+
+    def _settle_texts(self) -> None:
+        """Add the globals that queries and formulas name. This waits for the rest of the walk, as a
+        string may be in one function and the use of its library in another."""
+        for label, function, texts, context, done in self._texts:
+            self._visiting = label
+            for use in uses_in(texts, self._spoken):
+                is_global = use.name in function.__globals__ and use.name not in _locals_of(
+                    function
+                )
+                if is_global and use not in done:
+                    done.add(use)
+                    self._global(function.__globals__, use, context)
+
+    def _quoted(self, known: dict[str, Any], hints: Iterable[Any], context: _Context) -> None:
+        """Add the user's classes and aliases that quoted annotations name. A class gets no symbol
+        for its global, which a worker with a copy of the annotated class does not have."""
+        for use in uses_in_hints(hints):
+            value = static_attribute(known.get(use.name), use.path)
+            if _is_untracked(context, f"{module_name(known)}.{use.name}", value):
+                continue
+            if issubclass(type(value), type):
+                self._guards.expect(partial(known.get, use.name), known.get(use.name))
+                description = Description(self._labels, {})
+                description.any_class(value)
+                self._queue += [(*one, context) for one in description.definitions.items()]
+            elif get_args(value):
+                self._global(known, use, context)
+
+    # --- classes --------------------------------------------------------------------------------
+
+    def _class(self, label: str, kind: type, context: _Context) -> Any:
+        """All members count, as there is no telling which of them a library will call."""
+        self._found.classes[id(kind)] = label
+        outline = type(kind), self._guards.attribute(kind, "__bases__"), declared_fields(kind)
+        self._guards.contents(vars(kind))
+        if issubclass(kind, tuple):
+            self._guards.attribute(kind.__new__, "__defaults__")
+        self._if_introspected(label, kind, context)
+        subclasses = partial(type.__subclasses__, kind)
+        add = partial(self._variable, kind, "", f"subclasses of {label}", subclasses, context)
+        self._if_read("__subclasses__", add)
+        known = globals_in(sys.modules.get(module_of(kind)))
+        self._quoted(known, annotations_of(kind).values(), context)
+        self._found.words.update(annotations_of(kind))  # a library may fill these from variables
+        self._members(label, kind, context)
+        quiet = context.but(Unknown.PASS)
+        return self._variable(kind, "", f"the definition of {label}", lambda: outline, quiet)
+
+    def _members(self, label: str, kind: type, context: _Context) -> None:
+        libraries = libraries_of(kind)
+        frameworks = frameworks_of(kind)
+        for name, member in sorted(vars(kind).items()):
+            qualified = f"{label.removeprefix('class ')}.{name}"
+            if is_derived(kind, name, member) or _is_untracked(context, qualified, None):
+                continue
+            self._guards.expect(partial(vars(kind).get, name), member)
+            getter = _constant(member_content(member))
+            add = partial(self._variable, kind, name, f"attribute {qualified}", getter, context)
+            held: Any = type(member)
+            is_data = bool(library_name(held)) or is_model(held)
+            package = package_of(held) if is_bare(member) and not is_data else ""
+            is_private = name.startswith("_")
+            if package in frameworks:
+                if not is_private:
+                    self._warn_of_fields(package, context)
+            elif held in (int, float):
+                self._if_read(name, add, is_number=True)
+            elif is_special_data(name, member) or (is_private and package in libraries):
+                self._if_read(name, add)  # otherwise it is a library's own note
+            else:
+                add()
+
+    def _warn_of_fields(self, framework: str, context: _Context) -> None:
+        if framework not in context.tracking.untracked:
+            what = "will not notice changes of the fields of its {} classes"
+            self._found.warnings.append(
+                Caveat(what, framework, "Raise version= after one", framework)
+            )
+
+    def _if_introspected(self, label: str, definition: Any, context: _Context) -> None:
+        """Docstrings and annotations count for code that reads them, as to build a prompt."""
+        for name in ("__doc__", "__annotations__"):
+            getter = partial(getattr, definition, name, None)
+            how = definition, name, f"{name} of {label}", getter, context.but(Unknown.WARN)
+            self._if_read(name, partial(self._variable, *how))
+        if type(definition) is FunctionType:
+            self._if_read("__annotations__", partial(self._quoted_of, definition, context))
+
+    def _quoted_of(self, function: FunctionType, context: _Context) -> None:
+        self._quoted(function.__globals__, annotations_of(function).values(), context)
+
+
+def _differing(symbols: Sequence[tuple[str, bytes]]) -> set[str]:
+    """The names that several unequal things have. A function's defaults and attributes are parts of
+    their own, named after it, so equal functions must all have them, and equal ones."""
+    last, counts = dict(symbols), Counter(name for name, _ in symbols)
+    unequal = {name for name, symbol in symbols if last[name] != symbol}
+    return unequal | {
+        owner
+        for owner, count in counts.items()
+        if count > 1
+        for name in counts
+        if f" {owner} " in f"{name} " and (name in unequal or counts[name] != count)
+    }
+
+
+def log_parameters(function: Any) -> frozenset[str]:
+    """The function's variables that it only opens for appending."""
+    if not isinstance(function, FunctionType):
+        return frozenset()
+    uses = [use for use in analyze(function.__code__).uses if not use.is_global]
+    others = {use.name for use in uses if use.access is not Access.LOG}
+    return frozenset(use.name for use in uses) - others
+
+
+def _has_digest(new: Callable[[], Reading], getter: Callable[[], Any], digest: bytes) -> bool:
+    try:
+        return new().digest(getter()) == digest
+    except TypeError:
+        return False
+
+
+def _attribute_of(getter: Callable[[], Any], name: str) -> Any:
+    return static_attribute(getter(), (name,))
+
+
+def _locals_of(function: FunctionType) -> set[str]:
+    code = function.__code__
+    return {*code.co_varnames, *code.co_cellvars, *code.co_freevars}
+
+
+def _constant(value: Any) -> Callable[[], Any]:
+    return lambda: value
+
+
+def _content(cell: CellType) -> Any:
+    try:
+        return cell.cell_contents
+    except ValueError:
+        return MISSING
+
+
+def _is_dunder(name: str) -> bool:
+    return name.startswith("__") and name.endswith("__")
+
+
+def _is_users_module(value: Any) -> bool:
+    return issubclass(type(value), ModuleType) and is_users(value)
+
+
+def _is_untracked(context: _Context, qualified: str, value: Any) -> bool:
+    """Whether a pattern matches a variable's name, with or without its module, or the full name of
+    the function or class that it holds."""
+    names = [qualified, qualified.rpartition(".")[2]]
+    if issubclass(type(value), FunctionType | type | Tracked):
+        names.append(f"{value.__module__}.{getattr(value, '__name__', '')}")
+    return context.tracking.leaves_out(*names)

@@ -1,0 +1,152 @@
+"""The globals and the code that a function names only in strings, for a library to look up.
+
+A name that is found here by mistake can only make the function recompute too often.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from enum import Enum
+from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import Any, get_args
+
+from tiercluster.memoize.code.bytecode import Import, Use, analyze
+from tiercluster.memoize.code.origins import globals_in, is_users_package, module_name
+from tiercluster.memoize.hashing.fingerprints import own_attribute
+from tiercluster.memoize.hashing.states import is_proxy
+
+from .packages import locations_of
+
+_NAME = re.compile(r"(?<![\w.])[^\W\d]\w*(?:\.\w+)*")
+_TABLE = r'"?\w+"?(?:\s+(?:as\s+)?\w+)?'  # with its alias
+_TABLES = re.compile(rf'(?i)\b(?:from|join|pivot|summarize)\s+((?:{_TABLE}\s*,\s*)*"?\w+)')
+_FIRST_TABLE = re.compile(r"(?i)\b(?:from|join)\s+([^\W\d]\w*)\b(?![.(])")
+_NO_TABLE = re.compile(
+    r"(?i)'[^']*'|--.*|\bdistinct\s+from\b|\b(?:extract|trim|substring)\s*\([^()]*"
+)
+_MADE_TABLE = re.compile(r"(?i)\b(\w+)(?:\s*\([\w\s,]*\))?\s+as\b|\b(?:table|view|exists)\s+(\w+)")
+_FORMULA = re.compile(r"[\w.()+*:, ]*[\w)] *~ *[\w(].*|~ +\w.*")
+_PROSE = re.compile(r"\b(?!(?:and|or|not|in)\b)\w+ +(?!(?:and|or|not|in)\b)\w")
+_QUERY = re.compile(r"(?is)\s*(?:select|from|with)\s.*")
+_DOTTED = re.compile(r"[^\W\d]\w*(?:[.:][^\W\d]\w*)+")
+_ON_DEFAULT_CONNECTION = ("duckdb.sql", "duckdb.execute", "duckdb.query")
+_LITERAL = re.compile(r"\bLiteral\[[^\]]*\]")
+
+
+class Language(Enum):
+    """A kind of string in which a library looks up names in its caller's frame. The value: the
+    words of which the code must use one."""
+
+    FILTER = ("query", "eval")  # "age > @LIMIT"
+    EXPRESSION = ("pandas.eval", "numexpr.evaluate")  # "A * 2"
+    QUERY = ("sql", "duckdb", "SQLContext")  # "select * from sales, shops"
+    FORMULA = None  # "y ~ scaled(x)"; Python 3.11.2 would turn () into object()
+
+    def is_spoken(self, words: Collection[str]) -> bool:
+        return not self.value or any(word in words for word in self.value)
+
+    def names_in(self, text: str) -> list[str]:
+        match self:
+            case Language.FILTER:
+                return re.findall(r"@(\w+)", text)
+            case Language.EXPRESSION:
+                return [] if text.isidentifier() or _PROSE.search(text) else _NAME.findall(text)
+            case Language.QUERY:
+                tables = (one for found in _TABLES.findall(text) for one in found.split(","))
+                return [one.split()[0].strip('"') for one in tables]
+            case Language.FORMULA:
+                return _NAME.findall(text) if "~" in text and _FORMULA.fullmatch(text) else []
+
+
+def library_words(function: FunctionType) -> set[str]:
+    """The libraries that a function uses, and their members, as in "pandas" and "pandas.eval"."""
+    code = analyze(function.__code__)
+    imported = {one.variable: (one.module, *one.path) for one in code.imports}
+    words = set[str]()
+    for use in code.uses:
+        value: Any = function.__globals__.get(use.name) if use.is_global else None
+        if use.name in imported:
+            path = imported[use.name]
+        elif type(value) is ModuleType:
+            path = (module_name(globals_in(value)),)
+        elif callable(value) and not is_proxy(type(value)):
+            path = tuple(str(own_attribute(value, name)) for name in ("__module__", "__name__"))
+        else:
+            continue
+        library = path[0].partition(".")[0].lstrip("_")
+        words.update((library, f"{library}.{(use.path or path[-1:])[0]}"))
+    return words
+
+
+def uses_in(texts: Iterable[str], words: Collection[str]) -> list[Use]:
+    """The globals that these strings may name, for code that uses these ``words``."""
+    spoken = [one for one in Language if one.is_spoken(words)]
+    return _uses({name for text in texts for one in spoken for name in one.names_in(text)})
+
+
+def _uses(names: Iterable[str]) -> list[Use]:
+    paths = (name.split(".") for name in sorted(names))
+    return [Use(path[0], True, tuple(path[1:])) for path in paths]
+
+
+def stored_tables(texts: Collection[str], words: Collection[str]) -> set[str]:
+    """The tables that these queries read from a connection that a library keeps for the whole
+    program, and that none of the strings defines or is equal to."""
+    if not any(word in words for word in _ON_DEFAULT_CONNECTION):
+        return set()
+    queries = (_NO_TABLE.sub("()", text) for text in filter(_QUERY.fullmatch, texts))
+    read = {name for text in queries for name in _FIRST_TABLE.findall(text)}
+    made = {name for text in texts for names in _MADE_TABLE.findall(text) for name in names}
+    return read.difference(made, texts)
+
+
+def uses_in_hints(hints: Iterable[Any]) -> list[Use]:
+    """The globals in the quoted parts of these annotations."""
+    texts = (_LITERAL.sub("", text) for hint in hints for text in _quoted_in(hint))
+    return _uses({name for text in texts for name in _NAME.findall(text)})
+
+
+def _quoted_in(hint: Any) -> Iterator[str]:
+    if type(hint) is str:
+        yield hint
+    elif type(hint).__name__ == "ForwardRef":
+        yield hint.__forward_arg__
+    elif type(hint).__name__ != "_LiteralGenericAlias":
+        arguments = get_args(hint)
+        is_annotated = type(hint).__name__ == "_AnnotatedAlias"
+        for one in arguments[:1] if is_annotated else arguments:
+            yield from _quoted_in(one)
+
+
+def imports_in(texts: Iterable[str]) -> Iterator[Import]:
+    """The user's definitions that strings such as "models.Net" or "jobs.daily:run" name. The files
+    decide that, so that it does not depend on what has been imported."""
+    is_own: dict[str, bool] = {}
+    for text in sorted(filter(_DOTTED.fullmatch, texts)):
+        parts = re.split("[.:]", text)
+        with suppress(ImportError, ValueError, OSError):
+            if parts[0] not in is_own:
+                is_own[parts[0]] = is_users_package(parts[0])
+            if is_own[parts[0]] and (found := _definition_at(parts)):
+                yield found
+
+
+def _definition_at(parts: list[str]) -> Import | None:
+    for path in locations_of(parts[0]):
+        at = 1
+        while os.path.isdir(path) and at < len(parts) - 1:
+            inner = os.path.join(path, parts[at])
+            if not (os.path.isdir(inner) or os.path.exists(inner := f"{inner}.py")):
+                break
+            path = inner
+            at += 1
+        file = Path(path, "__init__.py") if os.path.isdir(path) else Path(path)
+        name = parts[at]
+        defined = rf"(?m)^(?:(?:async )?def |class |from .* import .*\b)?{name}\b".encode()
+        if re.search(defined, file.read_bytes()):
+            return Import(".".join(parts[:at]), 0, True, (name,), name)
+    return None

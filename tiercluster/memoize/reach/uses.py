@@ -1,0 +1,134 @@
+"""What a `Use` of a variable does with its value: reads it, changes it, or looks up more."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from types import FunctionType, MemberDescriptorType, ModuleType
+from typing import Any
+
+from tiercluster.memoize.code.bytecode import ITEM, Access, Code, Use
+from tiercluster.memoize.code.origins import globals_in, is_users
+from tiercluster.memoize.hashing.cache_attributes import is_written
+from tiercluster.memoize.hashing.fingerprints import StandsFor
+from tiercluster.memoize.hashing.states import is_proxy
+from tiercluster.values.classes import attributes, derives_from, module_of
+
+from .variables import CONTAINERS, MISSING
+
+RECORDERS = ("append", "appendleft", "extend", "add", "update", "clear")  # these return nothing
+_READERS = ("get", "items", "keys", "values", "copy", "index", "count")
+_NAMES = ("__name__", "__qualname__", "__module__", "__doc__", "__class__")  # read for messages
+_POOLS = ("multiprocessing.pool:Pool", "concurrent.futures._base:Executor")
+_WORKER_CONTEXT = "_create_worker_context"  # since Python 3.14, a closure holds the initializer
+_LOOKUPS = ("globals", "eval", "exec", "__import__")
+_LOADERS = frozenset(
+    (
+        *("import_module", "run_path", "run_module", "reload", "spec_from_file_location"),
+        *("pydoc", "resolve_name", "import_string", "load_module", "entry_points", "instantiate"),
+    )
+)
+
+
+def leads_to_input(module: Any, path: Sequence[str]) -> bool:
+    """Whether these attributes of a library lead to the program's input, which must not count by
+    name like the rest of it: ``sys.argv``, ``flask.request``, ``streamlit.session_state``, or a
+    function that the user has patched in."""
+    if not path or not issubclass(type(module), ModuleType):
+        return False
+    if module is sys:
+        return path[0] == "argv"
+    found: Any = globals_in(module).get(path[0])
+    if issubclass(type(found), FunctionType | type) and is_users(found):
+        return True
+    if issubclass(type(found), ModuleType | type):
+        return leads_to_input(found, path[1:])
+    return is_proxy(type(found))
+
+
+def is_lookup(value: Any, use: Use) -> bool:
+    """Whether this use finds code or variables by a computed name."""
+    if value is sys:
+        return use.path[:2] in (("modules", ITEM), ("modules", "get"))
+    if type(value) in (ModuleType, FunctionType):
+        names = value.__name__, type(value) is FunctionType and value.__module__, *use.path
+        return not _LOADERS.isdisjoint(names) and not is_users(value)
+    return value is MISSING and use.name in _LOOKUPS
+
+
+def static_attribute(value: Any, path: Sequence[str]) -> Any:
+    """What these attributes lead to, without running any code; `MISSING` if that is unknown."""
+    for name in path:
+        value = inspect.getattr_static(value, name, MISSING)
+    return value
+
+
+def handed_on(value: Any, use: Use) -> Iterator[str]:
+    """The attributes that count of a progress bar or a pool, which do not count as a whole: what
+    the bar iterates over, and what the workers have begun with."""
+    if not use.path and derives_from(type(value), "tqdm.std:tqdm"):
+        yield "iterable"
+    if any(derives_from(type(value), one) for one in _POOLS):
+        if static_attribute(value, (_WORKER_CONTEXT,)) is MISSING:
+            yield from ("_initializer", "_initargs")
+        else:
+            yield _WORKER_CONTEXT
+
+
+def written_parts(code: Code, closure: Mapping[str, Any]) -> dict[str, set[str]]:
+    """For each variable that a library's function changes, the attributes that it changes. `ITEM`
+    stands for an item, and "" for the variable itself.
+
+    Functions, cached functions and clients are not listed, and so count as a whole. Their
+    attributes would lack the code, or lead to connections, which differ in each process."""
+    parts = {name: {""} for name in code.rebound}
+    for use in code.uses:
+        part = (*use.path, use.target)[0]
+        is_whole = issubclass(type(closure.get(use.name)), FunctionType | StandsFor)
+        if not (use.is_global or is_whole or part in _NAMES) and may_change({}, use):
+            parts.setdefault(use.name, set()).add(part)
+    return parts
+
+
+def options_in(value: Any, written: Collection[str]) -> list[str]:
+    """The attributes that count of an object whose ``written`` parts a library's function changes.
+    Nothing counts of a memo or a counter, which changes as a whole."""
+    kind = type(value)
+    is_whole = "" in written or ITEM in written or issubclass(kind, Collection)
+    names = () if is_whole else attributes(value)
+    return [name for name in names if name not in written and not is_written(kind, name)]
+
+
+def only_records(value: Any, use: Use) -> bool:
+    """Whether this use cannot affect the result, like ``calls += 1`` or ``calls.append(x)``."""
+    if use.access is Access.WRITE:
+        return True
+    if not use.path or use.path[-1] not in RECORDERS:
+        return False
+    if use.path[:-1] == (ITEM,) and type(value) in (dict, defaultdict):
+        return CONTAINERS.issuperset(map(type, list(value.values())))
+    return type(static_attribute(value, use.path[:-1])) in CONTAINERS
+
+
+def may_change(value: Any, use: Use) -> bool:
+    """Whether this use writes to the value, or runs a method of it that might."""
+    if use.access is Access.WRITE or type(value) is defaultdict:
+        return True
+    kind = type(value)
+    if not use.path:  # it is called or passed on; a model or a frame is often changed that way
+        is_stateful = module_of(kind) not in ("builtins", "types", "argparse") and not is_users(
+            kind
+        )
+        return (is_stateful or callable(value)) and not issubclass(kind, FunctionType | type)
+    if use.path[-1] in (ITEM, *_READERS) and kind in CONTAINERS:
+        return False
+    members = [
+        static_attribute(type(static_attribute(value, use.path[:at])), (name,))
+        for at, name in enumerate(use.path)
+    ]
+    is_nested = ITEM in use.path[:-1] and use.path[-1] != ITEM
+    return is_nested or any(
+        hasattr(type(one), "__get__") and type(one) is not MemberDescriptorType for one in members
+    )

@@ -1,0 +1,271 @@
+"""The fingerprint of a variable that a function reads, and a quick test of whether it still holds.
+
+A call runs uncached if an argument has no fingerprint, but not if a global has none: most programs
+have a connection in one. So a `Reading` describes as much as it can, and reports the rest.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection
+from datetime import timezone
+from enum import Enum
+from functools import partial
+from itertools import chain
+from operator import call, is_
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, Final
+
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.origins import is_users, portable
+from tiercluster.memoize.hashing.cache_attributes import Role
+from tiercluster.memoize.hashing.changes import Fingerprint
+from tiercluster.memoize.hashing.fingerprints import (
+    LEAVES,
+    Description,
+    HashBy,
+    Holder,
+    Labels,
+    StandsFor,
+    TooLarge,
+    is_inert,
+    singleton_name,
+)
+from tiercluster.memoize.hashing.states import State, is_proxy, is_standard
+from tiercluster.values.classes import module_of, native_base
+
+MISSING: Final = object()  # the value of a variable that is not assigned
+CONTAINERS: Final = frozenset((list, set, deque, dict, OrderedDict, defaultdict, Counter))
+MIN_TRUSTED_BYTES: Final = 2**20  # a smaller read-only array is hashed at each call all the same
+MAX_PARTLY_SEEN: Final = 1000  # objects in a library's callable that cannot be seen whole
+
+# In a global, these only report on a computation or stop it. As arguments they may carry its data.
+_SIGNALS = re.compile(
+    r"(structlog|loguru|tqdm|prometheus_client|opentelemetry|statsd)\..*"
+    r"|rich\.(console|progress)\..*|(asyncio\.locks|multiprocessing\.synchronize)\..*"
+    r"|threading\.Event|tiercluster\.contrib\..*"
+)
+# Native classes with no state that can change, apart from the objects that they refer to.
+_FIXED = LEAVES | {
+    *(object, SimpleNamespace, tuple, frozenset, range, slice, timezone, re.Pattern),
+    *(partial, MethodType, BuiltinFunctionType),
+}
+
+
+class Guards:
+    """Tests whether variables and containers still hold the very same objects. That takes some
+    nanoseconds for each, as the loops run in C. It keeps those objects alive."""
+
+    def __init__(self) -> None:
+        self._getters: list[Callable[[], Any]] = []
+        self._values: list[Any] = []
+        self._views: list[Collection[Any]] = []
+        self._sizes: list[int] = []
+        self._items: list[Any] = []
+
+    def expect(self, getter: Callable[[], Any], value: Any) -> None:
+        self._getters.append(getter)
+        self._values.append(value)
+
+    def attribute(self, owner: object, name: str) -> Any:
+        """Return an attribute, and expect it to stay."""
+        getter = partial(getattr, owner, name, MISSING)
+        self.expect(getter, value := getter())
+        return value
+
+    def contents(self, view: Collection[Any]) -> None:
+        items = list(view)
+        self._views.append(view)
+        self._sizes.append(len(items))
+        self._items += items
+
+    def add(self, other: Guards) -> None:
+        for name, column in vars(other).items():
+            vars(self)[name] += column
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self._getters or self._views)
+
+    def hold(self) -> bool:
+        try:
+            return (
+                all(map(is_, map(call, self._getters), self._values))
+                and list(map(len, self._views)) == self._sizes
+                and all(map(is_, chain.from_iterable(self._views), self._items))
+            )
+        except RuntimeError:  # another thread is changing a container
+            return False
+
+
+class Reading(Description):
+    """The description of one variable's value. ``is_strict``: refuse it if any part is unknown.
+
+    Attributes:
+        unseen: Why a part of the value is not in its fingerprint; empty if all are.
+        guards: While these hold, the fingerprint stays the same, unless the value ``is_volatile``.
+        is_volatile: The value can change without a trace, as an array can.
+    """
+
+    _is_of_library = False  # the whole value is a library's callable
+
+    def __init__(self, labels: Labels, hash_by: HashBy, checkout: str, is_strict: bool) -> None:
+        super().__init__(labels, hash_by, checkout)
+        self._is_strict = is_strict
+        self._leaves = LEAVES - {str} if checkout else LEAVES
+        self._begin()
+
+    def _begin(self) -> None:
+        self.unseen = ""
+        self.guards = Guards()
+        self.is_volatile = False
+
+    def fingerprint(self, value: Any) -> Fingerprint:
+        try:
+            found = super().fingerprint(value)
+        except TypeError as error:  # it is too large
+            self._begin()
+            if not self._leaves_out(error):
+                raise
+            self.definitions.clear()
+            self.paths.clear()
+            digest = digest_of(["unseen", self.any_class(type(value))])
+            return Fingerprint(digest, digest)
+        if found.refusal and not self._leaves_out(TypeError(found.refusal)):
+            raise TypeError(found.refusal)
+        self.is_volatile |= bool(found.entries)
+        return found._replace(refusal="")
+
+    def _walk(self, value: Any) -> bytes:
+        self._begin()
+        kind: type = type(value)
+        self._is_of_library = callable(value) and not (is_users(kind) or is_standard(kind))
+        digest = super()._walk(value)
+        self._check_size()
+        return digest
+
+    def _check_size(self) -> None:
+        """Unlike a client, a library's callable counts by the parts that can be seen. But one as
+        large as a registry of units takes seconds at each call, and changes with each use."""
+        is_large = self._graph.objects > MAX_PARTLY_SEEN
+        if is_large and self.unseen and self._is_of_library and not self.has_tensors:
+            raise TooLarge(self.unseen)
+
+    def of(self, value: Any, levels: int) -> Any:
+        if type(value) is str and (name := portable(value, self._checkout)) is not value:
+            self.paths.append(value)  # it was built from ``__file__``
+            return ["in the checkout", name]
+        return super().of(value, levels)
+
+    def _described(self, value: Any, levels: int) -> Any:
+        if type(value) in CONTAINERS:
+            self._guard_container(value)
+        return super()._described(value, levels)
+
+    def _are_rows(self, items: Collection[Any]) -> bool:
+        """Each row needs its guard."""
+        return False
+
+    def _leaves_out(self, error: Exception) -> bool:
+        if super()._leaves_out(error):
+            return True
+        self.unseen = self.unseen or str(error).partition("\n")[0] or type(error).__name__
+        return not self._is_strict
+
+    def _note_volatile(self) -> None:
+        self.is_volatile = True
+
+    def _keeps_caches_inline(self) -> bool:
+        """Guards are quicker for the user's own objects, and `reach` reports changes of those."""
+        return self._context.holder is not Holder.LIBRARY
+
+    def _put_aside(self, name: str, role: Role, value: Any) -> None:
+        if type(value) in CONTAINERS:
+            self._guard_container(value)
+        super()._put_aside(name, role, value)
+
+    def _guard_container(self, container: Any) -> None:
+        self.guards.contents(container)
+        if isinstance(container, dict):
+            self.guards.contents(container.values())
+        if isinstance(container, defaultdict):
+            self.guards.attribute(container, "default_factory")
+
+    def _listed_class(self, value: Any) -> type | None:
+        """A rule for all callables is meant for arguments, and must not hide the code."""
+        is_code = issubclass(type(value), FunctionType | MethodType | type | ModuleType | StandsFor)
+        return None if is_code else super()._listed_class(value)
+
+    def _table(self, name: str, value: Any, levels: int) -> Any:
+        if name == "numpy.ndarray" and value.nbytes >= MIN_TRUSTED_BYTES and _is_frozen(value):
+            layout = value.shape, value.dtype
+            self.guards.expect(
+                lambda: _is_frozen(value) and (value.shape, value.dtype) == layout, True
+            )
+        elif not name.startswith("pyarrow.") or value.nbytes < MIN_TRUSTED_BYTES:
+            self.is_volatile = True
+        return super()._table(name, value, levels)
+
+    def _identity(self, kind: type) -> list[str | None]:
+        return []
+
+    def _object(self, value: Any, levels: int) -> Any:
+        kind: Any = type(value)
+        is_client = issubclass(kind, StandsFor) and not self._is_strict
+        if is_client or (self._context.owner is None and _is_inert(value)):
+            return ["inert", is_users(kind) and self.any_class(kind)]
+        if name := "os.environ" if value is os.environ else singleton_name(value):
+            return ["imported", name]
+        is_guarded = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_users(kind)
+        is_guarded = is_guarded or self._guard_attributes(value)
+        described = super()._object(value, levels)
+        if described[0] != "number" and (not is_guarded or is_proxy(kind)):
+            self._note_unguarded()
+        return described
+
+    def _state(self, value: Any) -> State:
+        self._check_size()
+        state = super()._state(value)
+        if not state.is_direct:
+            self._note_unguarded()
+        return state
+
+    def _note_unguarded(self) -> None:
+        """The options of a decorator do not change, and are not worth reading at each call."""
+        self.is_volatile |= self._context.holder is not Holder.WRAPPER
+
+    def _sentinel(self, value: Any) -> State:
+        if self._is_strict and type(value) is object:
+            return super()._sentinel(value)
+        return State({}, (self._labels.of(value, type(value).__name__),), is_direct=True)
+
+    def _guard_attributes(self, value: Any) -> bool:
+        """Guard all state of an object; False if that is impossible."""
+        kind: type = type(value)
+        if native_base(kind) not in _FIXED or any(vars(b).get("__slots__") for b in kind.__mro__):
+            return kind in CONTAINERS
+        self.guards.expect(partial(type, value), kind)
+        if kind.__dictoffset__:
+            self._guard_container(self.guards.attribute(value, "__dict__"))
+        return True
+
+
+def _is_frozen(array: Any) -> bool:
+    """Whether an array is read-only, and so is the memory that it is a view of."""
+    while hasattr(array, "flags") and not array.flags.writeable and not array.dtype.hasobject:
+        array = array.base
+    return array is None or type(array) is bytes
+
+
+def _is_inert(value: Any) -> bool:
+    kind: type = type(value)
+    if value is sys.stdout or value is sys.stderr:
+        return True
+    if kind in (io.TextIOWrapper, io.BufferedWriter):
+        return not value.closed and not value.readable()
+    names = (f"{module_of(one)}.{one.__name__}" for one in kind.__mro__)
+    return is_inert(kind) or any(map(_SIGNALS.fullmatch, names))
