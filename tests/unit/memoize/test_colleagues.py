@@ -20,7 +20,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cli.main import cli
 from tiercluster.memoize.calls import single_flight
-from tiercluster.memoize.calls.variants import SLOTS
+from tiercluster.memoize.calls.variants import MAX_VARIANTS
 from tiercluster.memoize.catalog import versions
 from tiercluster.memoize.code.projects import home_at
 
@@ -248,7 +248,7 @@ def test_a_call_has_only_so_many_results_and_the_latest_is_among_them(
     for script in scripts_with("abcdefg", tmp_path):
         assert not run(script)["hit"]
         assert (last := run(script))["hit"]
-    assert len(last["load"].results()) == SLOTS
+    assert len(last["load"].results()) == MAX_VARIANTS
 
 
 def test_the_refresh_switch_leaves_no_older_result_in_another_slot(

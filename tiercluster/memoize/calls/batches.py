@@ -338,7 +338,7 @@ class BatchedCalls(CachedCalls):
     ) -> Procedure[list[Row]]:
         """Compute and store the items of these ``calls``."""
         compute = partial(self._compute, batch, shared.including(calls), calls, total)
-        outcomes = yield from Load(self._parts.results, calls, Turn(), self._ttl_s).run(compute)
+        outcomes = yield from Load(self._decorated.results, calls, Turn(), self._ttl_s).run(compute)
         if mode == switches.REFRESH:
             yield from self._delete_unreplaced(calls, outcomes)
         return [outcome.value for outcome in outcomes]
@@ -370,7 +370,7 @@ class BatchedCalls(CachedCalls):
         for at, (row, metadata) in enumerate(zip(computed, prepared, strict=True)):
             if metadata is None:
                 results.append(Outcome(row, Fate.UNPREPARED))
-            elif why := objection(self._parts, rows.element(row), is_unchanged):
+            elif why := objection(self._decorated, rows.element(row), is_unchanged):
                 results.append(Outcome(row, Fate.UNSTORED, why))
             else:
                 complete = metadata._replace(cost_s=cost_s, persist=persist, trace=traces[at])

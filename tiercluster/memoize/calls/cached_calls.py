@@ -229,7 +229,9 @@ class CachedCalls:
         results = Results(
             api, self._keys, trust, self._explainer, given, hashed, is_batched=is_batched
         )
-        self._parts = Parts(api, function, caching, self._keys, self._catalog, results, trust)
+        self._decorated = Decorated(
+            api, function, caching, self._keys, self._catalog, results, trust
+        )
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
 
@@ -316,12 +318,12 @@ class CachedCalls:
         return (yield from claims.withdrawn_on_error([claim], self._missed(call, claim, deadline)))
 
     def _missed(self, call: Call, claim: Claim, deadline: float) -> Procedure[Any]:
-        if not call.slot:
+        if not call.variant:
             fuller = yield from self._if_checkable(self._with_imports(call))
             if fuller is not None and fuller.key != call.key:
                 note_files(fuller.keyed_paths)
                 return (yield from self._cached(fuller))
-            if (other := (yield from _in_chosen_slot(self._parts, call))).slot:
+            if (other := (yield from _in_chosen_variant(self._decorated, call))).variant:
                 yield from claims.withdraw([claim])
                 return (yield from self._cached(other))
         yield from self._log_miss(call)
@@ -392,12 +394,14 @@ class CachedCalls:
 
     def _loader(self, call: Call, claim: Claim | None = None) -> CallLoader:
         ttl_s = self._caching.fresh.lifetime_s(self._ttl_s, chance.random())
-        return CallLoader(self._parts, call, ttl_s, claim)
+        return CallLoader(self._decorated, call, ttl_s, claim)
 
     def _recompute(self, call: Call) -> Procedure[Any]:
         call = (yield from self._if_checkable(self._with_imports(call))) or call
         if (default := self._keys.default) is not None:
-            others = [default.in_slot(call, slot).key for slot in range(1, variants.SLOTS)]
+            others = [
+                default.in_variant(call, variant).key for variant in range(1, variants.MAX_VARIANTS)
+            ]
             yield from self._api.or_recompute(self._api.delete_many(others))
         outcome = yield from self._loader(call).load(Turn())
         yield from self._delete_unreplaced([call], [outcome])
@@ -505,7 +509,7 @@ class UncachedCalls:
     key_for = invalidate = explain = results = prune = clear = _refuse
 
 
-class Parts(NamedTuple):
+class Decorated(NamedTuple):
     """What all calls of one function share."""
 
     api: Api
@@ -523,22 +527,24 @@ class CallLoader:
 
     ``claim``: the one that the read has made, if any."""
 
-    def __init__(self, parts: Parts, call: Call, ttl_s: float | None, claim: Claim | None) -> None:
-        self.api = parts.api
+    def __init__(
+        self, decorated: Decorated, call: Call, ttl_s: float | None, claim: Claim | None
+    ) -> None:
+        self.api = decorated.api
         self.call = call
-        self._parts = parts
+        self._decorated = decorated
         self._ttl_s = ttl_s
         self._claim = claim
 
     @property
     def encoded_key(self) -> bytes:
-        """That of the first slot, so that callers with any slot share one lock."""
-        default, call = self._parts.keys.default, self.call
-        first = default.in_slot(call, 0) if default is not None and call.slot else call
+        """That of the first variant, so that callers with any variant share one lock."""
+        default, call = self._decorated.keys.default, self.call
+        first = default.in_variant(call, 0) if default is not None and call.variant else call
         return self.api.space.encode_key(first.key)
 
     def read(self) -> Procedure[Just | None]:
-        self.call = yield from _in_chosen_slot(self._parts, self.call)
+        self.call = yield from _in_chosen_variant(self._decorated, self.call)
         return (yield from self.api.cached(self.api.space.encode_key(self.call.key)))
 
     def load(self, turn: Turn) -> Procedure[Outcome]:
@@ -550,59 +556,59 @@ class CallLoader:
             return [(yield from self._compute(turn, prepared[0]))]
 
         claimed = [self._claim] if self._claim else []
-        load = Load(self._parts.results, [self.call], turn, self._ttl_s, claimed)
+        load = Load(self._decorated.results, [self.call], turn, self._ttl_s, claimed)
         (outcome,) = yield from load.run(compute)
         return outcome
 
     def can_prepare(self) -> Procedure[bool]:
         # In an exclusive turn, the claim would replace a newer result.
-        return Load(self._parts.results, [self.call], Turn(), self._ttl_s).can_prepare()
+        return Load(self._decorated.results, [self.call], Turn(), self._ttl_s).can_prepare()
 
     def _follow_key(self) -> Procedure[bool]:
         """After a wait for the lock, look at the files again: if its holder has written any, or has
         imported a module, the result is under another key. True if so."""
-        keys, old = self._parts.keys, self.call
+        keys, old = self._decorated.keys, self.call
         if not (old.looks_outside or old.awaited_modules):
             return False
         try:
             call = yield from completed(keys, keys.call(old.args, old.kwargs))
-            call = yield from _with_imports(keys, self._parts.catalog, call)
+            call = yield from _with_imports(keys, self._decorated.catalog, call)
         except (NoValidator, SerializationError):
             return False
         if keys.default is not None:
-            call = keys.default.in_slot(call, old.slot)
+            call = keys.default.in_variant(call, old.variant)
         if call.key == old.key:
             return False
         self.call = call
         return True
 
     def _compute(self, turn: Turn, metadata: Metadata | None) -> Procedure[Computed | Outcome]:
-        parts, call = self._parts, self.call
+        decorated, call = self._decorated, self.call
         # Another thread or task may have mutated an argument since the key was derived. For a
         # default key, `Run.after` finds that; but a wait for the lock leaves time to undo it, too.
-        is_checked_later = parts.keys.default is not None and turn.hold is None
-        is_unchanged = is_checked_later or parts.keys.is_unchanged(call)
-        run = Run(parts.keys, call)
-        function = partial(parts.function, *call.args, **call.kwargs)
+        is_checked_later = decorated.keys.default is not None and turn.hold is None
+        is_unchanged = is_checked_later or decorated.keys.is_unchanged(call)
+        run = Run(decorated.keys, call)
+        function = partial(decorated.function, *call.args, **call.kwargs)
         began = monotonic()
         value = yield Compute(function, partial(_watching, turn, run))
         cost_s = monotonic() - began
         if metadata is None:
             return Outcome(value, Fate.UNPREPARED)
-        if why := objection(parts, value, is_unchanged):
+        if why := objection(decorated, value, is_unchanged):
             return Outcome(value, Fate.UNSTORED, why)
         try:
             after = yield from self._after(run)
             (trace,) = yield from run.traces(after, value)
         except TierclusterError as error:
-            return parts.results.failed(value, error)
+            return decorated.results.failed(value, error)
         return Computed(value, after, metadata._replace(cost_s=cost_s, trace=trace))
 
     def _after(self, run: Run) -> Procedure[Call]:
         try:
             return (yield from run.after())
         except ImportedLate as late:
-            yield from run.note_imports(self._parts.catalog, [self.call], self._ttl_s)
+            yield from run.note_imports(self._decorated.catalog, [self.call], self._ttl_s)
             return (yield from run.after_imports(late))
 
 
@@ -616,25 +622,29 @@ def why_uncached(error: TierclusterError) -> str:
     return error.why if isinstance(error, NoKey) else str(error)
 
 
-def objection(parts: Parts, value: Any, is_unchanged: bool) -> str:
+def objection(decorated: Decorated, value: Any, is_unchanged: bool) -> str:
     """Why a result is not to be stored; empty if it is. ``is_unchanged``: its key still described
     the inputs when the function began. SerializationError for a coroutine, which the blocking
     client cannot await."""
     if inspect.iscoroutine(value):
         value.close()
-        raise SerializationError(f"{parts.keys.name} returns a coroutine: use AsyncClient.cached")
+        raise SerializationError(
+            f"{decorated.keys.name} returns a coroutine: use AsyncClient.cached"
+        )
     if not is_unchanged:
         return "its inputs changed after its key was derived"
-    if not parts.caching.allows(value):
+    if not decorated.caching.allows(value):
         return "unless= or cache_none= has left its result out"
     return ""
 
 
-def _in_chosen_slot(parts: Parts, call: Call) -> Procedure[Call]:
-    if (default := parts.keys.default) is None or not default.has_outdated:
+def _in_chosen_variant(decorated: Decorated, call: Call) -> Procedure[Call]:
+    if (default := decorated.keys.default) is None or not default.has_outdated:
         return call
     return (
-        yield from parts.api.or_recompute(variants.chosen(parts.api, parts.trust, default, call))
+        yield from decorated.api.or_recompute(
+            variants.chosen(decorated.api, decorated.trust, default, call)
+        )
     ) or call
 
 

@@ -1,7 +1,7 @@
 """Which of its few keys a call uses, once a result of its function has failed its trace.
 
 Colleagues whose files differ for good would replace each other's result at each run. So a call has
-several *slots*, each with a key of its own. Only the first is read until such a failure is seen.
+several *variants*, each with its own key. Only the first is read until such a failure is seen.
 """
 
 from __future__ import annotations
@@ -16,25 +16,27 @@ from tiercluster.memoize.keys.trust import Trust
 from tiercluster.store.operations import GetOp
 from tiercluster.store.steps import FileWork, Procedure
 
-SLOTS: Final = 4
+MAX_VARIANTS: Final = 4
 
 
 def chosen(api: Api, trust: Trust, default: DefaultKeys, call: Call) -> Procedure[Call]:
-    """The call in the slot whose result is a hit here. Without one, in the slot for a new result:
-    that of an earlier one from this place, or a free one, or else one that the place decides, so
-    that the results of hosts that are gone do not stay for ever."""
-    calls = [default.in_slot(call, slot) for slot in range(SLOTS)]
+    """Return the variant of a call whose result is a hit here, or else the one for a new result.
+
+    That is the variant of an earlier result from this place, or a free one. Failing both, the place
+    decides, so that the results of hosts that are gone do not stay for ever."""
+    calls = [default.in_variant(call, variant) for variant in range(MAX_VARIANTS)]
     yield (read := GetOp(api.space.encode_keys([one.key for one in calls])))
     entries = yield from api.valid_entries(read, read.until)
     place = default.surroundings.place()
     own = []
-    for slot in sorted(entries):
-        if not (data := entries[slot].metadata.trace):
-            return calls[slot]
+    for variant in sorted(entries):
+        if not (data := entries[variant].metadata.trace):
+            return calls[variant]
         if (trace := unpacked(data)) is None:
             continue
-        if not (yield FileWork(partial(trust.objections, calls[slot], data, trace))):
-            return calls[slot]
-        own += [slot] if trace.place == place else []
-    free = [slot for slot in range(SLOTS) if slot not in entries]
-    return calls[(*own, *free, place[0] % SLOTS)[0]]
+        if not (yield FileWork(partial(trust.objections, calls[variant], data, trace))):
+            return calls[variant]
+        own += [variant] if trace.place == place else []
+    free = [variant for variant in range(MAX_VARIANTS) if variant not in entries]
+    usable = own + free
+    return calls[usable[0] if usable else place[0] % len(calls)]

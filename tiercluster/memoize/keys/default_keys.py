@@ -117,12 +117,12 @@ class Call:
         has_tensors: The arguments do, as in `Description`.
         files: The hash of each file in the key, by path.
         absent: The paths in the key at which there is nothing.
-        slot: See `variants`.
+        variant: See `variants`.
     """
 
     group = version = ""
     has_tensors = False
-    slot = 0
+    variant = 0
     arguments: Sequence[Argument] = ()
     hashed: Sequence[_Hashed] = ()
     reaches: Sequence[Reach] = ()
@@ -326,16 +326,16 @@ class DefaultKeys:
 
     def _with_key(self, call: Call) -> Call:
         own = [reach.digest for reach in call.reaches[:1]]
-        slot = [call.slot] if call.slot else []
-        everything = digest_of([*own, sorted(call.inputs.items()), *slot])
+        variant = [call.variant] if call.variant else []
+        everything = digest_of([*own, sorted(call.inputs.items()), *variant])
         call.key = f"{call.group}:{call.version}:{everything.hex()}"
         self.calls.add(ref(call, self.calls.discard))
         return call
 
-    def in_slot(self, call: Call, slot: int) -> Call:
-        """A copy of a complete call, with the key of that slot."""
+    def in_variant(self, call: Call, variant: int) -> Call:
+        """A copy of a complete call, with the key of that variant."""
         other = copy(call)
-        other.slot = slot
+        other.variant = variant
         return self._with_key(other)
 
     # --- imports that only some calls carry out (see `imports`) ---------------------------------
