@@ -20,9 +20,9 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cli.main import cli
 from tiercluster.memoize.calls import single_flight
-from tiercluster.memoize.calls.variants import MAX_VARIANTS
 from tiercluster.memoize.catalog import versions
 from tiercluster.memoize.code.projects import home_at
+from tiercluster.memoize.keys.default_keys import MAX_VARIANTS
 
 Patch = pytest.MonkeyPatch
 Run = Callable[[Path], dict[str, Any]]

@@ -43,7 +43,7 @@ from .batch_arguments import BatchParameters, Given
 from .cached_calls import Batching, CachedCalls, Caching, Freshness, objection, why_uncached
 from .results import Computed, Load
 from .rows import Row, Unsplittable
-from .runs import Run
+from .runs import Run, UnwatchedRun, run_of
 from .single_flight import Fate, Outcome, Turn
 
 MAX_BATCH_SIZE: Final = 10_000
@@ -130,7 +130,7 @@ class BatchedCalls(CachedCalls):
         """Item by item, so that one without a key does not spare the others."""
         given = self._parameters.given(args, kwargs)
         was_there = False
-        if (default := self._keys.default) is None:
+        if not isinstance(default := self._keys.scheme, DefaultKeys):
             for one in given.each():
                 was_there |= yield from super().invalidate(*one)
             return was_there
@@ -172,24 +172,21 @@ class BatchedCalls(CachedCalls):
 
     def _shared(self, given: Given) -> Call:
         """The call without any items. It has no key if the items have custom ones."""
-        default, arguments = self._keys.default, given.shared()
-        return Call(*arguments) if default is None else default.call(*arguments)
+        return self._keys.scheme.without_items(*given.shared())
 
     def _calls(self, given: Given, shared: Call, mode: object) -> list[Call]:
         """A call for each item, which stands in the place of the list. This reads files.
         ``mode``: the `torch_mode` of the caller's thread, which may not be this one."""
-        if (default := self._keys.default) is None:
-            return [self._keys.call(*one) for one in given.each()]
         calls = [Call(*one) for one in given.each()]
         items = given.identities(self.tracking.ignored)
-        default.complete_items(shared, self._name, zip(calls, items, strict=True), mode)
+        self._keys.scheme.complete_items(shared, self._name, zip(calls, items, strict=True), mode)
         return calls
 
     def _derived(self, given: Given) -> Procedure[tuple[Call, list[Call]]]:
         """`_shared` and `_calls`, without blocking an event loop."""
         shared = self._shared(given)
         derive = partial(self._calls, given, shared, torch_mode())
-        calls: list[Call] = (yield FileWork(derive)) if self._keys.default else derive()
+        calls: list[Call] = (yield FileWork(derive)) if shared.group else derive()
         return shared, calls
 
     def _groups(self, default: DefaultKeys, given: Given) -> Procedure[list[str]]:
@@ -328,10 +325,10 @@ class BatchedCalls(CachedCalls):
 
     def _import_noted(self, shared: Call, calls: list[Call]) -> Procedure[bool]:
         """Import what an earlier run of this batch has imported; True if that changes the keys."""
-        if (default := self._keys.default) is None or not shared.awaited_modules:
+        if not shared.awaited_modules:
             return False
-        noted = yield from self._catalog.imports(default.imports_id(calls))
-        return default.with_imports(shared, noted).version != shared.version
+        noted = yield from self._catalog.imports(self._keys.scheme.imports_id(calls))
+        return self._keys.scheme.with_imports(shared, noted).version != shared.version
 
     def _load(
         self, batch: Given, shared: Call, calls: list[Call], mode: str, total: int
@@ -355,8 +352,9 @@ class BatchedCalls(CachedCalls):
         api, name = self._api, self._keys.name
         # Another thread or task may have mutated an argument while the keys were being claimed.
         # For default keys, `Run.after` finds that.
-        is_unchanged = self._keys.default is not None or all(map(self._keys.is_unchanged, calls))
-        run, began = Run(self._keys, whole), monotonic()
+        is_unchanged = bool(whole.group) or all(map(self._keys.scheme.is_unchanged, calls))
+        run = run_of(self._keys, whole)
+        began = monotonic()
         result = yield Compute(batch.applied_to(self._function), run.watching)
         cost_s = (monotonic() - began) / len(calls)
         computed = unshielded(self._split, result, batch)
@@ -402,7 +400,9 @@ def _words(function: Any) -> set[str]:
     return {word for use in uses if use.is_global for word in (use.name, *use.path)}
 
 
-def _traces(run: Run, whole: Call, result: Any, items: list[Any]) -> Procedure[list[bytes]]:
+def _traces(
+    run: Run | UnwatchedRun, whole: Call, result: Any, items: list[Any]
+) -> Procedure[list[bytes]]:
     """One for each item, or none if the function has changed an argument. SerializationError unless
     their keys still describe the other inputs."""
     try:

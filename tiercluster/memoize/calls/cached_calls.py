@@ -60,7 +60,7 @@ from . import claims, variants
 from .claims import Claim
 from .explanations import Explainer
 from .results import Computed, Load, Results
-from .runs import Run, completed
+from .runs import Run, UnwatchedRun, completed, run_of
 from .single_flight import (
     RENEWED_LOCK,
     Fate,
@@ -258,7 +258,7 @@ class CachedCalls:
     def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
         if mode != switches.OFF:
             try:
-                call = self._keys.call(args, kwargs)
+                call = self._keys.scheme.call(args, kwargs)
             except NoKey as error:
                 yield from self._go_without_key(error)
             else:
@@ -293,7 +293,7 @@ class CachedCalls:
         return None
 
     def _derived_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Call]:
-        return (yield from completed(self._keys, self._keys.call(args, kwargs)))
+        return (yield from completed(self._keys, self._keys.scheme.call(args, kwargs)))
 
     def _cached(self, call: Call) -> Procedure[Any]:
         api, fresh = self._api, self._caching.fresh
@@ -398,10 +398,7 @@ class CachedCalls:
 
     def _recompute(self, call: Call) -> Procedure[Any]:
         call = (yield from self._if_checkable(self._with_imports(call))) or call
-        if (default := self._keys.default) is not None:
-            others = [
-                default.in_variant(call, variant).key for variant in range(1, variants.MAX_VARIANTS)
-            ]
+        if others := [variant.key for variant in self._keys.scheme.variants(call)[1:]]:
             yield from self._api.or_recompute(self._api.delete_many(others))
         outcome = yield from self._loader(call).load(Turn())
         yield from self._delete_unreplaced([call], [outcome])
@@ -437,9 +434,9 @@ class CachedCalls:
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         """Delete the results of all versions for these arguments; True if there was one."""
         try:
-            if (default := self._keys.default) is None:
-                return (yield from self._delete([self._keys.key(args, kwargs)]))
-            return (yield from self._delete_group(default.group(args, kwargs)))
+            if group := self._keys.scheme.group(args, kwargs):
+                return (yield from self._delete_group(group))
+            return (yield from self._delete([self._keys.key(args, kwargs)]))
         except NoKey as error:  # so it has no result either
             yield from self._go_without_key(error)
             return False
@@ -465,14 +462,13 @@ class CachedCalls:
         return (yield from self._explainer.explain(call))
 
     def results(self) -> Procedure[list[CachedResult]]:
-        return Table(RESULT_HEADINGS, (yield from self._catalog.results(self._version())))
+        return Table(
+            RESULT_HEADINGS, (yield from self._catalog.results(self._keys.scheme.version()))
+        )
 
     def prune(self) -> Procedure[int]:
-        count = yield from self._catalog.prune([self._version()])
+        count = yield from self._catalog.prune([self._keys.scheme.version()])
         return count
-
-    def _version(self) -> str:
-        return "" if self._keys.default is None else self._keys.default.current()[1]
 
     def clear(self) -> Procedure[None]:
         yield from self._clear_results()
@@ -539,8 +535,8 @@ class CallLoader:
     @property
     def encoded_key(self) -> bytes:
         """That of the first variant, so that callers with any variant share one lock."""
-        default, call = self._decorated.keys.default, self.call
-        first = default.in_variant(call, 0) if default is not None and call.variant else call
+        call = self.call
+        first = self._decorated.keys.scheme.variants(call)[0] if call.variant else call
         return self.api.space.encode_key(first.key)
 
     def read(self) -> Procedure[Just | None]:
@@ -571,12 +567,11 @@ class CallLoader:
         if not (old.looks_outside or old.awaited_modules):
             return False
         try:
-            call = yield from completed(keys, keys.call(old.args, old.kwargs))
+            call = yield from completed(keys, keys.scheme.call(old.args, old.kwargs))
             call = yield from _with_imports(keys, self._decorated.catalog, call)
         except (NoValidator, SerializationError):
             return False
-        if keys.default is not None:
-            call = keys.default.in_variant(call, old.variant)
+        call = keys.scheme.variants(call)[old.variant]
         if call.key == old.key:
             return False
         self.call = call
@@ -586,9 +581,9 @@ class CallLoader:
         decorated, call = self._decorated, self.call
         # Another thread or task may have mutated an argument since the key was derived. For a
         # default key, `Run.after` finds that; but a wait for the lock leaves time to undo it, too.
-        is_checked_later = decorated.keys.default is not None and turn.hold is None
-        is_unchanged = is_checked_later or decorated.keys.is_unchanged(call)
-        run = Run(decorated.keys, call)
+        is_checked_later = bool(call.group) and turn.hold is None
+        is_unchanged = is_checked_later or decorated.keys.scheme.is_unchanged(call)
+        run = run_of(decorated.keys, call)
         function = partial(decorated.function, *call.args, **call.kwargs)
         began = monotonic()
         value = yield Compute(function, partial(_watching, turn, run))
@@ -604,7 +599,7 @@ class CallLoader:
             return decorated.results.failed(value, error)
         return Computed(value, after, metadata._replace(cost_s=cost_s, trace=trace))
 
-    def _after(self, run: Run) -> Procedure[Call]:
+    def _after(self, run: Run | UnwatchedRun) -> Procedure[Call]:
         try:
             return (yield from run.after())
         except ImportedLate as late:
@@ -613,7 +608,7 @@ class CallLoader:
 
 
 @contextmanager
-def _watching(turn: Turn, run: Run) -> Iterator[None]:
+def _watching(turn: Turn, run: Run | UnwatchedRun) -> Iterator[None]:
     with turn.running(), run.watching():
         yield
 
@@ -639,18 +634,15 @@ def objection(decorated: Decorated, value: Any, is_unchanged: bool) -> str:
 
 
 def _in_chosen_variant(decorated: Decorated, call: Call) -> Procedure[Call]:
-    if (default := decorated.keys.default) is None or not default.has_outdated:
+    if not decorated.keys.scheme.has_outdated:
         return call
-    return (
-        yield from decorated.api.or_recompute(
-            variants.chosen(decorated.api, decorated.trust, default, call)
-        )
-    ) or call
+    chosen = variants.chosen(decorated.api, decorated.trust, decorated.keys.scheme, call)
+    return (yield from decorated.api.or_recompute(chosen)) or call
 
 
 def _with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:
     """The call after the imports that a run with its inputs has carried out; itself if none."""
-    if keys.default is None or not call.awaited_modules:
+    if not call.awaited_modules:
         return call
-    noted = yield from catalog.imports(keys.default.imports_id([call]))
-    return (yield from completed(keys, keys.default.with_imports(call, noted)))
+    noted = yield from catalog.imports(keys.scheme.imports_id([call]))
+    return (yield from completed(keys, keys.scheme.with_imports(call, noted)))

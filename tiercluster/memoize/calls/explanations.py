@@ -106,7 +106,7 @@ class Explainer:
 
     def _outdated(self, call: Call, entry: Envelope | None) -> Procedure[list[str]]:
         """The inputs that have changed since this result was stored."""
-        if self._keys.default is None or entry is None or not entry.metadata.trace:
+        if entry is None or not entry.metadata.trace:
             return []
         if (trace := unpacked(entry.metadata.trace)) is None:
             return ["the format of its trace"]
@@ -115,12 +115,7 @@ class Explainer:
         return objections
 
     def explain(self, call: Call) -> Procedure[Explanation]:
-        default = self._keys.default
-        used = (
-            call
-            if default is None
-            else (yield from variants.chosen(self._api, self._trust, default, call))
-        )
+        used = yield from variants.chosen(self._api, self._trust, self._keys.scheme, call)
         if not (yield from self.would_hit(used)):
             return (yield from self.miss(call))
         record = yield from self.catalog.record(used.key)
@@ -182,7 +177,7 @@ class Explainer:
         Code cannot be compared across versions of Python, so records of this one come first."""
         own = python_of(call.version)
         records = sorted(records, key=lambda one: (python_of(one.version) != own, -one.stored_at))
-        inputs, symbols = shortened(call.inputs), shortened(self.symbols(call))
+        inputs, symbols = shortened(call.inputs), shortened(self._keys.scheme.symbols(call))
         in_code: dict[str, list[str]] = {call.version: []}
         for version in (one.version for one in records):
             if version in in_code:
@@ -195,11 +190,6 @@ class Explainer:
         known = [one for one in records if one.version in in_code]
         found = [_changed_inputs(one, inputs, own) + in_code[one.version] for one in known]
         return min(found, key=len, default=[])
-
-    def symbols(self, call: Call) -> dict[str, bytes]:
-        """Return the fingerprints that make up the version of a call, by label."""
-        default = self._keys.default
-        return {} if default is None else {**default.options, **call.reaches[0].symbols}
 
 
 def _changed_inputs(record: Record, now: Digests, python: str) -> list[str]:

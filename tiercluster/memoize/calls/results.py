@@ -109,8 +109,7 @@ class Load:
         self._turn = turn
         self._ttl_s = ttl_s
         self._claims = claimed or [Claim(results.api, call.key) for call in calls]
-        default = results.keys.default
-        self._checkout = frozenset[str]() if default is None else default.surroundings.spellings()
+        self._checkout = results.keys.scheme.surroundings.spellings()
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Take the claims, compute the results, and store those whose claims are intact."""
@@ -184,12 +183,11 @@ class Load:
         buffers = data.buffers if isinstance(data, Large) else [data]
         if not (claim.is_far or results.is_batched):  # each file takes round trips of its own
             data, flags = api.quickest_form(data, flags, metadata)
-        if (default := results.keys.default) is not None:
-            trace = metadata.trace
-            if holds_path(self._checkout, value, buffers):
-                trace = default.surroundings.tied(trace)
-            if trace:
-                metadata = metadata._replace(trace=results.trust.signed(call, trace))
+        trace = metadata.trace
+        if holds_path(self._checkout, value, buffers):
+            trace = results.keys.scheme.surroundings.tied(trace)
+        if trace:
+            metadata = metadata._replace(trace=results.trust.signed(call, trace))
         data, flags = api.entry(data, flags, metadata)
         return _Encoded(at, result, data, flags, sum(map(len, buffers)))
 
@@ -213,7 +211,7 @@ class Load:
         """Store the results of one request, and return what has become of each, by its position."""
         explainer = self._results.explainer
         _, call, metadata = ready[0].result
-        writer = _Writer(self._api, explainer, explainer.symbols(call), self._ttl_s)
+        writer = _Writer(self._api, explainer, self._results.keys.scheme.symbols(call), self._ttl_s)
         outcomes = {}
         try:
             yield from self._turn.retrying(self._api, lambda _: writer.now(writes), metadata.cost_s)

@@ -37,29 +37,56 @@ _TOO_MANY = Caveat(
 _numpy_states = Recent[bytes, bytes](1)
 
 
-class Run:
-    """Create it just before the function is called, within `watching`."""
+def run_of(keys: FunctionKeys, call: Call) -> Run | UnwatchedRun:
+    """Begin a run, just before the function is called within its ``watching``."""
+    if isinstance(keys.scheme, DefaultKeys):
+        return Run(keys, keys.scheme, call)
+    return UnwatchedRun(call)
 
-    def __init__(self, keys: FunctionKeys, call: Call) -> None:
-        self._keys = keys
+
+class UnwatchedRun:
+    """A run under a custom key, which is taken to describe all of its inputs."""
+
+    watching = nullcontext[None]
+
+    def __init__(self, call: Call) -> None:
         self._call = call
-        self._caveats: list[Caveat] = []
+
+    def after(self, late: object = None) -> Procedure[Call]:
+        yield from ()
+        return self._call
+
+    after_imports = after
+
+    def note_imports(self, *unused: object) -> Procedure[None]:
+        yield from ()
+
+    def traces(self, after: Call, result: Any, items: Sequence[Any] = ()) -> Procedure[list[bytes]]:
+        yield from ()
+        return [b""] * max(len(items), 1)
+
+
+class Run:
+    """A run under a default key."""
+
+    def __init__(self, keys: FunctionKeys, default: DefaultKeys, call: Call) -> None:
+        self._keys = keys
+        self._default = default
+        self._call = call
         self._untracked: set[str] = set()  # the patterns that have left something out
         self._watch = Watch(self._leaves_out)
         self._modules = sys.modules.copy() if call.awaited_modules else {}
         self._workers = Workers() if any(one.unimported for one in call.reaches) else None
-        if keys.default is not None:
-            self._caveats += keys.default.check_memos(call, {})
-            self._ignored = keys.default.paths_left_out(call)
-            self._generators = _generator_states()
+        self._caveats = list(default.check_memos(call, {}))
+        self._ignored = default.paths_left_out(call)
+        self._generators = _generator_states()
         self._began_ns = time.time_ns()
 
     def watching(self) -> AbstractContextManager[None]:
-        return self._watch.running() if self._call.group else nullcontext()
+        return self._watch.running()
 
     def _leaves_out(self, thing: str) -> bool:
-        assert self._keys.default is not None
-        if pattern := self._keys.default.surroundings.untracked_by(thing):
+        if pattern := self._default.surroundings.untracked_by(thing):
             self._untracked.add(pattern)
         return bool(pattern) or f"{thing}/".startswith(self._ignored)
 
@@ -68,8 +95,7 @@ class Run:
     def after(self) -> Procedure[Call]:
         """The call with the files as the function has left them. SerializationError if an argument
         or any other input has changed meanwhile."""
-        if (default := self._keys.default) is None:
-            return self._call
+        default = self._default
         default.check_arguments(self._call)
         after = yield from completed(self._keys, default.after(self._call))
         if after is not self._call:
@@ -97,12 +123,13 @@ class Run:
         now = sys.modules.copy() if self._modules else {}
         new = (name for name in now if name not in self._modules)
         modules = [name for name in new if globals_in(now[name]) and is_users(now[name])]
-        if modules and self._keys.default is not None:
-            yield from catalog.add_imports(self._keys.default.imports_id(calls), modules, ttl_s)
+        if modules:
+            yield from catalog.add_imports(self._default.imports_id(calls), modules, ttl_s)
 
     def after_imports(self, late: ImportedLate) -> Procedure[Call]:
         """For when `after` has raised ``late``: the call with the code that it has imported."""
-        if (default := self._keys.default) is None or not self._modules:
+        default = self._default
+        if not self._modules:
             raise late
         call, older = self._call, self._modules.values()
         fuller = yield from completed(self._keys, default.after_imports(call, late, older))
@@ -117,8 +144,7 @@ class Run:
     def traces(self, after: Call, result: Any, items: Sequence[Any] = ()) -> Procedure[list[bytes]]:
         """The packed trace of the result, or that of each of the ``items`` of a batch. ``after``:
         what `after` has returned. SerializationError if an input has changed during the run."""
-        if (default := self._keys.default) is None:
-            return [b""] * max(len(items), 1)
+        default = self._default
         self._caveats += self._findings(default, after)
         keyed = after.keyed_paths
         names = default.names_of(after, (*items, *self._settings()))
@@ -158,8 +184,8 @@ class Run:
 
 def completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:
     """Read the files and URLs of a call that has no key yet, without blocking an event loop."""
-    if not call.key and keys.default is not None:
-        yield FileWork(partial(keys.default.complete, call))
+    if not call.key:
+        yield FileWork(partial(keys.scheme.complete, call))
     return call
 
 

@@ -61,6 +61,7 @@ from tiercluster.values.keys import Key
 from .arguments import Argument, ClassOf, Parameters, seed_parameters
 
 MAX_REACHES: Final = 64  # kept by one function, for the classes and functions in its arguments
+MAX_VARIANTS: Final = 4  # keys of one call
 MAX_NAMED: Final = 3  # files or variables in one message
 
 _TORCH_MODE = "no_grad or autocast of PyTorch"
@@ -230,6 +231,13 @@ class DefaultKeys:
             self._current = current = reach, version_of(digest_of([reach.digest, self.options]))
         return current
 
+    def version(self) -> str:
+        return self.current()[1]
+
+    def symbols(self, call: Call) -> dict[str, bytes]:
+        """Return the fingerprints that make up the version of a call, by label."""
+        return {**self.options, **call.reaches[0].symbols}
+
     @property
     def last_reach(self) -> Reach:
         """That of the latest key. Unlike `current`, this costs nothing."""
@@ -278,6 +286,13 @@ class DefaultKeys:
         call = Call(args, kwargs)
         self._add_arguments(call, None)
         return call.group
+
+    def is_unchanged(self, call: Call) -> bool:
+        """Return whether the arguments are still as they were when the key was derived."""
+        try:
+            return self.group(call.args, call.kwargs) == call.group
+        except SerializationError:
+            return False
 
     def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
         """Derive all of the key that takes no I/O. TypeError if the arguments do not fit the
@@ -332,11 +347,12 @@ class DefaultKeys:
         self.calls.add(ref(call, self.calls.discard))
         return call
 
-    def in_variant(self, call: Call, variant: int) -> Call:
-        """A copy of a complete call, with the key of that variant."""
-        other = copy(call)
-        other.variant = variant
-        return self._with_key(other)
+    def variants(self, call: Call) -> list[Call]:
+        """Return a copy of a complete call for each of its keys."""
+        copies = [copy(call) for _ in range(MAX_VARIANTS)]
+        for variant, other in enumerate(copies):
+            other.variant = variant
+        return list(map(self._with_key, copies))
 
     # --- imports that only some calls carry out (see `imports`) ---------------------------------
 
@@ -374,6 +390,10 @@ class DefaultKeys:
         raise late
 
     # --- the items of a batched function --------------------------------------------------------
+
+    def without_items(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+        """Derive what the items of a call have in common."""
+        return self.call(args, kwargs)
 
     def item_group(self, shared: str, name: str, item: Any) -> str:
         """The `group` of one item of the argument ``name``. ``shared``: that without any items."""

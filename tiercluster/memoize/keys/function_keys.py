@@ -15,7 +15,7 @@ from __future__ import annotations
 import inspect
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from string import Formatter
 from types import FunctionType
 from typing import Any, NamedTuple
@@ -26,6 +26,7 @@ from tiercluster.memoize.caveats import Caveats
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
+from tiercluster.memoize.inputs.traces import Surroundings
 from tiercluster.memoize.reach.reach import Tracking, fingerprint
 from tiercluster.values.classes import module_of
 from tiercluster.values.keys import Key, decode_text, encode_key, encode_text
@@ -53,7 +54,7 @@ class FunctionKeys:
         name: The function's module and qualified name.
         prefix: The start of all its default keys, in all versions. `clear` deletes by it.
         caveats: Its warnings.
-        default: Derives those keys; None if there is a ``key``.
+        scheme: Derives the keys.
         template: The key template, if ``key`` is one.
         own_tag: A tag added to every result if `clear` could not recognize the results by their
             keys; otherwise None.
@@ -92,17 +93,21 @@ class FunctionKeys:
         options["option tags"] = digest_of(sorted(map(str, unshielded(checked_tags, tags))))
         code = getattr(innermost(function), "__code__", None)  # equal after each compilation
         self.caveats = Caveats(self.name, (self.name, code, code and code.co_filename))
-        self.default = (
-            DefaultKeys(function, self.name, self.prefix, tracking, options, self.caveats, checkout)
-            if key is None
-            else None
-        )
         self._inner_signature = signature_of(function, follow_wrapped=True)
-        self._function, self._key, self._tags = function, key, checked_tags(tags)
+        self._function = function
+        self._tags = checked_tags(tags)
         self._suffix = "" if version is None else f"%v{version}"
-        self._for_key = self._arguments_for([key] if isinstance(key, str) else [])
         self._for_tags = self._arguments_for(tags)
-        self.template = KeyTemplate(key) if isinstance(key, str) else None
+        self.scheme: Scheme
+        self.template = None
+        if key is None:
+            self.scheme = DefaultKeys(
+                function, self.name, self.prefix, tracking, options, self.caveats, checkout
+            )
+        else:
+            arguments = self._arguments_for([key] if isinstance(key, str) else [])
+            self.scheme = CustomKeys(self.name, key, arguments, self._suffix)
+            self.template = self.scheme.template
         is_findable_by_key = key is None or (
             self.template is not None and self.template.is_distinct
         )
@@ -128,39 +133,10 @@ class FunctionKeys:
                 )
             yield name
 
-    def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
-        """The call with its key, unless that takes I/O (see `Call`). TypeError if the arguments do
-        not fit the signature, SerializationError if no exact key can be derived."""
-        if self.default is not None:
-            return self.default.call(args, kwargs)
-        return Call(args, kwargs, self._custom_key(args, kwargs))
-
     def key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
         """The key for these arguments, the same for ``f(1)`` and ``f(x=1)``."""
-        call = self.call(args, kwargs)
-        return call.key if call.key or self.default is None else self.default.complete(call).key
-
-    def _custom_key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
-        if callable(self._key):
-            key = unshielded(self._key, *args, **kwargs)
-            return decode_text(encode_key(key)) + self._suffix if self._suffix else key
-        assert self.template is not None
-        bound = self._for_key.bound(args, kwargs)
-        try:
-            return self.template.filled(bound.args, bound.arguments, self._suffix)
-        except (TypeError, ValueError, LookupError, AttributeError) as error:
-            brief = f"its arguments do not fit the key {self._key!r}"
-            raise NoKey(self.name, brief, f" ({error})") from error
-
-    def is_unchanged(self, call: Call) -> bool:
-        """Whether the arguments are still as they were when the key was derived. Always True for a
-        key function, which is called only once for each call."""
-        try:
-            if self.default is not None:
-                return self.default.group(call.args, call.kwargs) == call.group
-            return callable(self._key) or self._custom_key(call.args, call.kwargs) == call.key
-        except SerializationError:
-            return False
+        call = self.scheme.call(args, kwargs)
+        return call.key or self.scheme.complete(call).key
 
     def pattern(self, template: KeyTemplate) -> re.Pattern[str]:
         """Matches every key that the template can produce for this ``version``, for `clear`."""
@@ -178,6 +154,79 @@ class FunctionKeys:
     def _with_own_tag(self, tags: Sequence[Key]) -> tuple[Key, ...]:
         """Add the tag by which `clear` invalidates this function's results, if one is needed."""
         return tuple(tags) if self.own_tag is None else (*tags, self.own_tag)
+
+
+class CustomKeys:
+    """Derives the keys that ``key=`` prescribes, with the interface of `DefaultKeys`.
+
+    Such a key is complete at once, and has no group, version, variants or imports."""
+
+    has_outdated = False
+    surroundings = Surroundings("", frozenset(), dict)
+
+    def __init__(
+        self, name: str, key: str | Callable[..., Key], arguments: _TemplateArguments, suffix: str
+    ) -> None:
+        self._name = name
+        self._key = key
+        self._arguments = arguments
+        self._suffix = suffix
+        self.template = KeyTemplate(key) if isinstance(key, str) else None
+
+    def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+        return Call(args, kwargs, self._key_for(args, kwargs))
+
+    def _key_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
+        if callable(self._key):
+            key = unshielded(self._key, *args, **kwargs)
+            return decode_text(encode_key(key)) + self._suffix if self._suffix else key
+        assert self.template is not None
+        bound = self._arguments.bound(args, kwargs)
+        try:
+            return self.template.filled(bound.args, bound.arguments, self._suffix)
+        except (TypeError, ValueError, LookupError, AttributeError) as error:
+            brief = f"its arguments do not fit the key {self._key!r}"
+            raise NoKey(self._name, brief, f" ({error})") from error
+
+    def is_unchanged(self, call: Call) -> bool:
+        """Always True for a key function, which is called only once for each call."""
+        try:
+            return callable(self._key) or self._key_for(call.args, call.kwargs) == call.key
+        except SerializationError:
+            return False
+
+    def complete(self, call: Call) -> Call:
+        return call
+
+    def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        return ""
+
+    def version(self) -> str:
+        return ""
+
+    def symbols(self, call: Call) -> dict[str, bytes]:
+        return {}
+
+    def variants(self, call: Call) -> list[Call]:
+        return [call]
+
+    def imports_id(self, calls: Sequence[Call]) -> str:
+        return ""
+
+    def with_imports(self, call: Call, noted: Sequence[str]) -> Call:
+        return call
+
+    def without_items(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+        return Call(args, kwargs)
+
+    def complete_items(
+        self, shared: Call, name: str, items: Iterable[tuple[Call, Any]], mode: object
+    ) -> None:
+        for call, _ in items:
+            call.key = self._key_for(call.args, call.kwargs)
+
+
+Scheme = DefaultKeys | CustomKeys
 
 
 def _prefix(name: str, function: Callable[..., Any], home: str) -> str:

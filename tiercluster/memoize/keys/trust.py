@@ -63,7 +63,8 @@ class Trust:
     def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
         """Whether a result with this trace is a hit. If so, do what its run would have done: warn,
         and let the enclosing runs see its inputs."""
-        if (default := self._keys.default) is None or (trace := unpacked(data)) is None:
+        default = self._keys.scheme
+        if not isinstance(default, DefaultKeys) or (trace := unpacked(data)) is None:
             return False
         if trace.inputs:
             call = self._call_at(default, encoded_key)
@@ -78,8 +79,9 @@ class Trust:
     def objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
         """The labels of the inputs that make a result miss. ``data``: the stored form of its trace.
         This reads files."""
-        default = self._keys.default
-        assert default is not None
+        default = self._keys.scheme
+        if not isinstance(default, DefaultKeys):
+            return ["the kind of its key"]
         if not self._is_signed(call, data):
             named = _Named(default, call, trace.inputs)
             for one in sorted(trace.inputs, key=lambda one: one.kind is not Kind.LISTING):
