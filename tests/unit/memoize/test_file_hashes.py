@@ -9,11 +9,11 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 import pytest
+from blake3 import blake3
 
 from tests.harness.process import python_output
 from tiercluster import Client
@@ -42,7 +42,7 @@ def no_hasher(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def is_hashed_right(path: Path) -> bool:
     found = contents(str(path), with_directories=False)
-    return found == {str(path): sha256(path.read_bytes()).digest()[:16]}
+    return found == {str(path): blake3(path.read_bytes()).digest()[:16]}
 
 
 @pytest.mark.parametrize("way", ["argument", "directory", "pattern", "hard link", "log"])
@@ -99,6 +99,7 @@ def test_a_file_is_read_once_on_a_machine_for_each_stamp(
     """A write through a mapped page that is dirty already keeps the stamp, and so shows whether
     the file was read again."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(home := file.parent / "cache"))
+    monkeypatch.setattr(file_hashes, "_table_path", file_hashes._table_path.__wrapped__)  # noqa: SLF001
     monkeypatch.setattr("tiercluster.common.file_stamps.TICK_NS", -1)
 
     monkeypatch.setattr(file_hashes, "_idle", idle := list[Any]())
@@ -124,6 +125,17 @@ def test_a_file_is_read_once_on_a_machine_for_each_stamp(
     idle.pop().close()
 
 
+@pytest.mark.usefixtures("no_hasher")
+def test_a_second_run_needs_no_process_for_an_unchanged_file(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.common.file_stamps.TICK_NS", -1)
+    assert is_hashed_right(file)
+    monkeypatch.setattr(file_hashes, "_digests", Recent(1))
+    monkeypatch.delattr(file_hashes, "_ask")
+    assert is_hashed_right(file)
+
+
 @pytest.mark.parametrize(
     "path", ["/dev/zero", pytest.param("/proc/self/environ", marks=pytest.mark.linux)]
 )
@@ -135,13 +147,13 @@ def test_a_device_or_a_restricted_file_of_the_kernel_is_not_read(path: str) -> N
 
 PROGRAM = """
 import os, signal, socket, sys, time
-from hashlib import sha256
+from blake3 import blake3
 from tiercluster.memoize.inputs.files import contents
 
 def check():
     with open(sys.argv[1], "wb") as file:
         file.write(data := os.urandom(8))
-    assert [*contents(sys.argv[1], with_directories=False).values()] == [sha256(data).digest()[:16]]
+    assert [*contents(sys.argv[1], with_directories=False).values()] == [blake3(data).digest()[:16]]
 """
 HABITS = {
     "waits for all its children": """

@@ -22,7 +22,10 @@ import stat
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import cache
 from typing import Final
+
+import blake3
 
 from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of
 from tiercluster.common.interpreter import interpreter
@@ -30,13 +33,13 @@ from tiercluster.common.recent import Recent
 from tiercluster.platforms.sockets import NO_SIGNAL, prevent_sigpipe
 
 from .depends_on import NoValidator
-from .hashing_process import Answer, Question, framed, receive
+from .hashing_process import Answer, Question, framed, look_up, opened_table, receive
 
 MAX_DIGESTS: Final = 200_000  # files whose hash is remembered
 MAX_HASHERS: Final = 8  # processes of one program; further threads take turns
 TABLE: Final = "tiercluster-file-hashes"  # beside the default directory of a local cache
 
-_BOOT = "import sys; sys.path.append(sys.argv[1]); import hashing_process as p; p.main(sys.argv[2])"
+_BOOT = "import sys; sys.path += sys.argv[2:]; import hashing_process as p; p.main(sys.argv[1])"
 _KERNEL = ("/proc/", "/sys/")
 
 _digests: Recent[Stamp, bytes] = Recent(MAX_DIGESTS)
@@ -51,10 +54,16 @@ def hashes(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
     if not (new := [path for path in files if path not in found]):
         return found
     # The files of /proc never change their stamps, and have no size.
-    lasting = {path for path in new if files[path].st_size and is_settled(files[path])}
-    stamps = {path: stamp_of(files[path]) if path in lasting else () for path in new}
+    lasting = {
+        path: stamp_of(files[path])
+        for path in new
+        if files[path].st_size and is_settled(files[path])
+    }
+    found |= _from_table(lasting)
+    if not (new := [path for path in new if path not in found]):
+        return found
     try:
-        answers = _ask([(_shared_name(path, files[path]), stamps[path]) for path in new])
+        answers = _ask([(_shared_name(path, files[path]), lasting.get(path, ())) for path in new])
     except (OSError, EOFError) as error:
         text = f"the file {new[0]} cannot be checked: no Python process could hash it ({error})"
         raise NoValidator(text) from error
@@ -70,6 +79,26 @@ def hashes(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
             case _ if os.path.exists(path):
                 raise NoValidator(f"the file {path} cannot be checked: it was replaced or deleted")
     return found
+
+
+def _from_table(stamps: Mapping[str, Stamp]) -> dict[str, bytes]:
+    """Return the hashes that this user's processes have already computed, by path."""
+    if (table := opened_table(_table_path(os.geteuid()))) is None:
+        return {}
+    try:
+        found = {path: known for path in stamps if (known := look_up(table, stamps[path]))}
+    finally:
+        os.close(table)
+    for path, digest in found.items():
+        _digests.put(stamps[path], digest)
+    return found
+
+
+@cache
+def _table_path(user: int) -> str:
+    from tiercluster.store.local_directory import default_parent  # noqa: PLC0415 - slow to import
+
+    return str(default_parent() / f"{TABLE}-{user}")
 
 
 def _shared_name(path: str, status: os.stat_result) -> bytes:
@@ -150,10 +179,8 @@ class _Hasher:
 def _spawn(descriptor: int) -> int:
     """Start the process in a group of its own, which ctrl-c does not reach, and return its id. This
     neither copies the program's memory, nor runs its handlers for a fork."""
-    from tiercluster.store.local_directory import default_parent  # noqa: PLC0415 - slow to import
-
     python = interpreter()
-    table = str(default_parent() / f"{TABLE}-{os.geteuid()}")
+    search_path = os.path.dirname(__file__), os.path.dirname(blake3.__path__[0])
     environment = {
         name: value
         for name, value in os.environ.items()
@@ -161,7 +188,7 @@ def _spawn(descriptor: int) -> int:
     }
     return posix.posix_spawn(
         python,
-        [python, "-S", "-P", "-B", "-c", _BOOT, os.path.dirname(__file__), table],
+        [python, "-S", "-P", "-B", "-c", _BOOT, _table_path(os.geteuid()), *search_path],
         environment,
         file_actions=[
             (os.POSIX_SPAWN_DUP2, descriptor, 0),

@@ -13,9 +13,10 @@ import stat
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from hashlib import sha256
 from itertools import islice
 from typing import Final, NamedTuple
+
+from blake3 import blake3
 
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import digest_of
@@ -30,7 +31,7 @@ MAX_DOTENV_BYTES: Final = 2**20
 # In place of a hash.
 DIRECTORY: Final = b"directory"
 ABSENT: Final = b""
-EMPTY: Final = sha256().digest()[:DIGEST_BYTES]
+EMPTY: Final = blake3().digest(DIGEST_BYTES)
 
 _NO_DATA = re.compile(r"__pycache__|\.git|\.ipynb_checkpoints|tiercluster-\d+")
 _KERNEL = ("/proc/", "/sys/", "/dev/")

@@ -7,6 +7,7 @@ nothing from tiercluster, so that it starts in milliseconds.
 The processes of one user share a table of the hashes that they have computed, so that a file is
 read once on a machine for each stamp (`common/file_stamps.py`), as with Git's index. The table is a
 sparse file with a fixed number of places. A stamp selects one, and replaces whatever is there.
+Programs read the table themselves, and start this process only for what it lacks.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ import os
 import select
 import stat
 from _socket import SHUT_RDWR, socket
-from hashlib import sha256
+
+from blake3 import blake3
 
 Question = tuple[bytes, tuple[int, ...]]  # a path, and its stamp if that is settled, else ()
 Answer = tuple[int, int, bytes] | int  # device, inode and hash; or an errno
@@ -52,7 +54,7 @@ def _exactly(link: socket, size_bytes: int) -> bytes:
 
 def main(table_path: str) -> None:
     _detach()
-    table = _opened_table(table_path)
+    table = opened_table(table_path)
     link = socket(fileno=0)
     try:
         while _is_readable(link, IDLE_S):
@@ -71,16 +73,40 @@ def _detach() -> None:
         os._exit(0)
 
 
-def _opened_table(path: str) -> int | None:
+def opened_table(path: str) -> int | None:
     """None if it cannot be had, or if somebody else could write to it."""
     try:
-        os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
+        if not os.path.exists(path):
+            os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
         table = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
     except OSError:
         return None
     status = os.fstat(table)
     is_private = status.st_uid == os.geteuid() and not status.st_mode & 0o077
-    return table if is_private and stat.S_ISREG(status.st_mode) and status.st_nlink == 1 else None
+    if is_private and stat.S_ISREG(status.st_mode) and status.st_nlink == 1:
+        return table
+    os.close(table)
+    return None
+
+
+def look_up(table: int, stamp: tuple[int, ...]) -> bytes:
+    """Return the hash that the table has for this stamp; empty if there is none.
+
+    This needs no lock, because a place that is half written fails its own check."""
+    try:
+        held = os.pread(table, PLACE_BYTES, _place_of(stamp))
+    except OSError:
+        return b""
+    digest = held[:DIGEST_BYTES]
+    return digest if held == _entry(stamp, digest) else b""
+
+
+def _place_of(stamp: tuple[int, ...]) -> int:
+    return int.from_bytes(blake3(repr(stamp).encode()).digest()) % PLACES * PLACE_BYTES
+
+
+def _entry(stamp: tuple[int, ...], digest: bytes) -> bytes:
+    return digest + blake3(repr(stamp).encode() + digest).digest(DIGEST_BYTES)
 
 
 def _answer(path: bytes, stamp: tuple[int, ...], table: int | None, link: socket) -> Answer:
@@ -103,20 +129,18 @@ def _stamp(file: int) -> tuple[int, ...]:
 
 def _remembered(file: int, stamp: tuple[int, ...], table: int, link: socket) -> bytes:
     """The place is locked meanwhile, so that workers that start together read the file once."""
-    name = repr(stamp).encode()
-    at = int.from_bytes(_digest(name)) % PLACES * PLACE_BYTES
+    at = _place_of(stamp)
     try:
         while not _lock(table, at):
             _wait(link, WAIT_S)
-        held = os.pread(table, PLACE_BYTES, at)
     except OSError:  # its file system has no locks, or has failed
         return _hashed(file, link)
     try:
-        if held[DIGEST_BYTES:] == _digest(name + held[:DIGEST_BYTES]):
-            return held[:DIGEST_BYTES]
+        if digest := look_up(table, stamp):
+            return digest
         digest = _hashed(file, link)
         if _stamp(file) == stamp:
-            _write(table, digest + _digest(name + digest), at)
+            _write(table, _entry(stamp, digest), at)
         return digest
     finally:
         fcntl.lockf(table, fcntl.LOCK_UN, PLACE_BYTES, at)
@@ -138,15 +162,12 @@ def _write(table: int, data: bytes, at: int) -> None:
 
 
 def _hashed(file: int, link: socket) -> bytes:
-    hashed, is_regular = sha256(), stat.S_ISREG(os.fstat(file).st_mode)
+    hashed = blake3()
+    is_regular = stat.S_ISREG(os.fstat(file).st_mode)
     while is_regular and (data := os.read(file, READ_BYTES)):
         hashed.update(data)
         _wait(link, 0.0)
-    return hashed.digest()[:DIGEST_BYTES]
-
-
-def _digest(data: bytes) -> bytes:
-    return sha256(data).digest()[:DIGEST_BYTES]
+    return hashed.digest(DIGEST_BYTES)
 
 
 def _wait(link: socket, timeout_s: float) -> None:
