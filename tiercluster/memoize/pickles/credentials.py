@@ -14,7 +14,7 @@ import os
 import re
 import sys
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from tiercluster.common.credentials import PREFIX
@@ -104,19 +104,17 @@ def _named_credential(dump: Dump) -> str:
     names = {text: name for text in likely if (name := _credential_name(text))}
     if not names:
         return ""
-    suspects = set()
     tokens = defaultdict[str, set[str]](set)
-    for text, value in _entries(dump.objects, names.keys()):
+    keys = {text for text, name in names.items() if name.endswith((*_KEYS, "cookie"))}
+    for text, value in _entries(dump.objects, keys):
         if names[text].endswith("token") and not names[text].endswith(_PASSWORDS):
             tokens[_text(text)].add(_text(value))
         elif _has_form_of_credential(names[text], _text(value)):
             return _text(text)
-        elif _is_credential_as_attribute(names[text], value):
-            suspects.add((text, id(value)))
     for name, values in tokens.items():
         if len(values) <= MAX_TOKENS and any(map(_is_random_token, values)):
             return name
-    return _attribute_among(suspects, dump.objects) if suspects else ""
+    return _credential_attribute(dump.objects, names)
 
 
 def _credential_name(text: str | bytes) -> str:
@@ -129,6 +127,8 @@ def _credential_name(text: str | bytes) -> str:
 def _entries(objects: Sequence[Any], names: Collection[Any]) -> Iterator[tuple[Any, Any]]:
     """Yield each name with its value, from dicts and from pairs. A header may have two spellings
     of its name before the value."""
+    if not names:
+        return
     for item in objects:
         kind = type(item)
         if kind is tuple or kind is list:
@@ -164,14 +164,17 @@ def _is_credential_as_attribute(name: str, value: object) -> bool:
     return name.endswith(_PASSWORDS) and bool(_text(value))
 
 
-def _attribute_among(suspects: set[tuple[Any, int]], objects: Sequence[Any]) -> str:
-    """Return the name of a suspect that is an attribute. Each is a name and the id of a value."""
-    for item in objects:
-        if type(item) not in _PLAIN and not issubclass(type(item), type):
-            for name, value in attributes(item).items():
-                if (name, id(value)) in suspects:
-                    return name
-    return ""
+def _credential_attribute(objects: Sequence[Any], names: Mapping[Any, str]) -> str:
+    """Return the name of an attribute that is a credential, unless its class has left it out."""
+    suspects = {
+        (text, id(value))
+        for item in objects
+        if type(item) not in _PLAIN and not issubclass(type(item), type)
+        for text, value in attributes(item).items()
+        if text in names and _is_credential_as_attribute(names[text], value)
+    }
+    pickled = _entries(objects, {text for text, _ in suspects})
+    return next((text for text, value in pickled if (text, id(value)) in suspects), "")
 
 
 def _text(value: object) -> str:

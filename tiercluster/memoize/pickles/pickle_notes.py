@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -18,6 +17,7 @@ from itertools import chain, islice
 from stat import S_ISDIR, S_ISREG
 from typing import Final
 
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_users_package
 
 from .pickling import Dump
@@ -29,8 +29,8 @@ MAX_SEARCHED_BYTES: Final = 64 * 1024  # at each end of a native object's state,
 CLOCK_LAG_S: Final = 0.02  # the times of files come from a coarser clock
 
 _PYTHON = "Python"
-_LIKE_A_PATH = re.compile(r"/|\w\.[A-Za-z]\w{0,9}$")
-_PATH_IN_BYTES = re.compile(r"[\w ./*+=@,~()-]{3,}")
+_SUFFIX = lazy_pattern(r"\.(?<=\w\.)[A-Za-z]\w{0,9}$")  # a search skips ahead to a leading dot
+_PATH_IN_BYTES = lazy_pattern(r"[\w ./*+=@,~()-]{3,}")
 
 
 def notes_of(dump: Dump, began_at: float) -> bytes:
@@ -95,17 +95,19 @@ def _distributions() -> Mapping[str, list[str]]:
 
 def _named(texts: Iterable[str | bytes]) -> list[str]:
     """The texts that may be paths. Of a pattern, the directory before its first wildcard."""
-    found = (one for text in texts for one in _candidates(text) if len(one) <= MAX_PATH_CHARS)
-    likely = islice(filter(_LIKE_A_PATH.search, found), MAX_NAMES)
-    paths = (one.removeprefix("file://") for one in likely)
+    likely = (
+        text
+        for held in texts
+        for text in ((held,) if isinstance(held, str) else _texts_in(held))
+        if len(text) <= MAX_PATH_CHARS and ("/" in text or ("." in text and _SUFFIX().search(text)))
+    )
+    paths = (text.removeprefix("file://") for text in islice(likely, MAX_NAMES))
     return [*{os.path.dirname(one.partition("*")[0]) if "*" in one else one for one in paths}]
 
 
-def _candidates(text: str | bytes) -> Iterable[str]:
-    if isinstance(text, str):
-        return (text,)
-    ends = {text[:MAX_SEARCHED_BYTES], text[-MAX_SEARCHED_BYTES:]}
-    runs = _PATH_IN_BYTES.findall(b"\0".join(ends).decode(errors="replace"))
+def _texts_in(state: bytes) -> Iterable[str]:
+    ends = {state[:MAX_SEARCHED_BYTES], state[-MAX_SEARCHED_BYTES:]}
+    runs = _PATH_IN_BYTES().findall(b"\0".join(ends).decode(errors="replace"))
     return chain(runs, (run[1:] for run in runs))  # the byte with its length may be a letter
 
 

@@ -94,8 +94,9 @@ def dump(value: Any, *, is_guarded: bool) -> Dump:
     pickler.dump(pickler.expected.copy())  # mostly references to what the first one holds
     held = [one for _, one in pickler.memo.copy().values()]
     pickler.check(value, held)
-    texts = [one for one in held if type(one) in (str, bytes)]
-    texts += [str(one) for one in held if issubclass(type(one), PurePath)]
+    texts = [item for item in held if type(item) is str or type(item) is bytes]
+    if "pathlib" in pickler.packages:
+        texts += [str(item) for item in held if issubclass(type(item), PurePath)]
     return Dump(file.getvalue(), [one for [one] in arrays], pickler.packages, texts, held)
 
 
