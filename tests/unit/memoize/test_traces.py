@@ -17,6 +17,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import numpy
 import polars
@@ -29,7 +30,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.common.recent import Recent
 from tiercluster.memoize import caveats
-from tiercluster.memoize.inputs import files, recording, traces, watching
+from tiercluster.memoize.inputs import files, named_files, recording, traces, watching
 from tiercluster.memoize.inputs.named_files import MAX_GUESSED, MAX_SEARCHED, strings_in
 from tiercluster.values.serialization import (
     ENVELOPE,
@@ -743,6 +744,52 @@ def test_the_arguments_choose_among_the_many_files_of_a_helper(project: Project)
     assert app.f.explain()
     write(2)
     assert app.f() == 2
+
+
+def many_tables(count: int) -> list[Path]:
+    paths = [Path(f"data/{n}.csv") for n in range(count)]
+    for path in paths:
+        path.write_text("a\n1")
+    return paths
+
+
+@pytest.mark.parametrize("read", ["Path(f'data/{n + 1}.csv').read_text()", "table(n)"])
+def test_a_miss_does_not_look_at_each_file_of_a_large_directory(
+    project: Project, monkeypatch: Patch, read: str
+) -> None:
+    monkeypatch.setattr(named_files, "MAX_GUESSED", 2)
+    paths = many_tables(40)
+    helper = "def table(n): return polars.read_csv(f'data/{n}.csv').item()"
+    app = defined(project, f"return json.load and {read}", above=helper)
+    with mock.patch("os.path.isfile", wraps=os.path.isfile) as is_file:
+        app.f()
+    assert is_file.call_count < len(paths) / 2
+
+
+@pytest.mark.parametrize("opened", ["'data/a1.csv'", "hidden()", "below()"])
+def test_all_of_many_files_count_unless_python_has_opened_the_one_that_was_meant(
+    project: Project, monkeypatch: Patch, opened: str
+) -> None:
+    monkeypatch.setattr(named_files, "MAX_GUESSED", 2)
+    paths = many_tables(6)
+    Path("data/.b.csv").touch()
+    Path("data/parts/b.csv").touch()
+    helpers = "hidden = lambda: 'data/.b.csv!'[:-1]\nbelow = lambda: 'data/parts/b.csv!'[:-1]"
+    body = f"return Path({opened}).read_text(), polars.read_csv(f'data/{{n + 1}}.csv').item()"
+    app = defined(project, body, above=helpers)
+    for path in paths:
+        app.f()
+        path.write_text("a\n2")
+        assert app.f.explain().changed == (f"file {path}",)
+
+
+def test_real_paths_are_those_of_the_standard_library(home: Path) -> None:
+    Path("latest").symlink_to("data/parts")
+    Path("data/link").symlink_to("a1.csv")
+    paths = ["", "/", "latest/", "latest/../link", "latest/./0.parquet", f"{home}//latest/no/file"]
+    real = files.RealPaths()
+    assert [real[path] for path in paths] == list(map(os.path.realpath, paths))
+    assert real["no/" * 1000 + "file"] == f"{home}/{'no/' * 1000}file"
 
 
 def test_the_search_for_names_in_a_value_is_limited() -> None:

@@ -13,6 +13,7 @@ import stat
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -36,7 +37,11 @@ EMPTY: Final = blake3().digest(DIGEST_BYTES)
 _NO_DATA = re.compile(r"__pycache__|\.git|\.ipynb_checkpoints|tiercluster-\d+")
 _KERNEL = ("/proc/", "/sys/", "/dev/")
 _SYSTEM = ("/etc/", "/run/", "/bin/", "/sbin/", "/lib/", "/System/", "/Library/")
-_OF_SOFTWARE = ("bin/", "sbin/", "lib/", "lib64/", "share/", "etc/", "ssl/")
+_SOFTWARE = tuple(
+    f"{prefix}/{folder}/"
+    for prefix in ("/usr", "/usr/local", sys.prefix, sys.base_prefix)
+    for folder in ("bin", "sbin", "lib", "lib64", "share", "etc", "ssl")
+)
 _CODE = re.compile(r"\.(py|pyc|so)$|\.(egg|dist)-info/|/<[^/]*>$|/\.git/")
 _LOGS = ("-wal", ".wal")  # only they hold SQLite's and DuckDB's last commits
 _SINGLE = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".parquet", ".png", ".jpg", ".wav")
@@ -157,6 +162,42 @@ class Listing(NamedTuple):
     def paths(self) -> list[str]:
         return [os.path.join(self.directory, name) for name in self.names()]
 
+    def files(self) -> Iterator[str]:
+        """Yield the paths that are files, in any order. Unlike `glob`, read only as much of the
+        directory as the caller takes."""
+        if "/" in self.pattern:
+            paths = (os.path.join(self.directory, name) for name in self._matches())
+            yield from filter(os.path.isfile, paths)
+            return
+        with suppress(OSError, ValueError), os.scandir(self.directory) as entries:
+            for entry in entries:
+                if _fits(entry.name, self.pattern) and os.path.isfile(entry):
+                    yield entry.path
+
+    def has_file(self, path: str) -> bool:
+        """Return whether `files` would yield this one, for a pattern without ``**``."""
+        names = os.path.relpath(path, self.directory).split("/")
+        patterns = self.pattern.split("/")
+        fits = len(names) == len(patterns) and all(map(_fits, names, patterns))
+        return fits and os.path.isfile(path)
+
+
+def _fits(name: str, pattern: str) -> bool:
+    is_hidden = name.startswith(".") and not pattern.startswith(".")
+    return fnmatchcase(name, pattern) and not is_hidden and not _NO_DATA.fullmatch(name)
+
+
+class RealPaths(dict[str, str]):
+    """The real path of each path that is looked up. Each directory is resolved only once."""
+
+    def __missing__(self, path: str) -> str:
+        directory, name = os.path.split(path)
+        if name in ("", os.curdir, os.pardir) or os.path.islink(path):
+            self[path] = os.path.realpath(path)
+        else:
+            self[path] = os.path.join(self[os.path.join(directory, "")], name)
+        return self[path]
+
 
 def is_searchable(directory: str) -> bool:
     """Whether at most `MAX_FILES` names are below it. Like `glob`, this follows links, and skips
@@ -202,9 +243,7 @@ def is_of_kernel(path: str) -> bool:
 
 def is_of_system(path: str) -> bool:
     """Whether this absolute path belongs to the machine or its software."""
-    prefixes = ("/usr", "/usr/local", sys.prefix, sys.base_prefix)
-    software = tuple(f"{prefix}/{one}" for prefix in prefixes for one in _OF_SOFTWARE)
-    return is_of_kernel(path) or path.startswith(_SYSTEM + software)
+    return is_of_kernel(path) or path.startswith(_SYSTEM + _SOFTWARE)
 
 
 def is_of_libraries(path: str, directory: str) -> bool:

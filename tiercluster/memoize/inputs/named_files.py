@@ -145,12 +145,20 @@ class Guess(NamedTuple):
     Attributes:
         listings: What would name more files, if there were more.
         absent: If there are no files, where one would be.
+        sampled: If there are more than `MAX_GUESSED` files, the patterns that match them all.
+            ``files`` then has only some, so that a miss need not list a large directory.
     """
 
     extent: Extent
     files: Sequence[str]
     listings: Sequence[Listing] = ()
     absent: Sequence[str] = ()
+    sampled: Sequence[Listing] = ()
+
+    def all_files(self) -> Iterable[str]:
+        if not self.sampled:
+            return self.files
+        return filter(os.path.isfile, chain.from_iterable(map(Listing.paths, self.sampled)))
 
 
 class Names:
@@ -298,14 +306,14 @@ class Names:
         if not _FIELD().search(text):
             return self._partly(text)
         filled = _FIELD().sub(self._filled, text)
-        if text in self._own and (chosen := self._partly(filled)).files:
+        unfilled = _FIELD().sub("{}", text)
+        chosen = self._partly(filled)
+        if filled == unfilled or (chosen.files and text in self._own):
             return chosen
-        anything = self._partly(_FIELD().sub("{}", text))
-        if len(anything.files) > MAX_GUESSED and (chosen := self._partly(filled)).files:
+        anything = self._partly(unfilled)
+        if not anything.files or (chosen.files and len(anything.files) > MAX_GUESSED):
             return chosen
-        if not anything.files:
-            return self._partly(filled)
-        return anything._replace(absent=self._partly(filled).absent if self.tests_existence else ())
+        return anything._replace(absent=chosen.absent)
 
     def _filled(self, field: re.Match[str]) -> str:
         if field[1] in self._arguments:
@@ -327,7 +335,7 @@ class Names:
         if is_expanded or not self._may_open or not re.search(r"\w", template):
             return Guess(Extent.SOME, [])
         if "{}" in template:
-            return Guess(Extent.SOME, self._matching(re.sub(r"(\{\}|\*)+", "*", template)).files)
+            return self._sample(re.sub(r"(\{\}|\*)+", "*", template))
         return self._matching(template)
 
     def _exactly(self, name: str) -> Guess:
@@ -341,10 +349,19 @@ class Names:
         inside = (os.path.join(place, name.lstrip("/")) for place in self._places if place)
         return list(dict.fromkeys(map(os.path.normpath, (name, *inside))))
 
-    def _matching(self, pattern: str) -> Guess:
+    def _listings(self, pattern: str) -> list[Listing]:
         inside = (Listing.of(pattern.lstrip("/"), place) for place in self._places if place)
         possible = (Listing.of(_expanded(pattern), ""), *inside)
-        found = {one: one.paths() for one in possible if self._can_list(one)}
+        return list(filter(self._can_list, dict.fromkeys(possible)))
+
+    def _sample(self, pattern: str) -> Guess:
+        listings = self._listings(pattern)
+        samples = (sorted(islice(listing.files(), MAX_GUESSED + 1)) for listing in listings)
+        paths = list(chain.from_iterable(samples))
+        return Guess(Extent.SOME, paths, sampled=listings if len(paths) > MAX_GUESSED else ())
+
+    def _matching(self, pattern: str) -> Guess:
+        found = {listing: listing.paths() for listing in self._listings(pattern)}
         listings = [one for one, paths in found.items() if paths]
         paths = filter(os.path.isfile, chain.from_iterable(found.values()))
         return Guess(Extent.ALL, list(paths), listings)

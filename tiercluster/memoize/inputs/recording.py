@@ -65,7 +65,8 @@ class Recording:
         self._watch = watch
         self._names = names
         self._surroundings = surroundings
-        self._keyed = set(map(os.path.realpath, keyed))
+        self._real = files.RealPaths().__getitem__
+        self._keyed = set(map(self._real, keyed))
         self._began_ns = began_ns
         self._named_absent: list[str] = []
         self._listings: dict[Listing, Sequence[str]] = {}
@@ -84,7 +85,7 @@ class Recording:
 
     def is_incomplete(self) -> bool:
         """Whether there were too many files, seen or named."""
-        unsearched = map(os.path.realpath, self._names.unsearched)
+        unsearched = map(self._real, self._names.unsearched)
         return self._watch.is_incomplete or any(map(self._counts, unsearched))
 
     def _inputs(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
@@ -186,11 +187,11 @@ class Recording:
 
         A library looks for its own files, and tries whether a text that it gets is a path."""
         for name, reader in list(self._watch.absent.items()):
-            path = os.path.realpath(self._absolute(name))
+            path = self._real(self._absolute(name))
             if reader is Reader.USER or (self._is_near(path) and self._names.is_in_code(name)):
                 self._add_if_absent(path, name)
         for name in filter(self._may_have_missed, self._named_absent):
-            self._add_if_absent(os.path.realpath(self._absolute(name)), name)
+            self._add_if_absent(self._real(self._absolute(name)), name)
 
     def _may_have_missed(self, name: str) -> bool:
         """Whether to record an absent file that the call names.
@@ -215,7 +216,7 @@ class Recording:
             found = file._replace(name=side)
             if status is None or not status.st_size:  # an empty log is like none
                 found = File(side, (ABSENT, EMPTY), file.guess)
-            self._files.setdefault(os.path.realpath(side), found)
+            self._files.setdefault(self._real(side), found)
 
     def _is_made(self, path: str) -> bool:
         """Whether this is in a directory that the run has created, and so is its own work."""
@@ -232,7 +233,7 @@ class Recording:
 
     def _add_listings(self) -> None:
         for listing, (names, reader) in list(self._watch.listings.items()):
-            directory = os.path.realpath(self._absolute(listing.directory))
+            directory = self._real(self._absolute(listing.directory))
             if directory in self._keyed:
                 continue
             # A directory that the run has made is an input if it stays as it was listed: an inbox.
@@ -255,10 +256,7 @@ class Recording:
         ]
         guesses = list(self._names.guesses(list(self._watch.commands), listed))
         exact = {
-            os.path.realpath(path)
-            for one in guesses
-            if one.extent is Extent.ONE
-            for path in one.files
+            self._real(path) for one in guesses if one.extent is Extent.ONE for path in one.files
         }
         if self._names.may_read:
             for directory in self._named_as_a_whole(guesses, listed):
@@ -269,13 +267,21 @@ class Recording:
                 )
         for guess in guesses:
             self._named_absent += guess.absent
-            paths = {os.path.realpath(one): one for one in guess.files}
+            if any(self._has_opened_one_of(listing, exact) for listing in guess.sampled):
+                continue
+            paths = {self._real(name): name for name in guess.all_files()}
             if not self._is_explained(guess.extent, paths.keys(), exact):
                 self._add_guess(guess, paths)
             elif guess.extent is Extent.ONE:
                 self._follow_links(paths)
             elif not any(path in self._watch.read or path in self._keyed for path in paths):
                 self._add_beside_output(paths)
+
+    def _has_opened_one_of(self, listing: Listing, exact: Set[str]) -> bool:
+        """Return whether a file that Python has opened explains a pattern, without listing it."""
+        reads = list(self._watch.read.items())
+        opened = {path for path, read in reads if listing.has_file(self._absolute(read.name))}
+        return self._is_explained(Extent.SOME, opened, exact)
 
     def _follow_links(self, paths: Mapping[str, str]) -> None:
         """The code has resolved a link such as "latest", which may point elsewhere at a hit."""
@@ -291,12 +297,12 @@ class Recording:
 
     def _named_as_a_whole(self, guesses: list[Guess], listed: list[Listing]) -> list[str]:
         """The directories to which the code adds no name of its own."""
-        real = {one: os.path.realpath(one) for one in self._names.directories}
-        known = [os.path.realpath(path) for one in guesses for path in one.files]
+        real = {one: self._real(one) for one in self._names.directories}
+        known = [self._real(path) for one in guesses for path in one.files]
         known += (
             path for path, read in list(self._watch.read.items()) if read.reader is Reader.USER
         )
-        known += (f"{os.path.realpath(one.directory)}/" for one in listed)
+        known += (f"{self._real(one.directory)}/" for one in listed)
         known += (*self._keyed, *real.values())
         return [
             directory
@@ -307,7 +313,7 @@ class Recording:
     def _guesses_in(self, directory: str) -> Iterator[Guess]:
         """A library that has opened files there, such as a model's settings, uses Python for all
         but the weights."""
-        start = f"{os.path.realpath(directory)}/"
+        start = f"{self._real(directory)}/"
         is_opened = any(path.startswith(start) for path in list(self._watch.read))
         if not (is_opened or self._names.can_search(directory)):
             return
@@ -329,7 +335,7 @@ class Recording:
     def _add_guess(self, guess: Guess, paths: Mapping[str, str]) -> None:
         """``paths``: the names of its files, by real path."""
         for listing in guess.listings:
-            if self._counts(os.path.realpath(listing.directory)):
+            if self._counts(self._real(listing.directory)):
                 self._listings.setdefault(listing, listing.names())
         found = File("")
         if guess.extent is Extent.SOME:
@@ -372,14 +378,14 @@ class Recording:
                     outputs[path] = File(name, (ABSENT,))
         for name in strings_in(result):
             if ("/" in name or "." in name) and self._is_written(name):
-                outputs[os.path.realpath(name)] = File(name)
+                outputs[self._real(name)] = File(name)
             elif self._watch.written and os.path.isdir(name):
                 outputs.update(self._written_below(name))
         self._outputs = outputs.keys() - self._keyed - self._files.keys()
         self._files.update((path, outputs[path]) for path in sorted(self._outputs))
 
     def _written_below(self, directory: str) -> Iterator[tuple[str, File]]:
-        start = os.path.join(os.path.realpath(directory), "")
+        start = os.path.join(self._real(directory), "")
         if f"{self._watch.directory}/".startswith(start):  # such a string names nothing of the run
             return
         for path in self._watch.written - self._watch.appended:
@@ -387,7 +393,7 @@ class Recording:
                 yield path, File(os.path.join(directory, path.removeprefix(start)))
 
     def _is_written(self, name: str) -> bool:
-        if not os.path.isfile(name) or self._watch.leaves_out(path := os.path.realpath(name)):
+        if not os.path.isfile(name) or self._watch.leaves_out(path := self._real(name)):
             return False
         return self._is_output(path)
 
@@ -401,7 +407,7 @@ class Recording:
 
     def _other_inputs(self) -> Iterator[Input]:
         for listing, names in self._listings.items():
-            is_made = self._is_made(os.path.realpath(self._absolute(listing.directory)))
+            is_made = self._is_made(self._real(self._absolute(listing.directory)))
             also = [digest_of([])] if is_made else []  # the run would make it again
             yield from self._located(Kind.LISTING, *listing, digest_of(names), also)
         for name, value in sorted(self._variables.items()):
@@ -479,7 +485,7 @@ class Recording:
     @cached_property
     def _roots(self) -> list[tuple[Root, str]]:
         project, home = map(self._surroundings.start_of, (Root.PROJECT, Root.HOME))
-        resolved = project and os.path.join(os.path.realpath(project), "")
+        resolved = project and os.path.join(self._real(project), "")
         return [(Root.PROJECT, project), (Root.PROJECT, resolved), (Root.HOME, home)]
 
     @cached_property
