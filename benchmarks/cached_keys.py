@@ -1,4 +1,4 @@
-"""What a hit of a cached function costs, and what files and large globals add to it.
+"""What a hit of a cached function costs, and what large globals add to it.
 
     python benchmarks/cached_keys.py [--before CHECKOUT]
 
@@ -16,7 +16,6 @@ import tempfile
 import time
 import timeit
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -56,25 +55,6 @@ def calls() -> None:
             fastest_us(lambda: report(next(new)), 1, 300),
             fastest_us(lambda: report.invalidate(next(old)), 1, 300),
         )
-
-
-def with_files() -> None:
-    """Print a hit of a function that has read ten files, beside one that has read none."""
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        tiercluster.local(directory, size="64MiB") as cache,
-    ):
-        for n in range(10):
-            Path(directory, f"{n}.csv").write_text("1")
-
-        @cache.cached
-        def total(count: int) -> int:
-            return sum(int(Path(directory, f"{n}.csv").read_text()) for n in range(count))
-
-        time.sleep(0.1)  # the hash of a file that was written just now is not remembered
-        rounds = [[fastest_us(partial(total, n), 10, 20) for n in (0, 10)] for _ in range(20)]
-    none, ten = map(min, zip(*rounds, strict=True))
-    print(f"\na hit with no file {none:.0f} µs, with ten {ten:.0f} µs: {ten / none:.2f} times")
 
 
 def large_globals() -> None:
@@ -117,7 +97,6 @@ def main() -> None:
     print("µs              hit    its key       miss invalidate")
     for name, figures in rounds.items():
         print(f"{name:8}", *(f"{min(column):10.1f}" for column in zip(*figures, strict=True)))
-    with_files()
     return large_globals()
 
 

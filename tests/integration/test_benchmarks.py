@@ -44,6 +44,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "size_shifts": ("small-large", "--hot", "8", "--warm", "4", "--settle", "1"),
     "speed": ("--rounds", "2"),
     "usage": ("--entries", "20000"),
+    "whole_jobs": ("--rounds", "1", "--scale", "0.01"),
     "bulk_load": ("--mb", "2"),
     "hierarchy": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
     "tiers": ("--entries", "5000", "--small", "5000"),
@@ -143,6 +144,16 @@ def test_large_results_names_missing_peers_and_does_not_take_valkey_for_redis(
     assert large_results.installed() == {"Valkey": "9.1.0"}
     named = [line.split()[0] for line in capsys.readouterr().err.splitlines()]
     assert named == ["Redis", "Kvrocks", "extstore"]
+
+
+def test_whole_jobs_gives_no_time_for_another_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(str(BENCHMARKS))
+    project = importlib.import_module("whole_jobs").Project(tmp_path, scale=0)
+    project.run_s("single_call", "cached = lambda function: str.lower")
+    with pytest.raises(SystemExit, match="single_call printed 'EUR"):
+        project.run_s("single_call", "cached = lambda function: str")
 
 
 def test_the_chart_and_the_tables_of_large_results_show_the_saved_run(large_results: Any) -> None:
