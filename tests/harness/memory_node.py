@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -123,12 +124,13 @@ class Memory:
         """Run all scripts concurrently; their functions return `Takes`."""
         order, outcomes = itertools.count(), dict[int, Outcome]()
         waiting: list[Any] = [(self.now, next(order), i, None) for i in range(len(procedures))]
+        contexts = [copy_context() for _ in procedures]  # as each thread or task has its own
         while waiting:
             self.now, _, index, answer = heapq.heappop(waiting)
             procedure = procedures[index]
             try:
                 is_raised = isinstance(answer, BaseException)
-                step = procedure.throw(answer) if is_raised else procedure.send(answer)
+                step = contexts[index].run(procedure.throw if is_raised else procedure.send, answer)
             except StopIteration as stop:
                 outcomes[index] = Outcome(self.now, stop.value)
             except BaseException as error:  # noqa: BLE001 - it is what came of it
@@ -154,10 +156,14 @@ class Going:
 
     def __init__(self, memory: Memory, procedure: Procedure[Any], answer: Any = None) -> None:
         self._memory, self._procedure, self._answer = memory, procedure, answer
+        self._context = copy_context()
         self.is_done = False
         self.result: Any = None
 
     def step(self) -> None:
+        self._context.run(self._step)
+
+    def _step(self) -> None:
         assert not self.is_done, "the script has ended"
         try:
             if isinstance(self._answer, _Raised):

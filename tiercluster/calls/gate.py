@@ -12,6 +12,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from tiercluster.common.clock import monotonic
@@ -28,7 +29,7 @@ from tiercluster.errors import (
 )
 from tiercluster.store.interface import ClientClosed, Overloaded, Stalled
 from tiercluster.store.operations import Operation, Patience
-from tiercluster.store.steps import Procedure
+from tiercluster.store.steps import Procedure, intercepted
 
 from .breaker import Breaker, State
 
@@ -86,27 +87,11 @@ class Gate:
 
     def guarded(self, procedure: Procedure[T]) -> Procedure[T]:
         """Run a procedure that can do without the cluster."""
-        return procedure if self._timeout_s is None else self._guarded(procedure, self._timeout_s)
+        if self._timeout_s is None:
+            return procedure
+        return intercepted(procedure, Operation, partial(self._pass, self._timeout_s))
 
-    def _guarded(self, procedure: Procedure[T], timeout_s: float) -> Procedure[T]:
-        """The same loop as `with_deadline`."""
-        try:
-            step = next(procedure)
-            while True:
-                try:
-                    if isinstance(step, Operation):
-                        answer = yield from self._pass(step, timeout_s)
-                    else:
-                        answer = yield step
-                except BaseException as error:  # noqa: BLE001 - the procedure handles it
-                    step = procedure.throw(error)
-                else:
-                    step = procedure.send(answer)
-        except StopIteration as stop:
-            result: T = stop.value
-            return result
-
-    def _pass(self, operation: Operation, timeout_s: float) -> Procedure[Any]:
+    def _pass(self, timeout_s: float, operation: Operation) -> Procedure[Any]:
         if self.is_shut:
             self.recover_soon()  # the child of a fork has no thread yet
             raise Unavailable(self._reason)

@@ -46,6 +46,7 @@ from tiercluster.store.steps import (
     FileWork,
     Pause,
     Procedure,
+    Resume,
     Step,
     run_async,
 )
@@ -475,6 +476,9 @@ class AsyncClient(Handle[AsyncConnection]):
     async def _run(self, procedure: Procedure[T]) -> T:
         return await run_async(procedure, self._carry_out)
 
+    def _resume(self, procedure: Procedure[Any], resume: Resume) -> Any:
+        return run_async(procedure, self._carry_out, resume, Compute)
+
     async def _carry_out(self, step: Step) -> Any:
         match step:
             case Operation():
@@ -494,9 +498,8 @@ class AsyncClient(Handle[AsyncConnection]):
                 return await _in_own_thread(function)
             case FileWork(function):
                 return await in_thread(self._connection.file_threads(), function)
-            case Compute(function, context):
-                with context():
-                    return await _awaited(function())
+            case Compute(function):
+                return await _awaited(function())
 
     async def _send(self, step: Step) -> Any:
         if isinstance(step, Operation):

@@ -28,7 +28,7 @@ from tiercluster.memoize.inputs.depends_on import Dependency
 from tiercluster.memoize.keys.function_keys import KeyMaker, Version
 from tiercluster.store.interface import ABSENT, Connection
 from tiercluster.store.operations import GetOp, Mode, Operation
-from tiercluster.store.steps import Pause, Procedure, Step, run
+from tiercluster.store.steps import Compute, Pause, Procedure, Resume, Step, run
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, ENVELOPE, TTL, Default, Serializer
 
@@ -840,12 +840,14 @@ class Client(Handle[Connection]):
     def _run(self, procedure: Procedure[T]) -> T:
         return run(procedure, self._carry_out)
 
+    def _resume(self, procedure: Procedure[Any], resume: Resume) -> Any:
+        return run(procedure, self._carry_out, resume, Compute)
+
     def _carry_out(self, step: Step) -> Any:
         if not isinstance(step, Operation):
             if isinstance(step, Pause):
                 return time.sleep(step.seconds)
-            with step.context():
-                return step.function()
+            return step.function()
         if not step.patience:
             step.patience = self._patience
         if self._near is None and not self._pending_invalidations:

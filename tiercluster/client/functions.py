@@ -9,16 +9,15 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import replace
 from types import FunctionType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
 
 from tiercluster.memoize import bugs
 from tiercluster.memoize.calls import autoreload
 from tiercluster.memoize.calls.batches import calls_of
-from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching, UncachedCalls
+from tiercluster.memoize.calls.cached_calls import Caching, UncachedCalls
 from tiercluster.memoize.catalog.reports import CachedResult, Explanation, summary_html
 from tiercluster.memoize.code.origins import (
     adopt_package,
@@ -29,11 +28,12 @@ from tiercluster.memoize.code.origins import (
 )
 from tiercluster.memoize.keys.arguments import signature_of
 from tiercluster.memoize.reach.reach import Tracked, Tracking
-from tiercluster.store.steps import Procedure
-from tiercluster.values.classes import SCRIPT, Scope, current_scope, module_of
+from tiercluster.store.steps import Compute
+from tiercluster.values.classes import SCRIPT, module_of
 from tiercluster.values.keys import Key
 
-from .setup import Handle, api_of, hits_of, runner_of
+from .runners import Runner
+from .setup import Handle, api_of, hits_of
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -41,40 +41,6 @@ Q = ParamSpec("Q")
 
 _SET_BY_INIT = (*functools.WRAPPER_ASSIGNMENTS, "__wrapped__", "__made_of__")
 _SHOWN_OPTIONS = ("key", "version", "tags", "lock", "ignore", "untracked")
-
-
-class _Runner:
-    """Runs the procedures of one function on its client, each in a new `Scope`. ``calls`` builds
-    them."""
-
-    def __init__(
-        self, client: Handle[Any], calls: CachedCalls | UncachedCalls, script: Mapping[str, Any]
-    ) -> None:
-        self.calls = calls
-        self._run = runner_of(client)
-        self._script = script
-        self._copies: dict[str, type] = {}
-
-    def __call__(self, procedure: Procedure[Any]) -> Any:
-        return self._run(self._scoped(procedure))
-
-    def at_once(self, function: Callable[..., T], *args: Any) -> T:
-        """For work that needs no client."""
-        token = current_scope.set(Scope.of_new_call(self._script, self._copies))
-        try:
-            return function(*args)
-        finally:
-            current_scope.reset(token)
-            self.calls.caveats.log()
-
-    def _scoped(self, procedure: Procedure[T]) -> Procedure[T]:
-        token = current_scope.set(Scope.of_new_call(self._script, self._copies))
-        try:
-            return (yield from procedure)
-        finally:
-            with suppress(ValueError):  # an abandoned task is collected in another context
-                current_scope.reset(token)
-            self.calls.caveats.log()
 
 
 def _of_original(name: str) -> Any:
@@ -94,12 +60,13 @@ class _Cached(Tracked):
     Attributes:
         _run: Runs a procedure on the client.
         _bound_args: The instance, if this is a bound method; it precedes each call's arguments.
+        _verb: What a call does: ``call``, or ``refresh``.
         __made_of__: Returns the client, function and options from which this object can be rebuilt.
     """
 
     # Slots keep these out of ``__dict__``, which `functools.wraps` copies into the wrapper of an
     # outer decorator. That wrapper may be pickled by value, with all its attributes.
-    __slots__ = ("_bound_args", "_run")
+    __slots__ = ("_bound_args", "_run", "_verb")
     __wrapped__: Callable[..., Any]
     __qualname__: str
     __made_of__: Callable[[], tuple[Any, Any, Caching]]  # fingerprints skip dunder attributes
@@ -107,8 +74,9 @@ class _Cached(Tracked):
     def __init__(self, client: Handle[Any], function: Callable[..., Any], caching: Caching) -> None:
         # This comes first: if ``function`` is itself cached, its attributes would overwrite ours.
         functools.update_wrapper(self, function)  # type: ignore[arg-type]
-        self._run = _Runner(client, UncachedCalls(function), {})
+        self._run = Runner(client, function, UncachedCalls(function), {})
         self._bound_args: tuple[Any, ...] = ()
+        self._verb = "call"
         self.__made_of__ = lambda: (client, function, caching)
         self.__made_of__.__module__ = self.__module__
         self.__made_of__.__qualname__ = f"{getattr(self, '__qualname__', '')}.__made_of__"
@@ -119,7 +87,7 @@ class _Cached(Tracked):
             calls = calls_of(api_of(client), function, caching, hits_of(client))
             if module_of(self) == SCRIPT:  # its classes may be pickled before this function
                 label_script_classes()
-            self._run = _Runner(client, calls, script_of(function))
+            self._run = Runner(client, function, calls, script_of(function))
 
     def __set_name__(self, owner: type, name: str) -> None:
         """Label a script's class that defines this method, so that worker processes derive the same
@@ -172,12 +140,19 @@ class _Cached(Tracked):
 
     def _bound(self, instance: object) -> Self:
         """A copy that passes ``instance`` as the first argument; ``self`` on access by the
-        class, or if it is bound already. The copy shares all other state, to follow `_become`."""
+        class, or if it is bound already."""
         if instance is None or self._bound_args:
             return self
-        method = object.__new__(type(self))
-        method.__dict__, method._run, method._bound_args = self.__dict__, self._run, (instance,)
-        return method
+        return self._view((instance,), self._verb)
+
+    def _view(self, bound_args: tuple[Any, ...], verb: str) -> Self:
+        """Return a copy that shares all other state, so that it follows `_become`."""
+        view = object.__new__(type(self))
+        view.__dict__ = self.__dict__
+        view._run = self._run
+        view._bound_args = bound_args
+        view._verb = verb
+        return view
 
     def _stands_for(self) -> object:
         """What represents this function in the key of another cached function that calls it or
@@ -255,16 +230,28 @@ class CachedFunction(_Cached, Generic[P, T]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the cached result for these arguments, or call the function and cache it."""
-        result: T = self._run(self._run.calls.call(self._bound_args + args, kwargs))
-        return result
+        # The function is called right here: a helper would add a frame to each level of recursion.
+        runner = self._run
+        procedure: Any = runner.begin(self._verb, self._bound_args + args, kwargs)
+        if procedure is None:
+            return cast(T, self.__wrapped__(*self._bound_args, *args, **kwargs))
+        try:
+            step = runner.advance(procedure)
+            while type(step) is Compute:
+                call: Any = step.function
+                step = runner.advance(procedure, call.func(*call.args, **call.keywords))
+        except BaseException as error:
+            if procedure.gi_suspended:
+                runner.abandon(procedure, error)
+            raise
+        return cast(T, step)
 
     def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call the function now, cache the result, and return it.
 
         The result replaces that of any call that started earlier, even one that is still
         running."""
-        result: T = self._run(self._run.calls.refresh(self._bound_args + args, kwargs))
-        return result
+        return self._view(self._bound_args, "refresh")(*args, **kwargs)
 
     def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments, even if it is still being computed.
@@ -325,16 +312,33 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the cached result for these arguments, or call the function and cache it."""
-        result: T = await self._run(self._run.calls.call(self._bound_args + args, kwargs))
-        return result
+        runner = self._run
+        procedure: Any = runner.begin(self._verb, self._bound_args + args, kwargs)
+        if procedure is None:
+            value = self.__wrapped__(*self._bound_args, *args, **kwargs)
+            return cast(T, await value if inspect.isawaitable(value) else value)
+        try:
+            step = await runner.advance(procedure)
+            while type(step) is Compute:
+                value = step.function()
+                if inspect.isawaitable(value):
+                    value = await value
+                step = await runner.advance(procedure, value)
+        except GeneratorExit:  # the task was dropped, and can await nothing more
+            procedure.close()
+            raise
+        except BaseException as error:
+            if procedure.gi_suspended:
+                await runner.abandon(procedure, error)
+            raise
+        return cast(T, step)
 
     async def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call the function now, cache the result, and return it.
 
         The result replaces that of any call that started earlier, even one that is still
         running."""
-        result: T = await self._run(self._run.calls.refresh(self._bound_args + args, kwargs))
-        return result
+        return await self._view(self._bound_args, "refresh")(*args, **kwargs)
 
     async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments, even if it is still being computed.

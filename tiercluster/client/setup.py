@@ -38,7 +38,7 @@ from tiercluster.store.options import (
     disk_cache_options,
     make_options,
 )
-from tiercluster.store.steps import Procedure
+from tiercluster.store.steps import Procedure, Resume
 from tiercluster.values.keys import Space, encode_namespace
 from tiercluster.values.serialization import TTL, Serializer, ValueCodec
 from tiercluster.values.signed import HmacKey, secret_of
@@ -263,6 +263,9 @@ class Handle(StandsFor, Generic[C]):
     def _run(self, procedure: Procedure[Any]) -> Any:
         raise NotImplementedError
 
+    def _resume(self, procedure: Procedure[Any], resume: Resume) -> Any:
+        raise NotImplementedError
+
     def _close(self) -> Procedure[None]:
         if not self._owns_connection:
             return
@@ -345,6 +348,11 @@ def runner_of(client: Handle[Any]) -> Callable[[Procedure[Any]], Any]:
     """The function that runs a procedure on this client. For an `AsyncClient` it returns a
     coroutine."""
     return client._run
+
+
+def resumer_of(client: Handle[Any]) -> Callable[[Procedure[Any], Resume], Any]:
+    """Return a function like that of `runner_of`, which stops at a `Compute` and returns it."""
+    return client._resume
 
 
 def connection_of(client: Handle[C]) -> C:

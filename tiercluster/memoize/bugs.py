@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import dis
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
 from traceback import walk_tb
@@ -19,7 +19,7 @@ from types import FrameType
 from typing import Any, TypeVar
 
 from tiercluster.errors import TierclusterError
-from tiercluster.store.steps import Compute, Just, Procedure
+from tiercluster.store.steps import Compute, Just, Procedure, intercepted
 
 from . import switches
 from .caveats import Caveat, Caveats
@@ -29,6 +29,13 @@ T = TypeVar("T")
 _PACKAGE = f"{Path(__file__).parents[1]}/"
 _WHAT = "runs without the cache, because of a bug in tiercluster: {}"
 _REMEDY = f"Please report it, with the traceback that {switches.VARIABLE}=strict gives"
+TOO_DEEP = Caveat(
+    "runs without the cache near the recursion limit", remedy="Raise it by sys.setrecursionlimit"
+)
+
+
+class FunctionFailed(Exception):
+    """Stands in a procedure for the function's own exception, which thus stays untouched."""
 
 
 def unshielded(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
@@ -40,7 +47,7 @@ def is_bug(error: Exception) -> bool:
     """Return False for our documented errors, and for those of `unshielded` and signal handlers."""
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     return not (
-        isinstance(error, TierclusterError)
+        isinstance(error, TierclusterError | FunctionFailed)
         or any(frame.f_code is unshielded.__code__ for frame in frames)
         or any(_is_signal_handler(frame, caller) for caller, frame in pairwise(frames))
     )
@@ -61,6 +68,9 @@ def _is_tolerated(error: Exception, caveats: Caveats) -> bool:
     """Return whether the program goes on despite this error, and warn if so."""
     if switches.is_strict() or not is_bug(error):
         return False
+    if isinstance(error, RecursionError):
+        caveats.add(TOO_DEEP)
+        return True
     frame, line = [place for place in walk_tb(error.__traceback__) if _is_ours(place[0])][-1]
     file = frame.f_code.co_filename.removeprefix(_PACKAGE)
     # Without the error's text, which may hold an argument, and differ at each call.
@@ -94,32 +104,15 @@ def shielded(
     """Run a procedure that calls the user's function at most once, by a plain `Compute` step.
 
     After a bug, run ``fallback``. It gets the function's result, or None if that has not run."""
-    attempt = None
+    attempt = _Attempt()
     try:
-        step = next(procedure)
-        while True:
-            try:
-                if type(step) is Compute:
-                    attempt = _Attempt(step.context())
-                    answer = yield from attempt.run(step.function)
-                else:
-                    answer = yield step
-            except BaseException as error:  # noqa: BLE001 - the procedure handles it
-                step = procedure.throw(error)
-            else:
-                step = procedure.send(answer)
-    except StopIteration as stop:
-        result: T = stop.value
-        return result
+        return (yield from intercepted(procedure, Compute, attempt.run))
     except Exception as error:
-        if (attempt and attempt.has_raised(error)) or not _is_tolerated(error, caveats):
+        if not _is_tolerated(error, caveats):
             raise
-        if attempt and attempt.error is not None:
-            raise attempt.error from attempt.error.__cause__
-    finally:
-        if attempt:
-            attempt.error = None  # its traceback holds this frame, and so the arguments
-    return (yield from fallback(attempt.result if attempt else None))
+    if attempt.has_begun and attempt.result is None:
+        raise FunctionFailed
+    return (yield from fallback(attempt.result))
 
 
 def nothing(result: Just | None) -> Procedure[Any]:
@@ -128,36 +121,14 @@ def nothing(result: Just | None) -> Procedure[Any]:
 
 
 class _Attempt:
-    """Runs the user's function in a context of ours, and tells the errors of the two apart.
+    """Remembers whether the user's function was called, and what it has returned."""
 
-    Attributes:
-        result: What the function has returned, if it has.
-        error: What the function has raised, if it has.
-    """
-
+    has_begun = False
     result: Just | None = None
-    error: BaseException | None = None
-    _error_at_exit: Exception | None = None
 
-    def __init__(self, context: AbstractContextManager[None]) -> None:
-        self._context = context
-
-    def run(self, function: Callable[[], Any]) -> Procedure[Any]:
-        self.result = Just((yield Compute(function, lambda: self)))
-        if self._error_at_exit is not None:
-            raise self._error_at_exit
+    def run(self, step: Compute) -> Procedure[Any]:
+        if type(step) is not Compute:  # our own work on files
+            return (yield step)
+        self.has_begun = True
+        self.result = Just((yield step))
         return self.result.value
-
-    def has_raised(self, error: Exception) -> bool:
-        """Return whether the error is the function's. Python wraps a StopIteration on its way."""
-        return self.error is not None and (error is self.error or error.__cause__ is self.error)
-
-    def __enter__(self) -> None:
-        self._context.__enter__()
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self.error = error
-        try:
-            self._context.__exit__(None, None, None)
-        except Exception as late:  # noqa: BLE001 - raised here, it would replace the result
-            self._error_at_exit = late

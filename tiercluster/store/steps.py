@@ -3,18 +3,18 @@
 A procedure is a generator: it yields steps and returns the result. It does no I/O, so `Client` and
 `AsyncClient` run the same ones.
 
-`with_deadline`, `run` and `run_async` are the same loop around ``yield``, a call and ``await``. A
-shared helper could not contain those, and would add a call to each step of every request.
+`intercepted`, `run` and `run_async` are the same loop around ``yield``, a call and ``await``, which
+no helper could contain. `with_deadline` repeats the first, to spare plain requests a generator.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from math import inf
-from typing import Any, NamedTuple, TypeVar
+from operator import methodcaller
+from typing import Any, NamedTuple, TypeVar, cast
 
 from .operations import Operation
 
@@ -28,11 +28,9 @@ class Pause(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Compute:
-    """Call the function and send its result to the procedure. AsyncClient awaits it if necessary.
-    Both happen within ``context``."""
+    """Call the function and send its result to the procedure. AsyncClient awaits it if need be."""
 
     function: Callable[[], Any]
-    context: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
 class FileWork(Compute):
@@ -53,6 +51,31 @@ class Just(NamedTuple):
 
 Step = Operation | Pause | Compute
 Procedure = Generator[Step, Any, T]
+Resume = Callable[[Any], Any]  # sends or throws something into a procedure, and returns its step
+
+
+def intercepted(
+    procedure: Procedure[T], kind: type[S], replace: Callable[[S], Procedure[Any]]
+) -> Procedure[T]:
+    """Run a procedure, with another procedure in the place of each step of this kind."""
+    try:
+        step = next(procedure)
+        while True:
+            try:
+                if isinstance(step, kind):
+                    answer = yield from replace(step)
+                else:
+                    answer = yield step
+            except BaseException as error:  # noqa: BLE001 - the procedure handles it
+                step = procedure.throw(error)
+            else:
+                step = procedure.send(answer)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    except BaseException:
+        procedure.close()  # a signal handler may have raised between two steps
+        raise
 
 
 def with_one_timeout(procedure: Procedure[T]) -> Procedure[T]:
@@ -97,13 +120,15 @@ def _shared(until: float | None, done: Step) -> float | None:
 def run(
     procedure: Generator[S, Any, T],
     carry_out: Callable[[S], Any],
-    interruption: BaseException | None = None,
+    resume: Resume = next,
+    stops_at: type | None = None,
 ) -> T:
-    """Run a procedure in this thread. ``interruption``: an exception that a signal handler raised
-    between two of its steps."""
+    """Run a procedure in this thread, up to its end or to a step of exactly the type ``stops_at``.
+
+    Such a step is returned, for the caller to carry out and to ``resume`` with its answer."""
     try:
-        step = next(procedure) if interruption is None else procedure.throw(interruption)
-        while True:
+        step = resume(procedure)
+        while step.__class__ is not stops_at:
             try:
                 answer = carry_out(step)
             except BaseException as error:  # noqa: BLE001 - scripts clean up and re-raise it
@@ -116,16 +141,23 @@ def run(
     except BaseException as error:
         if inspect.getgeneratorstate(procedure) == inspect.GEN_CLOSED:
             raise
-        return run(procedure, carry_out, error)
+        # A signal handler has raised it between two steps.
+        return run(procedure, carry_out, methodcaller("throw", error), stops_at)
+    return cast(T, step)
 
 
-async def run_async(procedure: Generator[S, Any, T], carry_out: Callable[[S], Awaitable[Any]]) -> T:
-    """Run a procedure in this task. Once cancelled it raises CancelledError, however the
-    procedure's cleanup ends."""
+async def run_async(
+    procedure: Generator[S, Any, T],
+    carry_out: Callable[[S], Awaitable[Any]],
+    resume: Resume = next,
+    stops_at: type | None = None,
+) -> T:
+    """Run a procedure in this task, like `run`. Once cancelled it raises CancelledError, however
+    the procedure's cleanup ends."""
     cancelled = None
     try:
-        step = next(procedure)
-        while True:
+        step = resume(procedure)
+        while step.__class__ is not stops_at:
             try:
                 answer = await carry_out(step)
             except BaseException as error:  # noqa: BLE001 - scripts clean up and re-raise it
@@ -138,4 +170,8 @@ async def run_async(procedure: Generator[S, Any, T], carry_out: Callable[[S], Aw
         return result
     finally:
         if cancelled is not None:
-            raise cancelled
+            try:
+                raise cancelled
+            finally:
+                del cancelled  # its traceback holds this frame: a cycle, with the arguments in it
+    return cast(T, step)

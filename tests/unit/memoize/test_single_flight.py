@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextvars import copy_context
 from typing import Any
 
 import pytest
@@ -45,10 +46,11 @@ def test_nothing_is_computed_under_a_lock_that_expired_before_its_grant_came(
 
 
 def steps_until(kind: type, memory: Memory, procedure: Any) -> Any:
-    step = next(procedure)
+    context = copy_context()  # that of another thread
+    step = context.run(next, procedure)
     while not isinstance(step, kind):
         memory.carry_out(step)
-        step = procedure.send(None)
+        step = context.run(next, procedure)
     return step
 
 

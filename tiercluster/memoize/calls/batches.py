@@ -355,7 +355,8 @@ class BatchedCalls(CachedCalls):
         is_unchanged = bool(whole.group) or all(map(self._keys.scheme.is_unchanged, calls))
         run = run_of(self._keys, whole)
         began = monotonic()
-        result = yield Compute(batch.applied_to(self._function), run.watching)
+        with run.watching():
+            result = yield Compute(batch.applied_to(self._function))
         cost_s = (monotonic() - began) / len(calls)
         computed = unshielded(self._split, result, batch)
         tracing = _traces(run, whole, result, batch.items)

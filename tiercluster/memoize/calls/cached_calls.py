@@ -13,8 +13,8 @@ from __future__ import annotations
 import inspect
 import logging
 import math
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import compress
@@ -586,7 +586,8 @@ class CallLoader:
         run = run_of(decorated.keys, call)
         function = partial(decorated.function, *call.args, **call.kwargs)
         began = monotonic()
-        value = yield Compute(function, partial(_watching, turn, run))
+        with turn.running(), run.watching():
+            value = yield Compute(function)
         cost_s = monotonic() - began
         if metadata is None:
             return Outcome(value, Fate.UNPREPARED)
@@ -605,12 +606,6 @@ class CallLoader:
         except ImportedLate as late:
             yield from run.note_imports(self._decorated.catalog, [self.call], self._ttl_s)
             return (yield from run.after_imports(late))
-
-
-@contextmanager
-def _watching(turn: Turn, run: Run | UnwatchedRun) -> Iterator[None]:
-    with turn.running(), run.watching():
-        yield
 
 
 def why_uncached(error: TierclusterError) -> str:

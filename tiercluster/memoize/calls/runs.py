@@ -74,21 +74,17 @@ class Run:
         self._default = default
         self._call = call
         self._untracked: set[str] = set()  # the patterns that have left something out
-        self._watch = Watch(self._leaves_out)
         self._modules = sys.modules.copy() if call.awaited_modules else {}
         self._workers = Workers() if any(one.unimported for one in call.reaches) else None
         self._caveats = list(default.check_memos(call, {}))
-        self._ignored = default.paths_left_out(call)
+        # No method of ours: that would be a cycle, which keeps the arguments in memory.
+        leaves_out = partial(_leaves_out, default, default.paths_left_out(call), self._untracked)
+        self._watch = Watch(leaves_out)
         self._generators = _generator_states()
         self._began_ns = time.time_ns()
 
     def watching(self) -> AbstractContextManager[None]:
         return self._watch.running()
-
-    def _leaves_out(self, thing: str) -> bool:
-        if pattern := self._default.surroundings.untracked_by(thing):
-            self._untracked.add(pattern)
-        return bool(pattern) or f"{thing}/".startswith(self._ignored)
 
     # --- the key --------------------------------------------------------------------------------
 
@@ -180,6 +176,13 @@ class Run:
             is_setting = environment.may_be_named(name) and not environment.is_secret(name, value)
             if value and is_setting and reader is Reader.USER:
                 yield value
+
+
+def _leaves_out(default: DefaultKeys, ignored: tuple[str, ...], used: set[str], thing: str) -> bool:
+    """Return whether a file or variable is no input. Add the pattern that says so to ``used``."""
+    if pattern := default.surroundings.untracked_by(thing):
+        used.add(pattern)
+    return bool(pattern) or f"{thing}/".startswith(ignored)
 
 
 def completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:

@@ -277,7 +277,8 @@ class ValueLoader:
         began = monotonic()
         value = self._compute
         if callable(value):
-            value = yield Compute(value, turn.running)
+            with turn.running():
+                value = yield Compute(value)
         if prepared is None:
             return Outcome(value, Fate.UNPREPARED)
         cost_s = monotonic() - began

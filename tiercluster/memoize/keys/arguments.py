@@ -81,10 +81,10 @@ class Parameters:
             elif kind is one.VAR_KEYWORD:
                 found += [Argument(word, word, item) for word, item in value.items()]
             else:
-                fits = not self._is_shifted and self._fits(args, kwargs)
-                names = dict(enumerate(self._inner_names)) if fits else {}
+                is_matched = not self._is_shifted and fits(self._inner, args, kwargs)
+                names = dict(enumerate(self._inner_names)) if is_matched else {}
                 found += [
-                    Argument(i, names.get(i, f"{name}[{i - at}]"), item, is_matched=fits)
+                    Argument(i, names.get(i, f"{name}[{i - at}]"), item, is_matched=is_matched)
                     for i, item in enumerate(value, at)
                 ]
         if not self._ignored:
@@ -97,16 +97,17 @@ class Parameters:
 
     def by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """All arguments, also the ignored ones."""
-        inner = _bound(self._inner, args, kwargs) if self._fits(args, kwargs) else {}
+        inner = _bound(self._inner, args, kwargs) if fits(self._inner, args, kwargs) else {}
         return inner | _bound(self._outer, args, kwargs)
 
-    def _fits(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-        """False if a wrapper supplies or removes arguments, so that their positions differ."""
-        try:
-            self._inner.bind(*args, **kwargs)
-        except TypeError:
-            return False
-        return True
+
+def fits(signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Return whether a function with this signature takes these arguments."""
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
 
 
 class ClassOf(NamedTuple):

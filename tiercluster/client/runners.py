@@ -1,0 +1,125 @@
+"""Runs the procedures of a cached function, and stops them where the function is to be called.
+
+The decorator's object makes that call itself. So the function has one frame of ours above it, and
+its exception passes through no generator. See docs/decisions/0099-as-without-the-cache.md.
+
+    begin --> advance --a result--> return it
+                ^  '--a `Compute`--> the caller runs the function --it raises--> abandon
+                '-------------------------------'
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial, reduce
+from operator import methodcaller
+from typing import Any, Final, TypeVar
+
+from tiercluster.memoize.bugs import TOO_DEEP, FunctionFailed
+from tiercluster.memoize.calls.cached_calls import CachedCalls, UncachedCalls
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.keys.arguments import fits, signature_of
+from tiercluster.store.steps import Compute, Procedure
+from tiercluster.values.classes import Scope, current_scope
+
+from .setup import Handle, resumer_of, runner_of
+
+T = TypeVar("T")
+
+MIN_FREE_FRAMES: Final = 60  # for the cache's own work; with fewer, a call runs uncached
+
+_NESTED: Any = reduce(lambda inner, _: (inner,), range(MIN_FREE_FRAMES), tuple[Any, ...]())
+_FALSE_SIGNATURE = Caveat("runs without the cache: its arguments do not fit its signature")
+
+
+class _Interrupted(BaseException):
+    """Stands in a procedure for a cancellation or a KeyboardInterrupt, like `FunctionFailed`."""
+
+
+class Runner:
+    """Runs the procedures that ``calls`` builds on a client, each in a new `Scope`.
+
+    On an `AsyncClient`, the methods that carry out steps return coroutines."""
+
+    def __init__(
+        self,
+        client: Handle[Any],
+        function: Callable[..., Any],
+        calls: CachedCalls | UncachedCalls,
+        script: Mapping[str, Any],
+    ) -> None:
+        self.calls = calls
+        self._function = function
+        self._run = runner_of(client)
+        self._resume = resumer_of(client)
+        self._script = script
+        self._copies: dict[str, type] = {}
+
+    def __call__(self, procedure: Procedure[Any]) -> Any:
+        """Run a procedure that does not call the function."""
+        return self._run(self._scoped(procedure))
+
+    def at_once(self, function: Callable[..., T], *args: Any) -> T:
+        """Do work that needs no client."""
+        token = current_scope.set(Scope.of_new_call(self._script, self._copies))
+        try:
+            return function(*args)
+        finally:
+            current_scope.reset(token)
+            self.calls.caveats.log()
+
+    def begin(self, verb: str, args: Any, kwargs: dict[str, Any]) -> Procedure[Any] | None:
+        """Return the procedure of a ``call`` or a ``refresh``; None near the recursion limit."""
+        try:
+            _check_stack()
+        except RecursionError:
+            with suppress(RecursionError):
+                self.calls.caveats.add(TOO_DEEP)
+                self.calls.caveats.log()
+            return None
+        return self._scoped(self._fitted(verb, args, kwargs))
+
+    def advance(self, procedure: Procedure[Any], computed: Any = None) -> Any:
+        """Send what the function has returned. Return the next `Compute`, or the call's result."""
+        return self._resume(procedure, methodcaller("send", computed))
+
+    def abandon(self, procedure: Procedure[Any], error: BaseException) -> Any:
+        """Let a suspended procedure give up its claims and locks, without showing it the error."""
+        stand_in = FunctionFailed if isinstance(error, Exception) else _Interrupted
+        return self._resume(procedure, methodcaller("throw", stand_in))
+
+    def _fitted(self, verb: str, args: Any, kwargs: dict[str, Any]) -> Procedure[Any]:
+        """Make the call. If the arguments do not fit, leave it to Python to say so."""
+        try:
+            return (yield from getattr(self.calls, verb)(args, kwargs))
+        except TypeError:
+            if fits(signature_of(self._function, follow_wrapped=False), args, kwargs):
+                raise
+        result = yield Compute(partial(self._function, *args, **kwargs))
+        self.calls.caveats.add(_FALSE_SIGNATURE)
+        return result
+
+    def _scoped(self, procedure: Procedure[Any]) -> Procedure[Any]:
+        token = current_scope.set(Scope.of_new_call(self._script, self._copies))
+        try:
+            return (yield from procedure)
+        except (FunctionFailed, _Interrupted):  # the caller of `abandon` raises the real error
+            return None
+        finally:
+            try:  # noqa: SIM105 - `suppress` would cost each hit three calls
+                current_scope.reset(token)
+            except ValueError:  # an abandoned task is collected in another context
+                pass
+            self.calls.caveats.log()
+
+
+def _check_stack() -> None:
+    """Raise RecursionError unless there is room for `MIN_FREE_FRAMES` more calls."""
+    isinstance(None, _NESTED)  # recurses in C, and such calls count although they have no frames
+    try:
+        sys._getframe(sys.getrecursionlimit() - MIN_FREE_FRAMES)
+    except ValueError:  # the stack is not that deep
+        return
+    raise RecursionError
