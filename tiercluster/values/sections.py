@@ -11,7 +11,6 @@ from __future__ import annotations
 import ctypes
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from hashlib import sha256
 from typing import Final, Protocol
 
 Buffer = bytes | bytearray | memoryview  # flat, so that `len` counts its bytes
@@ -36,18 +35,6 @@ class Section:
         """Its bytes, without copying them where possible. TypeError or ValueError if it cannot be
         stored."""
         raise NotImplementedError
-
-    def content(self) -> object:
-        """What stands for it in a fingerprint: the same however it lies in memory."""
-        raise NotImplementedError
-
-
-def digest(buffers: Iterable[Buffer]) -> bytes:
-    """For `Section.content`. Not xxhash: visitors choose arguments."""
-    hashed = sha256()
-    for buffer in buffers:
-        hashed.update(buffer)
-    return hashed.digest()
 
 
 def join(sections: Iterable[Sequence[Buffer]]) -> list[Buffer]:

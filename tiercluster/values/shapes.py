@@ -104,7 +104,8 @@ _TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself
 
 class Shape(NamedTuple):
     """``components`` takes an object apart, and ``make`` makes it of its class and those
-    components. ``key`` replaces ``components`` for an argument, which need not be fit to be
+    components. ``key`` replaces ``components`` in a fingerprint. It has hashes in place of any
+    `Section`, the same however the data lies in memory, and need not check that the object can be
     stored. ``pickled`` gets an object that is about to be pickled, also of a subclass. It raises
     `WouldBeLost`, or returns a reduction, or NotImplemented for the object's own. ``columns``: a
     quicker way for many objects than the components of each."""

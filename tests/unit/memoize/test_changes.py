@@ -14,7 +14,6 @@ from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.hashing import changes
-from tiercluster.values import sections
 
 from .test_reach import program
 
@@ -176,18 +175,6 @@ def test_an_image_may_be_loaded_but_not_painted(cache: Client, tmp_path: Path, s
         paint(image)
     with Image.open(path) as image:
         assert (bool(read.explain(image)), bool(paint.explain(image))) == (True, False)
-
-
-def test_an_array_is_hashed_twice_on_a_miss_and_once_on_a_hit(
-    cache: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    hashes: list[None] = []
-    sha256 = sections.sha256
-    monkeypatch.setattr(sections, "sha256", lambda: hashes.append(None) or sha256())
-    size = cache.cached(lambda array: array.size)
-    for count in (2, 3):
-        size(numpy.zeros(9))
-        assert len(hashes) == count
 
 
 UNSORTED = "sparse.csr_array(([1.0, 2.0], [1, 0], [0, 2]))"

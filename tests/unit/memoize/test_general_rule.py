@@ -20,6 +20,7 @@ from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.hashing import fingerprints
+from tiercluster.memoize.hashing.columns import BATCH_ROWS, MIN_ROWS
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach import variables
 from tiercluster.memoize.reach.reach import fingerprint
@@ -334,9 +335,12 @@ def test_a_pool_or_a_logger_in_an_argument_does_not_count(make: Any) -> None:
     assert key(Node([1, make()])) == key(Node([1, make()])) != key(Node([2, make()]))
 
 
-def test_many_rows_are_hashed_at_once_and_still_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("size", [MIN_ROWS, BATCH_ROWS - 1, BATCH_ROWS])
+def test_many_rows_are_hashed_at_once_and_still_told_apart(
+    size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def rows() -> list[Any]:
-        return [{"a": 1, "b": 2} for _ in range(20)]
+        return [{"a": 1, "b": 2} for _ in range(size)]
 
     lasts = [{"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": 1.0, "b": 2}, {"a": 1, "b": [2]}, ("a", 1)]
     shared = rows()

@@ -272,7 +272,7 @@ def test_a_large_global_is_hashed_once_if_it_cannot_change_unseen(
     key = app.f.key_for()
     with monkeypatch.context() as patch:
         patch.delattr("tiercluster.memoize.reach.reach.Reading.of")
-        patch.delattr("tiercluster.values.sections.sha256")
+        patch.delattr("tiercluster.values.digests.xxh3_128")
         assert app.f.key_for() == key
     array.flags.writeable, array[0] = True, 2
     assert app.f.key_for() != key

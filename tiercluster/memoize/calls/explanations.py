@@ -21,7 +21,7 @@ from tiercluster.memoize.catalog.catalog import Catalog, shortened
 from tiercluster.memoize.catalog.records import MAX_SYMBOLS, Digests, Record
 from tiercluster.memoize.catalog.reports import Explanation, Reason, visible
 from tiercluster.memoize.catalog.versions import python_of
-from tiercluster.memoize.hashing.fingerprints import SCALARS
+from tiercluster.memoize.hashing.columns import SCALARS
 from tiercluster.memoize.inputs.traces import unpacked
 from tiercluster.memoize.keys.arguments import Argument, ClassOf
 from tiercluster.memoize.keys.default_keys import Call, listed

@@ -14,10 +14,11 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
 from enum import Enum, auto
 from functools import lru_cache
-from hashlib import sha256
 from itertools import pairwise
 from types import CodeType
 from typing import Any, Final, NamedTuple
+
+from blake3 import blake3
 
 MAX_CODES: Final = 4096  # code objects whose analysis is cached
 ITEM: Final = "[]"  # a subscript in the path of a `Use`
@@ -121,7 +122,7 @@ def digest_of(described: Any) -> bytes:
     """Hash nested lists and tuples of primitive values to 16 bytes."""
     # Not xxhash: arguments may be untrusted input, and an attacker could find two that collide.
     # Later versions of marshal also encode object identity.
-    return sha256(marshal.dumps(described, 2)).digest()[:16]
+    return blake3(marshal.dumps(described, 2)).digest(16)
 
 
 @lru_cache(MAX_CODES)

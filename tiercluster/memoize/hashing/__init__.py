@@ -1,6 +1,7 @@
 """Fingerprints: hashes of values that are the same in every process.
 
 fingerprints       the walk through a value; start here
+columns            many values of one class at once
 states, models     what an object consists of: the general rule, and its exceptions
 references         the files and environment variables that an object names
 cache_attributes   which attributes of an object are its own caches

@@ -26,24 +26,20 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
 from enum import Enum, Flag, auto
 from functools import cache, lru_cache, partial
-from itertools import chain, count, islice, repeat
-from operator import is_
+from itertools import chain, compress, count, islice, repeat
+from operator import contains, is_, ne
 from pathlib import Path, PurePath, PureWindowsPath
 from types import (
     BuiltinFunctionType,
     ClassMethodDescriptorType,
     CodeType,
-    EllipsisType,
     FunctionType,
     GetSetDescriptorType,
     MethodDescriptorType,
     MethodType,
     ModuleType,
-    NoneType,
     WrapperDescriptorType,
 )
 from typing import Any, Final, NamedTuple, get_args, get_origin
@@ -61,23 +57,27 @@ from tiercluster.values.classes import (
     ALIAS,
     MAX_CLASSES,
     attributes,
+    attributes_of_each,
     class_named,
     module_of,
     native_base,
     note_copy,
     package_of,
 )
-from tiercluster.values.sections import Section
+from tiercluster.values.digests import remembered
 from tiercluster.values.shapes import library_name, library_shape, registered_shape
 
+from . import columns
 from .cache_attributes import Role, is_written, roles
 from .changes import Entry, Fingerprint, Position, is_fill
+from .columns import LEAVES, MIN_ROWS, SCALARS, Column
 from .models import is_model, is_module, model_state, with_sorted_indices
 from .references import DataPath, path_in, texts_in, variables_in
 from .states import (
     State,
     is_compared_by_identity,
     is_proxy,
+    is_record,
     is_standard,
     state_of,
     without_notes,
@@ -90,11 +90,9 @@ MAX_OBJECTS: Final = 200_000  # in that queue, for one value; they take a few se
 MAX_PATHS: Final = 10_000  # that the libraries' objects in one value may name
 MAX_INLINE: Final = 16  # primitive items of a container that is described anew at each occurrence
 OUTLINE_DEPTH: Final = 3  # to which the members of a set are compared, to put them in order
-LEAVES: Final = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
-# These get a shortcut, as tables hold millions. Their constructor's arguments are all their state.
-SCALARS: Final = frozenset((date, datetime, time, timedelta, Decimal))
 MEMO: Final[type] = type(cache(len))  # also what `functools.lru_cache` returns
 _BUILT_IN = LEAVES | {tuple, list, dict, set, frozenset}
+_INLINE = frozenset((tuple, list, dict, set, OrderedDict))
 _MEMOS = (dict, OrderedDict, defaultdict)
 _DESCRIPTORS = (MethodDescriptorType, WrapperDescriptorType, ClassMethodDescriptorType)
 _WRAPPED = ("__wrapped__", "py_func", "pyfunc")  # where a decorator's object keeps the function
@@ -193,6 +191,25 @@ class _Cached(NamedTuple):
     context: _Context
 
 
+class _Nesting(NamedTuple):
+    """Where a column comes from.
+
+    Attributes:
+        most_cells: The limit on the length of the columns within it.
+        groups: Those that were taken apart on the way to it.
+    """
+
+    most_cells: int
+    groups: tuple[Column, ...] = ()
+
+    def has_cycle(self, group: Column) -> bool:
+        """Return whether one of these values is also in an enclosing group."""
+        alike = [outer for outer in self.groups if type(outer[0]) is type(group[0])]
+        if not alike or isinstance(group[0], tuple):  # a cycle needs something mutable
+            return False
+        return not set(map(id, group)).isdisjoint(map(id, chain.from_iterable(alike)))
+
+
 class TooLarge(TypeError):
     """No part of the value is to blame, so none can be left out."""
 
@@ -218,7 +235,7 @@ class _Graph:
         self.cached: list[_Cached] = []
         self.with_caches: dict[int, int] = {}  # by id, how many ``objects`` came before
         self.repeats: list[tuple[int, int]] = []  # where those occur again
-        self.shared: list[tuple[int, int]] = []  # see `Description._note_mutable`
+        self.mutables: list[Any] = []  # at each occurrence; see `Description._shared`
         self.positions: list[Position] = []
         self.layouts: list[bytes] = []  # of sparse matrices, as they are before any sorting
         self.variables: list[tuple[str, str | None]] = []  # of the environment
@@ -250,7 +267,7 @@ class Description:
     _leaves = LEAVES
     _context = _OUTSIDE
     _graph: _Graph
-    _mutables: dict[int, tuple[int, Any]] | None = None  # of the arguments, by id, with a number
+    _mutables: list[Any] | None = None  # those of all arguments so far
     _enclosing: Sequence[_Graph] = ()  # those of the values in whose caches this one lies
 
     def __init__(self, labels: Labels, hash_by: HashBy, checkout: str = "") -> None:
@@ -277,7 +294,8 @@ class Description:
             digest = digest_of(["identified", type(value).__name__, self.digest(identity)])
             return Fingerprint(digest, digest)
         if self._mutables is None:
-            self._mutables = {}
+            self._mutables = []
+            self._firsts: dict[int, int] = {}  # by id, the first place of each in that list
         return self.fingerprint(value)
 
     def fingerprint(self, value: Any) -> Fingerprint:
@@ -329,9 +347,9 @@ class Description:
         kind: Any = type(value)
         if kind in LEAVES:
             return value
-        if kind.__hash__ is None and self._mutables is not None:
-            self._note_mutable(value, self._mutables)
-        if kind in SCALARS or (kind in (tuple, list, dict) and _is_small(value)):
+        if kind.__hash__ is None and self._context is _OUTSIDE:
+            self._graph.mutables.append(value)
+        if kind in SCALARS or (kind in _INLINE and _is_small(value)):
             return self._tolerantly(value, levels)
         graph = self._graph
         address = id(value)
@@ -353,15 +371,19 @@ class Description:
             graph.known[address] = ["value", digest_of(described)], value
         return graph.known[address][0]
 
-    def _note_mutable(self, value: Any, mutables: dict[int, tuple[int, Any]]) -> None:
-        """Code can tell one list or array that it gets twice from two equal ones. What a library
+    def _shared(self) -> list[tuple[int, int]]:
+        """Return where a mutable object of the arguments occurs again, and where it did first.
+
+        Code can tell one list or array that it gets twice from two equal ones. What a library
         shares within its objects is its own business."""
-        if self._context is not _OUTSIDE:
-            return
-        if known := mutables.get(id(value)):
-            self._graph.shared.append((len(mutables), known[0]))
-        else:
-            mutables[id(value)] = len(mutables), value
+        if self._mutables is None or not self._graph.mutables:
+            return []
+        start = len(self._mutables)
+        self._mutables += self._graph.mutables
+        firsts = list(map(self._firsts.setdefault, map(id, self._graph.mutables), count(start)))
+        if len(self._firsts) == len(self._mutables):
+            return []
+        return list(compress(enumerate(firsts, start), map(ne, firsts, count(start))))
 
     def _known(self, address: int) -> Any:
         """What stands for an object that was met before; None for a new one."""
@@ -401,10 +423,15 @@ class Description:
                 raise TypeError("it holds all globals of a module")
             return ["dict", self._each(value, levels), self._each(value.values(), levels)]
         if kind is set or kind is frozenset:
-            return [kind.__name__, *sorted(map(digest_of, self._each(_in_order(value), levels)))]
+            if len(value) >= MIN_ROWS and columns.are_sortable(value):
+                return [kind.__name__, self._each(sorted(value), levels)]
+            members = (self._each([member], levels) for member in _in_order(value))
+            return [kind.__name__, *sorted(map(digest_of, members))]
         if self._hash_by and (listed := self._listed_class(value)):
             others = {one: how for one, how in self._hash_by.items() if one is not listed}
             return self._identified(value, self._hash_by[listed](value), others)
+        if kind is OrderedDict and not vars(value):  # each module of PyTorch has a dozen
+            return ["OrderedDict", self._each(value, levels), self._each(value.values(), levels)]
         if kind in SCALARS:
             return [kind.__name__, *self._each(value.__reduce_ex__(4)[1], levels)]
         if name := library_name(kind):
@@ -416,35 +443,15 @@ class Description:
         return self._code(value, levels) or self._object(value, levels)
 
     def _each(self, items: Collection[Any], levels: int) -> list[Any]:
-        """Describe each item, with a fast path for collections of primitive values."""
+        """Describe the items of a collection."""
+        if not items:
+            return []
+        if len(items) >= MIN_ROWS:
+            return [["rows", *(self._batch(rows, levels) for rows in columns.batches(items))]]
         if self._context is not _OUTSIDE:
             items = self._with_texts_read(items)
-        if self._leaves.issuperset(map(type, items)):
-            return list(items)
-        if len(items) > MAX_INLINE and self._context is _OUTSIDE and self._are_rows(items):
-            self._note_rows(rows := list(items))
-            return rows
-        return [self.of(item, levels) for item in items]
-
-    def _are_rows(self, items: Collection[Any]) -> bool:
-        """Whether all are dicts, or all tuples, of primitive values. Those describe themselves."""
-        kinds = set(map(type, items))
-        if kinds not in ({dict}, {tuple}):
-            return False
-        values = map(dict.values, items) if dict in kinds else ()
-        return LEAVES.issuperset(map(type, chain.from_iterable(chain(values, items))))
-
-    def _note_rows(self, rows: list[Any]) -> None:
-        """`_note_mutable` for each, but quicker if none is shared."""
-        mutables = self._mutables
-        if mutables is None or type(rows[0]) is tuple:
-            return
-        new = dict(zip(map(id, rows), zip(count(len(mutables)), rows), strict=True))
-        if len(new) == len(rows) and mutables.keys().isdisjoint(new):
-            mutables.update(new)
-            return
-        for row in rows:
-            self._note_mutable(row, mutables)
+        leaves = self._leaves
+        return [item if type(item) in leaves else self.of(item, levels) for item in items]
 
     def _with_texts_read(self, items: Collection[Any]) -> Collection[Any]:
         if self._context.holder is Holder.LIBRARY:
@@ -475,10 +482,111 @@ class Description:
         self.has_tensors |= inner.has_tensors
 
     def _exactly(self, value: Any, hash_by: HashBy) -> bytes:
+        if type(value) is list and len(value) < MIN_ROWS and LEAVES.issuperset(map(type, value)):
+            return digest_of(value)
         inner = self._inner(hash_by)
         digest = inner.digest(value)
         self._adopt(inner)
         return digest
+
+    # --- many values at once --------------------------------------------------------------------
+
+    def _batch(self, rows: Column, levels: int) -> bytes:
+        """Hash a part of a long collection. Plain rows that were seen before are only checked."""
+
+        def compute(description: Description) -> bytes:
+            nesting = _Nesting(columns.MAX_CELLS * len(rows))
+            return digest_of(description._column(rows, levels, nesting))
+
+        is_large = len(rows) == columns.BATCH_ROWS and type(rows[0]) not in LEAVES
+        if not is_large or self._context is not _OUTSIDE or levels <= columns.MAX_PLAIN_DEPTH:
+            return compute(self)
+        containers = columns.plain_containers(rows)
+        if containers is None or not self._takes_as_plain(rows, containers):
+            return compute(self)
+        inner = self._inner({})
+        inner._graph = _Graph()
+        return remembered(lambda: [b"rows", columns.plain_memory(rows)], partial(compute, inner))
+
+    def _takes_as_plain(self, rows: Column, containers: Column) -> bool:
+        """Note the containers in plain rows, unless the rows need a closer look."""
+        self._graph.mutables += containers
+        return True
+
+    def _column(self, items: Column, levels: int, nesting: _Nesting) -> list[Any]:
+        if len(items) < MIN_ROWS:
+            return ["few", *self._each(items, levels)]
+        kinds = set(map(type, items))
+        if kinds <= LEAVES:
+            leaves = list(self._with_texts_read(items)) if str in kinds else items
+            return ["leaves", self._digest_of_leaves(leaves, kinds)]
+        if len(kinds) == 1:
+            if described := self._group(items, levels, nesting):
+                return described
+        elif len(kinds) <= columns.MAX_KINDS:
+            codes, groups = columns.by_kind(items)
+            return ["kinds", codes, *(self._column(group, levels, nesting) for group in groups)]
+        return ["each", *(self.of(item, levels) for item in self._with_texts_read(items))]
+
+    def _digest_of_leaves(self, leaves: Column, kinds: set[type]) -> bytes:
+        return columns.digest_of_leaves(leaves, kinds)
+
+    def _group(self, group: Column, levels: int, nesting: _Nesting) -> list[Any] | None:
+        """Describe values of one class by their columns; None if they must go one by one."""
+        kind: Any = type(group[0])
+        if levels <= 0 or nesting.has_cycle(group):
+            return None
+        if kind not in _BUILT_IN and self._listed_class(group[0]):
+            return None
+        if (
+            kind is dict
+            and self._context is not _OUTSIDE
+            and any(map(contains, group, repeat("__builtins__")))
+        ):
+            return None
+        if is_record(kind):
+            found = self._columns_of_records(group, nesting.most_cells)
+        else:
+            found = columns.columns_of(group, nesting.most_cells)
+        if found is None:
+            return None
+        self._note_group(group)
+        within = nesting._replace(groups=(*nesting.groups, group))
+        name = self._class(kind) if is_record(kind) else library_name(kind) or kind.__name__
+        return ["group", name, *(self._column(column, levels - 1, within) for column in found)]
+
+    def _columns_of_records(self, records: Column, most_cells: int) -> list[Column] | None:
+        kind: type = type(records[0])
+        if self._context is not _OUTSIDE:
+            return None
+        if kind.__dictoffset__ and any(map(contains, map(vars, records), repeat(ALIAS))):
+            return None
+        states = attributes_of_each(kind, records)
+        found = columns.columns_of(states, most_cells)
+        if found is None or roles(kind, tuple(dict.fromkeys(found[1]))):
+            return None
+        if issubclass(kind, tuple):
+            return [*found, list(map(tuple, map(tuple.__iter__, records)))]
+        if is_compared_by_identity(kind) and not (all(states) and self._number_all(records)):
+            return None
+        return found
+
+    def _number_all(self, records: Column) -> bool:
+        """Give each a number, by which it is known from then on; False unless all are new."""
+        graph = self._graph
+        addresses = set(map(id, records))
+        known = graph.known, self._earlier, *(outer.known for outer in self._enclosing)
+        if len(addresses) < len(records) or any(table.keys() & addresses for table in known):
+            return False
+        for number, record in enumerate(records, len(graph.numbered)):
+            graph.known[id(record)] = ["number", number], record
+        graph.numbered += records
+        return True
+
+    def _note_group(self, group: Column) -> None:
+        """Called for values that are described by their columns."""
+        if type(group[0]).__hash__ is None and self._context is _OUTSIDE:
+            self._graph.mutables += group
 
     # --- caches ---------------------------------------------------------------------------------
 
@@ -527,7 +635,7 @@ class Description:
                 self._adopt(inner)
         offsets = [one.offset for one in graph.positions]
         caches = counted and [counted, graph.repeats]
-        extras: list[Any] = [caches, graph.shared, graph.variables, offsets]
+        extras: list[Any] = [caches, self._shared(), graph.variables, offsets]
         extras += graph.layouts
         digest = digest_of([settled, extras]) if any(extras) else settled
         return Fingerprint(digest, settled, entries, graph.positions, refusal)
@@ -560,6 +668,9 @@ class Description:
         """Describe a value that has a shape in `values.arrays`, if that shape can hold it all."""
         if name.startswith("torch.") and hasattr(value, "requires_grad"):
             self.has_tensors = True
+        if name == "numpy.ndarray" and value.dtype.kind == "O" and not value.dtype.metadata:
+            cells = columns.digest_of_cells(value, partial(self._exactly, hash_by={}))
+            return [name, value.shape, value.flags.fnc, cells]
         shape = library_shape(type(value))
         split = shape.key or shape.components
         try:
@@ -569,11 +680,14 @@ class Description:
                 raise
             return self._object(value, levels)
         digest = self._exactly(components, {})
-        if package_of(type(value)) == "scipy":
-            self._graph.layouts.append(digest)
-            if (ordered := with_sorted_indices(value)) is not value:
-                digest = self._exactly(list(split(ordered)), {})
-        return [name, digest]
+        if not name.startswith("scipy."):
+            return [name, digest]
+        self._graph.layouts.append(digest)
+        ordered = remembered(
+            lambda: [name.encode(), digest],
+            lambda: self._exactly(list(split(with_sorted_indices(value))), {}),
+        )
+        return [name, ordered]
 
     def _code(self, value: Any, levels: int) -> list[Any] | None:
         """Describe a function, class or module; None for anything else."""
@@ -661,8 +775,6 @@ class Description:
         # Flask's ``current_user`` looks alike for all users.
         if _is_disguised(value) or value.__class__ is not kind:
             raise TypeError(f"a {kind.__qualname__} is only a proxy for another object")
-        if isinstance(value, Section):
-            return ["section", self.of(value.content(), levels)]
         if kind.__name__ == "memmap" and kind is class_named("numpy:memmap"):
             return self._described(value.view(kind.__base__), levels)  # as joblib passes arrays
         if module_of(kind) == "pandas.core.frame" and issubclass(kind, tuple):  # of ``itertuples``
@@ -761,7 +873,9 @@ class Description:
 def _is_small(container: Any) -> bool:
     if len(container) > MAX_INLINE or not LEAVES.issuperset(map(type, container)):
         return False
-    return type(container) is not dict or LEAVES.issuperset(map(type, container.values()))
+    if type(container) is OrderedDict and vars(container):
+        return False
+    return not isinstance(container, dict) or LEAVES.issuperset(map(type, container.values()))
 
 
 def _in_order(members: Collection[Any]) -> Collection[Any]:

@@ -17,7 +17,6 @@ import weakref
 from collections.abc import Callable
 from copy import copy
 from functools import lru_cache
-from hashlib import sha256
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -31,6 +30,7 @@ from tiercluster.values.classes import (
     package_of,
     with_attributes,
 )
+from tiercluster.values.digests import digest, remembered
 
 from .references import DataPath
 from .states import State
@@ -114,8 +114,11 @@ def _tokenizer(tokenizer: Any) -> State:
     held = _without(attributes(tokenizer), "deprecation_warnings")
     if not derives_from(type(held.get("_tokenizer")), "tokenizers:Tokenizer"):
         return State(held)
-    backend = _without(json.loads(held["_tokenizer"].to_str()), "truncation", "padding")
-    held["_tokenizer"] = json.dumps(backend)
+    text = held["_tokenizer"].to_str().encode()
+    held["_tokenizer"] = remembered(
+        lambda: [b"tokenizer", text],
+        lambda: digest_of(_without(json.loads(text), "truncation", "padding")),
+    )
     held["init_kwargs"] = _without(held["init_kwargs"], *_TOKENIZER_SOURCES)
     return State(_without(held, *_TOKENIZER_SOURCES))
 
@@ -222,7 +225,7 @@ def _remember(image: Any, held: dict[str, Any]) -> _Unloaded:
         weakref.finalize(image, _unloaded.pop, id(image), None)
     copies = {id(one): copy(one) for one in held.values()}  # loading changes some in place
     copied = {name: copies[id(one)] for name, one in held.items()}
-    _unloaded[id(image)] = _Unloaded(copied, sha256(content).digest(), image.filename or content)
+    _unloaded[id(image)] = _Unloaded(copied, digest([content]), image.filename or content)
     return _Unloaded(held, *_unloaded[id(image)][1:])
 
 
@@ -232,7 +235,7 @@ def _is_as_in_file(image: Any, earlier: _Unloaded) -> bool:
         content = source if isinstance(source, bytes) else Path(source).read_bytes()
     except OSError:
         return False
-    if sha256(content).digest() != earlier.digest:
+    if digest([content]) != earlier.digest:
         return False
     with import_module("PIL.Image").open(io.BytesIO(content)) as twin:
         twin.load()

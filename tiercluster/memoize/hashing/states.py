@@ -31,7 +31,7 @@ from tiercluster.values.classes import (
     native_base,
     package_of,
 )
-from tiercluster.values.shapes import library_name
+from tiercluster.values.shapes import library_name, registered_shape
 
 from .cache_attributes import names_in_library
 
@@ -40,6 +40,7 @@ _ARGUMENTS = ("__getnewargs_ex__", "__getnewargs__")
 _PICKLING = ("__reduce_ex__", "__reduce__", "__getstate__", *_ARGUMENTS)
 _PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 _FORWARDING = ("__class__", "__getattr__", "__setattr__")
+_RECORD_BASES = ("builtins", "abc", "typing", "pydantic")
 _CODE = (FunctionType, MethodType, partial)
 # An address in the vectorizers of scikit-learn, and what a sparse matrix has noted about itself.
 _NOTES = ("_stop_words_id", "_has_sorted_indices", "_has_canonical_format")
@@ -85,6 +86,19 @@ def state_of(value: Any) -> State:
     if base.__module__ == "pandas._libs.tslibs.offsets":
         return State(state.held, (*state.rest, calendar_of(value)))
     return state
+
+
+def is_record(kind: type) -> bool:
+    """Return whether this is a class of the user's to which no rule but the general one applies.
+
+    Its objects consist of their attributes, and of their items if they are tuples."""
+    if not is_users(kind) or native_base(kind) not in (object, tuple) or registered_shape(kind):
+        return False
+    if any(_overrides(kind, name) for name in ("__cache_key__", "__call__", "__class__")):
+        return False
+    if native_base(kind) is object and _is_made_of_arguments(kind):
+        return False
+    return all(is_users(base) or package_of(base) in _RECORD_BASES for base in kind.__mro__)
 
 
 def is_compared_by_identity(kind: Any) -> bool:

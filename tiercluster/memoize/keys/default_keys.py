@@ -38,7 +38,8 @@ from tiercluster.memoize.code.origins import (
     portable,
 )
 from tiercluster.memoize.hashing.changes import Fingerprint, is_changed, note_fills
-from tiercluster.memoize.hashing.fingerprints import LEAVES, Description, HashBy, Labels
+from tiercluster.memoize.hashing.columns import LEAVES
+from tiercluster.memoize.hashing.fingerprints import Description, HashBy, Labels
 from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.hashing.references import DataPath
 from tiercluster.memoize.inputs import environment, files
@@ -657,8 +658,10 @@ class DefaultKeys:
     def after(self, call: Call) -> Call:
         """The call with the outside as it is now, to be completed like a new one.
         SerializationError if something else has changed the code or the variables."""
+        if not (outdated := [reach for reach in call.reaches if not reach.is_current()]):
+            return self.probed_again(call)
         try:
-            changed = [label for reach in call.reaches for label in reach.adopt_changes()]
+            changed = [label for reach in outdated for label in reach.adopt_changes()]
         except UnknownVariable as error:
             changed = [f"variable {error.name}"]
         late = {name for reach in call.reaches for name in reach.unimported if name in sys.modules}

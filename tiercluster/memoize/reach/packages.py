@@ -27,7 +27,8 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import globals_in, is_users, is_users_package, module_name
-from tiercluster.memoize.hashing.fingerprints import LEAVES, SCALARS, StandsFor, own_attribute
+from tiercluster.memoize.hashing.columns import LEAVES, SCALARS
+from tiercluster.memoize.hashing.fingerprints import StandsFor, own_attribute
 from tiercluster.memoize.hashing.models import is_model
 from tiercluster.values.classes import SCRIPT, attributes, class_named, module_of
 from tiercluster.values.shapes import library_name

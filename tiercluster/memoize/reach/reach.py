@@ -43,8 +43,8 @@ from tiercluster.memoize.code.origins import (
     portable,
 )
 from tiercluster.memoize.hashing.changes import Fingerprint, adopt_fills
+from tiercluster.memoize.hashing.columns import LEAVES
 from tiercluster.memoize.hashing.fingerprints import (
-    LEAVES,
     MEMO,
     Description,
     HashBy,
@@ -98,7 +98,7 @@ from .uses import (
     static_attribute,
     written_parts,
 )
-from .variables import MISSING, Guards, Reading
+from .variables import MISSING, Guards, Reading, Rereading
 
 MAX_MERGING_WALKS: Final = 8  # after these, copies count separately, which can only cause a miss
 MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
@@ -370,14 +370,12 @@ class Reach:
         )
 
     def adopt_changes(self) -> list[str]:
-        """Call this when the function has run. Returns the labels of the symbols that something
-        else must have changed meanwhile; the result then belongs to neither state.
+        """Call this if it is not current after a run. Returns the labels of the symbols that
+        something else must have changed meanwhile; the result then belongs to neither state.
 
         A variable that the code itself changes (a memo, a model that is loaded on first use) goes
         on counting as it was before, until something else changes it. Otherwise each call would
         change its own key, and a new process would never be in the state that a result is for."""
-        if self.is_current():
-            return []
         now = _derive(self.origin, frozenset())
         if now.digest == self.digest:  # at most, equal copies have come or gone
             return []
@@ -616,7 +614,9 @@ class _Walk:
         self._budget.spend(self._package, WORK_OF_VARIABLE + repeated)
         self._values |= reading.values
         if reading.is_volatile:
-            self._guards.expect(partial(_has_digest, partial(Reading, *how), getter, digest), True)
+            self._guards.expect(
+                partial(_has_digest, partial(Rereading, *how), getter, digest), True
+            )
         else:
             self._guards.expect(getter, value)
             self._guards.add(reading.guards)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 from datetime import timezone
 from enum import Enum
 from functools import partial
-from itertools import chain
+from itertools import chain, repeat
 from operator import call, is_
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final
@@ -24,8 +24,8 @@ from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.origins import is_users, portable
 from tiercluster.memoize.hashing.cache_attributes import Role
 from tiercluster.memoize.hashing.changes import Fingerprint
+from tiercluster.memoize.hashing.columns import LEAVES, plain_memory
 from tiercluster.memoize.hashing.fingerprints import (
-    LEAVES,
     Description,
     HashBy,
     Holder,
@@ -37,6 +37,7 @@ from tiercluster.memoize.hashing.fingerprints import (
 )
 from tiercluster.memoize.hashing.states import State, is_proxy, is_standard
 from tiercluster.values.classes import module_of, native_base
+from tiercluster.values.shapes import library_name
 
 MISSING: Final = object()  # the value of a variable that is not assigned
 CONTAINERS: Final = frozenset((list, set, deque, dict, OrderedDict, defaultdict, Counter))
@@ -77,11 +78,11 @@ class Guards:
         self.expect(getter, value := getter())
         return value
 
-    def contents(self, view: Collection[Any]) -> None:
-        items = list(view)
-        self._views.append(view)
-        self._sizes.append(len(items))
-        self._items += items
+    def contents(self, *views: Collection[Any]) -> None:
+        """Expect each collection to keep its items."""
+        self._views += views
+        self._sizes += map(len, views)
+        self._items += chain.from_iterable(views)
 
     def add(self, other: Guards) -> None:
         for name, column in vars(other).items():
@@ -156,19 +157,48 @@ class Reading(Description):
             raise TooLarge(self.unseen)
 
     def of(self, value: Any, levels: int) -> Any:
-        if type(value) is str and (name := portable(value, self._checkout)) is not value:
-            self.paths.append(value)  # it was built from ``__file__``
-            return ["in the checkout", name]
-        return super().of(value, levels)
+        return self._portable(value) if type(value) is str else super().of(value, levels)
+
+    def _portable(self, text: str) -> str:
+        if (name := portable(text, self._checkout)) is text:
+            return text
+        self.paths.append(text)  # it was built from ``__file__``
+        return f"\0in the checkout{name}"
 
     def _described(self, value: Any, levels: int) -> Any:
-        if type(value) in CONTAINERS:
+        if type(value) in CONTAINERS and not self.is_volatile:
             self._guard_container(value)
         return super()._described(value, levels)
 
-    def _are_rows(self, items: Collection[Any]) -> bool:
-        """Each row needs its guard."""
-        return False
+    def _digest_of_leaves(self, leaves: list[Any], kinds: set[type]) -> bytes:
+        if self._checkout and str in kinds:
+            texts = leaves if len(kinds) == 1 else filter(str.__instancecheck__, leaves)
+            if any(map(str.startswith, texts, repeat(self._checkout[:-1]))):
+                leaves = [self._portable(leaf) if type(leaf) is str else leaf for leaf in leaves]
+        return super()._digest_of_leaves(leaves, kinds)
+
+    def _takes_as_plain(self, rows: list[Any], containers: list[Any]) -> bool:
+        checkout = self._checkout[:-1].encode(errors="surrogatepass")
+        if self._checkout and checkout in plain_memory(rows):
+            return False
+        self._guard_plain(containers)
+        return True
+
+    def _guard_plain(self, containers: list[Any]) -> None:
+        if not self.is_volatile:
+            dicts = filter(dict.__instancecheck__, containers)
+            self.guards.contents(*containers, *map(dict.values, dicts))
+
+    def _note_group(self, group: list[Any]) -> None:
+        kind: type = type(group[0])
+        if self.is_volatile:
+            return
+        if kind in CONTAINERS:
+            self._guard_plain(group)
+        elif library_name(kind) == "numpy.ndarray":
+            self._note_volatile()
+        elif is_users(kind) and not all(map(self._guard_attributes, group)):
+            self._note_unguarded()
 
     def _leaves_out(self, error: Exception) -> bool:
         if super()._leaves_out(error):
@@ -192,6 +222,8 @@ class Reading(Description):
         self.guards.contents(container)
         if isinstance(container, dict):
             self.guards.contents(container.values())
+        if type(container) is OrderedDict:
+            self.guards.contents(vars(container))
         if isinstance(container, defaultdict):
             self.guards.attribute(container, "default_factory")
 
@@ -221,7 +253,7 @@ class Reading(Description):
         if name := "os.environ" if value is os.environ else singleton_name(value):
             return ["imported", name]
         is_guarded = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_users(kind)
-        is_guarded = is_guarded or self._guard_attributes(value)
+        is_guarded = is_guarded or self.is_volatile or self._guard_attributes(value)
         described = super()._object(value, levels)
         if described[0] != "number" and (not is_guarded or is_proxy(kind)):
             self._note_unguarded()
@@ -252,6 +284,14 @@ class Reading(Description):
         if kind.__dictoffset__:
             self._guard_container(self.guards.attribute(value, "__dict__"))
         return True
+
+
+class Rereading(Reading):
+    """A `Reading` of a value that is known to be volatile, which needs no guards."""
+
+    def _begin(self) -> None:
+        super()._begin()
+        self.is_volatile = True
 
 
 def _is_frozen(array: Any) -> bool:

@@ -15,7 +15,7 @@ import re
 import struct
 import sys
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final
 
 import numpy
@@ -24,7 +24,8 @@ from numpy.lib.format import descr_to_dtype, dtype_to_descr
 from tiercluster.values.allowed import exactly
 from tiercluster.values.classes import WouldBeLost
 from tiercluster.values.columns import Columns
-from tiercluster.values.sections import ALIGNMENT, Buffer, Section, digest
+from tiercluster.values.digests import digest, remembered
+from tiercluster.values.sections import ALIGNMENT, Buffer, Section
 from tiercluster.values.shapes import Shape
 
 MAX_DTYPE_CHARS: Final = 32 * 1024  # about 1,500 fields
@@ -32,6 +33,7 @@ MAX_DTYPES: Final = 64  # whose reading is remembered
 MAX_ITEM_BYTES: Final = 2**31 - 1  # numpy adds up the sizes of fields in 32 bits, unchecked
 MAX_STACKED_BYTES: Final = 16 * 1024  # smaller arrays are cheaper to copy than to take one by one
 MAX_INLINE_BYTES: Final = 8 * 1024
+SLAB_BYTES: Final = 2**20  # of an array with gaps, that are copied at a time to be hashed
 # By identity, because dtypes are equal in spite of their metadata. numpy has one object for each.
 _INLINE_DTYPES = {id(dtype): dtype.str for dtype in map(numpy.dtype, "?bhilqBHILQefdFD")}
 _ASCII, _UTF8 = b"\x93NUMPY\x01\x00", b"\x93NUMPY\x03\x00"
@@ -55,16 +57,6 @@ class Npy(Section):
     def buffers(self) -> Sequence[Buffer]:
         array = _checked(self._array)  # as its readers will
         return [header(array.dtype, array.shape, array.flags.fnc), elements(array)]
-
-    def content(self) -> object:
-        array = self._array
-        # The padding between fields holds whatever was in memory, unless they lie over a number.
-        if array.dtype.names and array.dtype.kind == "V":
-            found: object = [array[name] for name in array.dtype.names]
-        else:
-            found = array.tolist() if array.dtype.hasobject else digest([elements(array)])
-        metadata = array.dtype.metadata or None  # numpy 1 gives a copied datetime64 an empty one
-        return [repr(array.dtype), metadata, array.shape, array.flags.fnc, found]
 
 
 def header(dtype: Any, shape: tuple[int, ...], is_fortran: bool) -> bytes:
@@ -122,6 +114,61 @@ def _checked(array: Any) -> Any:
 
 def _order(is_fortran: bool) -> str:
     return "F" if is_fortran else "C"
+
+
+# --- keys -----------------------------------------------------------------------------------------
+
+
+def array_key(array: Any) -> list[Any]:
+    """Return the `Shape.key` of an array. It holds only primitive values if the dtype is plain."""
+    dtype = array.dtype
+    if dtype.hasobject:
+        content = [array[name] for name in dtype.names] if dtype.names else array.tolist()
+    else:
+        content = remembered(partial(memory, array), partial(_digest, array), array.nbytes)
+    metadata = dtype.metadata or None  # numpy 1 gives a copied datetime64 an empty one
+    return [_dtype_name(dtype), metadata, array.flags.fnc, content, *array.shape, *_notes(dtype)]
+
+
+def memory(array: Any) -> Iterator[Buffer]:
+    """Yield the layout and the bytes of an array without objects, for `remembered`."""
+    yield f"array {_dtype_name(array.dtype)} {array.shape} {array.strides}".encode()
+    if not array.flags.c_contiguous:
+        array = array.transpose(numpy.argsort(numpy.abs(array.strides), kind="stable")[::-1])
+    yield from _slabs(array)
+
+
+def _digest(array: Any) -> bytes:
+    # The padding between fields holds whatever was in memory, unless they lie over a number.
+    if array.dtype.names and array.dtype.kind == "V":
+        return digest(_digest(array[name]) for name in array.dtype.names)
+    return digest(_slabs(array.T if array.flags.fnc else array))
+
+
+def _slabs(array: Any) -> Iterator[Buffer]:
+    """Yield the elements in C order, without a copy of the whole."""
+    if array.flags.c_contiguous:
+        yield elements(array)
+        return
+    rows = max(1, SLAB_BYTES * len(array) // max(array.nbytes, 1))
+    for start in range(0, len(array), rows):
+        yield elements(numpy.ascontiguousarray(array[start : start + rows]))
+
+
+def _dtype_name(dtype: Any) -> str:
+    """Tell dtypes apart as `repr` does, which takes longer than hashing a small array."""
+    if dtype.names is None:
+        return str(dtype.str) if dtype.kind in "biufcmMSU" and dtype.isbuiltin < 2 else repr(dtype)
+    fields = [(name, _dtype_name(kind), *rest) for name, (kind, *rest) in dtype.fields.items()]
+    return f"{dtype.type} {dtype.str} {dtype.isalignedstruct} {dtype.names} {fields}"
+
+
+def _notes(dtype: Any) -> Iterator[Any]:
+    """Yield the metadata of each field."""
+    for name in dtype.names or ():
+        field = dtype[name].base
+        yield field.metadata or None
+        yield from _notes(field)
 
 
 # --- dtypes ---------------------------------------------------------------------------------------
@@ -305,7 +352,7 @@ SHAPES: Final[dict[type, Shape]] = {
     numpy.ndarray: Shape(
         _stored_components,
         _of_array,
-        key=_array_components,
+        key=array_key,
         pickled=_pickled,
         columns=Columns(_stacked, _unstacked),
     ),

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import timedelta, timezone, tzinfo
 from functools import cache, partial
 from importlib import import_module
-from itertools import accumulate, groupby
+from itertools import accumulate, chain, groupby
 from typing import Any, Final
 
 import numpy
 import pandas
+from blake3 import blake3
 from pandas import arrays
 from pandas.api.extensions import ExtensionArray
 from pandas.tseries.frequencies import to_offset
@@ -29,10 +30,11 @@ from tiercluster.values.classes import (
     class_named,
     derives_from,
 )
-from tiercluster.values.sections import Buffer, Section, digest
+from tiercluster.values.digests import digest, remembered
+from tiercluster.values.sections import Buffer, Section
 from tiercluster.values.shapes import Shape
 
-from .of_numpy import elements, header, read_npy
+from .of_numpy import elements, header, memory, read_npy
 
 try:
     from pandas.api.internals import create_dataframe_from_blocks as _from_blocks
@@ -44,6 +46,8 @@ MAX_FREQ_CHARS: Final = 100  # pandas takes seconds to parse a long one
 MAX_PERIOD_DTYPES: Final = 1024  # that are left in pandas's cache, which has no limit of its own
 SHORT_ROWS: Final = 1024  # shorter columns are cheaper to copy than to take one by one
 MAX_BLOCKS: Final = 100  # pandas warns that a frame with more is fragmented
+TILE_COLUMNS: Final = 32  # of a block that lies row by row, which are transposed at a time
+TILE_ROWS: Final = 8192
 _PLAIN = "biufcmM"  # kinds of dtypes
 _PYTZ = ("pytz.tzinfo:BaseTzInfo", "pytz:_FixedOffset")
 _OWN_ATTRIBUTES = frozenset((*vars(pandas.Series()), *pandas.DataFrame._internal_names_set))
@@ -75,9 +79,6 @@ class _Columns(Section):
             found = [_column_at(frame, at) for at in range(first, end)]
         return [header(found[0].dtype, (len(frame), end - first), True), *map(elements, found)]
 
-    def content(self) -> object:
-        return digest(self.buffers())
-
 
 def _frame_components(frame: Any) -> list[Any]:
     return [
@@ -86,6 +87,43 @@ def _frame_components(frame: Any) -> list[Any]:
         _axis_component(frame.columns),
         *_runs(frame),
     ]
+
+
+def _frame_key(frame: Any) -> list[Any]:
+    """The same however pandas has grouped the columns into blocks, and however those lie."""
+    blocks = [block for block in frame._mgr.blocks if _is_plain(block.dtype)]
+    others = [block for block in frame._mgr.blocks if not _is_plain(block.dtype)]
+    places = sorted(at for block in others for at in block.mgr_locs.as_array.tolist())
+    plain = [(block.mgr_locs.as_array, numpy.asarray(block.values)) for block in blocks]
+    numbers = remembered(
+        lambda: chain([b"blocks"], *map(memory, chain.from_iterable(plain))),
+        partial(_digest_of_blocks, plain),
+        sum(values.nbytes for _, values in plain),
+    )
+    axes = map(_axis_component, frame.axes)
+    return [_notes(frame), *axes, numbers, places, *(_column_at(frame, at) for at in places)]
+
+
+def _digest_of_blocks(blocks: Iterable[tuple[Any, Any]]) -> bytes:
+    """Hash columns in their order. A block is their places, and an array with a row for each."""
+    digests: dict[int, bytes] = {}
+    for places, values in blocks:
+        digests.update(zip(places.tolist(), _column_digests(values), strict=True))
+    return digest(digests[at] for at in sorted(digests))
+
+
+def _column_digests(block: Any) -> Iterator[bytes]:
+    name = f"{block.dtype.str} ".encode()
+    for first in range(0, len(block), TILE_COLUMNS):
+        columns = block[first : first + TILE_COLUMNS]
+        hashes = [blake3() for _ in range(len(columns))]
+        for start in range(0, block.shape[1], TILE_ROWS):
+            tile = columns[:, start : start + TILE_ROWS]
+            if tile.strides[1] != tile.itemsize:
+                tile = tile.copy(order="C")
+            for hashed, cells in zip(hashes, tile.view(numpy.uint8), strict=True):
+                hashed.update(cells)
+        yield from (name + hashed.digest() for hashed in hashes)
 
 
 def _runs(frame: Any) -> Iterator[Any]:
@@ -108,7 +146,7 @@ def _column_at(frame: Any, at: int) -> Any:
 
 
 def _is_plain(dtype: Any) -> bool:
-    return isinstance(dtype, numpy.dtype) and dtype.kind in _PLAIN
+    return isinstance(dtype, numpy.dtype) and dtype.kind in _PLAIN and not dtype.metadata
 
 
 def _of_frame(kind: Any, notes: Any, rows: Any, labels: Any, *runs: Any) -> Any:
@@ -224,9 +262,6 @@ class _Zeros(Section):
 
     def buffers(self) -> Sequence[Buffer]:
         return [bytes(self._count)]
-
-    def content(self) -> object:
-        return None
 
 
 def _axis_component(index: Any) -> Any:
@@ -557,16 +592,18 @@ def _refusing_notes(shape: Shape) -> Shape:
     """The shape of an array or a scalar, which refuses one with a public attribute. pandas sets
     only private ones, which vary with its version and with the object's history."""
 
-    def components(item: Any) -> Collection[Any]:
+    def checked(split: Callable[[Any], Collection[Any]], item: Any) -> Collection[Any]:
         if getattr(item, "__dict__", None):
             check_no_added_attributes(item, lambda name: name[:1] == "_", "store it separately")
-        return shape.components(item)
+        return split(item)
 
-    return Shape(components, shape.make)
+    return Shape(
+        partial(checked, shape.components), shape.make, shape.key and partial(checked, shape.key)
+    )
 
 
 _TABLES_AND_INDEXES: dict[type, Shape] = {
-    pandas.DataFrame: Shape(_frame_components, _of_frame),
+    pandas.DataFrame: Shape(_frame_components, _of_frame, _frame_key),
     pandas.Series: Shape(_series_components, _of_series),
     **dict.fromkeys(
         (pandas.Index, pandas.CategoricalIndex, pandas.PeriodIndex, pandas.IntervalIndex),
@@ -575,13 +612,20 @@ _TABLES_AND_INDEXES: dict[type, Shape] = {
     **dict.fromkeys(
         (pandas.DatetimeIndex, pandas.TimedeltaIndex), Shape(_times_components, _of_times)
     ),
-    pandas.RangeIndex: Shape(lambda index: [_axis_component(index), _Zeros(len(index))], _of_range),
-    pandas.MultiIndex: Shape(_multi_components, _of_multi),
+    pandas.RangeIndex: Shape(
+        lambda index: [_axis_component(index), _Zeros(len(index))], _of_range, _axis_component
+    ),
+    pandas.MultiIndex: Shape(
+        _multi_components,
+        _of_multi,
+        lambda index: [[*index.levels], [*index.codes], _names(index), index.sortorder],
+    ),
 }
 _ARRAYS_AND_SCALARS: dict[type, Shape] = {
     pandas.Categorical: Shape(
         lambda array: [array.codes, _categories(array.categories), bool(array.ordered)],
         _of_categorical,
+        lambda array: [array.codes, array.categories, bool(array.ordered)],
     ),
     **dict.fromkeys(
         (arrays.IntegerArray, arrays.FloatingArray, arrays.BooleanArray),
@@ -602,7 +646,9 @@ _ARRAYS_AND_SCALARS: dict[type, Shape] = {
         lambda array: [array.left, array.right, array.closed], _of_intervals
     ),
     arrays.StringArray: Shape(
-        lambda array: [array.to_numpy(object, na_value=None), _has_na(array)], _of_texts
+        lambda array: [array.to_numpy(object, na_value=None), _has_na(array)],
+        _of_texts,
+        lambda array: [array._ndarray, _has_na(array)],
     ),
     arrays.ArrowStringArray: Shape(
         lambda array: [_arrow_component(array), _has_na(array)], _of_arrow_texts

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 import polars
@@ -14,9 +15,10 @@ from pyarrow import compute, types
 
 from tiercluster.values.allowed import exactly
 from tiercluster.values.classes import check_no_added_attributes
+from tiercluster.values.digests import MIN_REMEMBERED_BYTES, remembered
 from tiercluster.values.shapes import Shape
 
-from .of_pyarrow import Stream, read_stream
+from .of_pyarrow import Stream, column_digest, memory, read_stream
 
 # Earlier ones export a slice with nulls with its offset applied twice. Arrow refuses that for a
 # struct, but not for an ``Array``: it reads other cells, or ends the process.
@@ -26,6 +28,10 @@ _VERSION = tuple(map(int, re.findall(r"\d+", polars.__version__)))
 # polars 1 hashes a category again for each cell that has it. This limits the bytes that it hashes,
 # for each cell and each byte of the categories.
 MAX_CATEGORY_READS: Final = 1024
+MAX_UNUSED_RATIO: Final = (
+    8  # of a column's buffers to its cells; above it, copying those is quicker
+)
+_VIEW_BYTES = 16  # that polars has for each string, and leaves out of its estimate
 
 # What polars writes. Other types it would convert, which may multiply their size.
 _FLAT = (types.is_primitive, types.is_decimal128, types.is_large_string, types.is_large_binary)
@@ -35,23 +41,63 @@ _UNSORTED, _ASCENDING, _DESCENDING = range(3)
 
 def _frame_components(frame: Any) -> list[Any]:
     _check_attributes(frame)
+    _check_dtypes(frame)
+    table = _as_arrow(frame)
+    _check_categories(table)
+    orders = bytes(map(_order_of, frame.get_columns()))
+    return [Stream(table), orders] if any(orders) else [Stream(table)]
+
+
+def _check_dtypes(frame: Any) -> None:
     if _VERSION < SOUND_VERSION and "Array(" in repr(frame.dtypes):
         raise TypeError(
             "the Array dtype requires a newer polars: pip install 'tiercluster[polars]'"
         )
+    with suppress(ValueError):
+        if _frame(_as_arrow(frame.clear())).schema == frame.schema:
+            return
+    raise _unsupported(frame)
+
+
+def _as_arrow(frame: Any) -> Any:
     try:
-        table = frame.rechunk().to_arrow()
-        is_kept = _frame(frame.clear().to_arrow()).schema == frame.schema
+        return frame.rechunk().to_arrow()
     except (ValueError, polars.exceptions.PanicException):
-        is_kept = False
-    if not is_kept:
-        raise TypeError(
-            "Arrow does not support one of its dtypes, such as Object or Int128; convert it with "
-            f"cast(): {frame.schema!s:.200}"
-        )
-    _check_categories(table)
-    orders = bytes(map(_order_of, frame.get_columns()))
-    return [Stream(table), orders] if any(orders) else [Stream(table)]
+        raise _unsupported(frame) from None
+
+
+def _unsupported(frame: Any) -> TypeError:
+    return TypeError(
+        "Arrow does not support one of its dtypes, such as Object or Int128; convert it with "
+        f"cast(): {frame.schema!s:.200}"
+    )
+
+
+def _frame_key(frame: Any) -> list[Any]:
+    _check_attributes(frame)
+    _check_dtypes(frame)
+    columns = frame.get_columns()
+    schema = _as_arrow(frame.clear()).schema.serialize().to_pybytes()
+    return [schema, frame.height, bytes(map(_flag_of, columns)), *map(_column_key, columns)]
+
+
+def _series_key(series: Any) -> list[Any]:
+    _check_attributes(series)
+    return _frame_key(series.to_frame())
+
+
+def _column_key(column: Any) -> bytes:
+    def compute() -> bytes:
+        return column_digest(_as_arrow(column.to_frame()).column(0))
+
+    size_bytes = column.estimated_size() + _VIEW_BYTES * len(column)
+    if size_bytes < MIN_REMEMBERED_BYTES:
+        return compute()
+    # At the newest level, text is not copied. But a part of a column brings all text of the whole.
+    (raw,) = column.to_frame().to_arrow(compat_level=polars.CompatLevel.newest()).columns
+    if raw.get_total_buffer_size() > MAX_UNUSED_RATIO * size_bytes:
+        return compute()
+    return remembered(lambda: [b"polars", *memory(raw)], compute)
 
 
 def _series_components(series: Any) -> list[Any]:
@@ -63,13 +109,18 @@ def _check_attributes(item: Any) -> None:
     check_no_added_attributes(item, ("_df", "_s").__contains__, "store it separately")
 
 
-def _order_of(column: Any) -> int:
+def _flag_of(column: Any) -> int:
     """The column's sorted flag. That of a nested column is left out: it is costly to check."""
     flags = column.flags
     if column.dtype.is_nested() or not (flags["SORTED_ASC"] or flags["SORTED_DESC"]):
         return _UNSORTED
-    _check_sorted(column, is_descending=flags["SORTED_DESC"])
     return _DESCENDING if flags["SORTED_DESC"] else _ASCENDING
+
+
+def _order_of(column: Any) -> int:
+    if (order := _flag_of(column)) != _UNSORTED:
+        _check_sorted(column, is_descending=order == _DESCENDING)
+    return order
 
 
 def _with_order(column: Any, order: int) -> Any:
@@ -174,6 +225,6 @@ def _of_series(kind: type, section: Any, orders: Any = b"") -> Any:
 
 
 SHAPES: Final[dict[type, Shape]] = {
-    polars.DataFrame: Shape(_frame_components, _of_frame),
-    polars.Series: Shape(_series_components, _of_series),
+    polars.DataFrame: Shape(_frame_components, _of_frame, _frame_key),
+    polars.Series: Shape(_series_components, _of_series, _series_key),
 }

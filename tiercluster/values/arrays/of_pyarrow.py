@@ -14,7 +14,8 @@ import pyarrow.compute
 from pyarrow import types
 
 from tiercluster.values.allowed import exactly
-from tiercluster.values.sections import Buffer, Section, digest
+from tiercluster.values.digests import digest, remembered
+from tiercluster.values.sections import Buffer, Section
 from tiercluster.values.shapes import Shape
 
 from .ipc import padding_needed
@@ -45,11 +46,6 @@ class Stream(Section):
         _validate(self._table)  # as its readers will
         stream = _written(self._table)
         return [*stream, bytes(padding_needed(stream))]
-
-    def content(self) -> object:
-        table = self._table
-        columns = [_content(column.type, column.chunks) for column in table.columns]
-        return [table.schema.serialize().to_pybytes(), table.num_rows, columns]
 
 
 def read_stream(section: Any) -> Any:
@@ -264,6 +260,28 @@ def _as_table(column: Any) -> Any:
 # --- content --------------------------------------------------------------------------------------
 
 
+def _table_key(table: Any) -> list[Any]:
+    return [table.schema.serialize().to_pybytes(), table.num_rows, *map(_column_key, table.columns)]
+
+
+def _column_key(column: Any) -> bytes:
+    compute = partial(column_digest, column)
+    try:
+        return remembered(partial(memory, column), compute, column.get_total_buffer_size())
+    except TypeError:  # some dictionaries cannot be written
+        return compute()
+
+
+def column_digest(column: Any) -> bytes:
+    """Hash the cells of a chunked array, without its type."""
+    return digest([repr(_content(column.type, column.chunks)).encode()])
+
+
+def memory(column: Any) -> list[Buffer]:
+    """Return the layout and the buffers of a column, for `remembered`. TypeError as `_written`."""
+    return [b"arrow", *_written(_as_table(column))]
+
+
 def _content(kind: Any, chunks: Sequence[Any]) -> object:
     """The same however the column is sliced and chunked, and whatever lies beneath its nulls."""
     if types.is_dictionary(kind):
@@ -322,6 +340,10 @@ def _column_components(column: Any) -> list[Any]:
     return [Stream(_as_table(column)), *([] if column._name is None else [column._name])]
 
 
+def _named_column_key(column: Any) -> list[Any]:
+    return [column._name, *_table_key(_as_table(column))]
+
+
 def _of_column(kind: type, section: Any, name: Any = None) -> Any:
     table = read_stream(section)
     (column,) = table.columns
@@ -343,11 +365,14 @@ _ARRAYS = [
     if isinstance(kind, type) and issubclass(kind, pyarrow.Array)
 ]
 SHAPES: Final[dict[type, Shape]] = {
-    pyarrow.Table: Shape(lambda table: [Stream(table)], lambda kind, section: read_stream(section)),
+    pyarrow.Table: Shape(
+        lambda table: [Stream(table)], lambda kind, section: read_stream(section), _table_key
+    ),
     pyarrow.RecordBatch: Shape(
         lambda batch: [Stream(pyarrow.Table.from_batches([batch]))],
         lambda kind, section: _as_batch(read_stream(section)),
+        lambda batch: _table_key(pyarrow.Table.from_batches([batch])),
     ),
-    pyarrow.ChunkedArray: Shape(_column_components, _of_column),
-    **dict.fromkeys(_ARRAYS, Shape(_column_components, _of_array)),
+    pyarrow.ChunkedArray: Shape(_column_components, _of_column, _named_column_key),
+    **dict.fromkeys(_ARRAYS, Shape(_column_components, _of_array, _named_column_key)),
 }

@@ -14,6 +14,8 @@ from tiercluster.values.allowed import checked_text, exactly
 from tiercluster.values.classes import WouldBeLost, check_no_added_attributes
 from tiercluster.values.shapes import Shape, checked_shape
 
+from .of_numpy import array_key
+
 MAX_DIMENSIONS: Final = 64
 _DTYPES = {str(one): one for one in vars(torch).values() if type(one) is torch.dtype}
 _PLAIN = frozenset(
@@ -71,7 +73,10 @@ def _order(tensor: Any) -> list[int]:
 
 
 def _key(tensor: Any) -> list[Any]:
-    return [*_state(tensor), tensor.device, vars(tensor)]
+    """Mostly primitive values, which are quickest to hash: a model has hundreds of tensors."""
+    dtype, shape, order, data, *rest = _state(tensor)
+    layout = f"{dtype} {tensor.device} {list(shape)} {order}"
+    return [layout, *array_key(data), *rest, vars(tensor) or None]
 
 
 def _check_device(tensor: Any) -> None:

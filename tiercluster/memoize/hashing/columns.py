@@ -1,0 +1,209 @@
+"""Takes many values of one class apart at once, so that the loops over them run in C.
+
+50,000 dicts become three *columns*: their lengths, all their keys, and all their values. Each
+column is described like any other list. See docs/decisions/0095-fingerprint-once.md.
+"""
+
+from __future__ import annotations
+
+import gc
+import marshal
+import re
+from collections.abc import Callable, Collection, Iterator
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from itertools import chain, compress, filterfalse, islice, repeat
+from operator import attrgetter, itemgetter, length_hint, methodcaller
+from types import EllipsisType, NoneType
+from typing import Any, Final
+from weakref import finalize
+
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.values.digests import checksum, digest, remembered
+from tiercluster.values.shapes import library_name
+
+LEAVES: Final = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
+# These get a shortcut, as tables hold millions. Their constructor's arguments are all their state.
+SCALARS: Final = frozenset((date, datetime, time, timedelta, Decimal))
+
+MIN_ROWS: Final = 32  # fewer values are quicker to describe one by one
+MAX_KINDS: Final = 16  # classes in one column; each takes a pass over it
+# A column repeats what its values share. Above these means, each is hashed once on its own instead.
+MAX_CELLS: Final = 256  # for each item of the outermost collection
+MAX_CELL_CHARS: Final = 2048
+MAX_ARRAY_BYTES: Final = 16 * 1024
+BATCH_ROWS: Final = 1024  # that are described at a time, so that they stay in the processor's cache
+BATCH_LARGE: Final = 64  # arrays or long strings that are copied at a time
+MAX_PLAIN_DEPTH: Final = 12
+MAX_COPIES: Final = 2  # of an array's pointers, after which the hashes of its views are forgotten
+
+Column = list[Any]
+
+_NUMPY_NUMBER = re.compile(r"numpy\.(bool_?|(u?int|float|complex)\d+)")
+_IMMUTABLE = re.compile(rf"{_NUMPY_NUMBER.pattern}|numpy\.str_|pandas\.(NAType|NaTType)")
+
+
+def by_kind(items: Column) -> tuple[bytes, list[Column]]:
+    """Group items by their class. Return the number of each item's group, and the groups."""
+    kinds = list(map(type, items))
+    numbers = {kind: number for number, kind in enumerate(dict.fromkeys(kinds))}
+    codes = bytes(map(numbers.__getitem__, kinds))
+    masks = (codes.translate(bytes(at) + b"\1" + bytes(255 - at)) for at in numbers.values())
+    return codes, [list(compress(items, mask)) for mask in masks]
+
+
+def columns_of(group: Column, most_cells: int) -> list[Column] | None:
+    """Take apart containers, dates or numpy values of one class.
+
+    Returns None for another class, or if a column would be longer than ``most_cells``."""
+    kind: type = type(group[0])
+    if kind in (list, tuple, dict, set, frozenset):
+        return _of_containers(kind, group, most_cells)
+    if kind in SCALARS:
+        reduced = map(methodcaller("__reduce_ex__", 4), group)
+        return _of_containers(tuple, list(map(itemgetter(1), reduced)), most_cells)
+    name = library_name(kind) or ""
+    if _NUMPY_NUMBER.fullmatch(name):
+        return [[digest([b"".join(group)])]]
+    if name == "numpy.str_":
+        return [list(map(str.__str__, group))]
+    return _of_arrays(group) if name == "numpy.ndarray" else None
+
+
+def _of_containers(kind: type, group: Column, most_cells: int) -> list[Column] | None:
+    lengths = list(map(len, group))
+    if sum(lengths) > most_cells:
+        return None
+    shape = [digest_of(lengths)]
+    items = _joined(group)
+    if kind is dict:
+        return [shape, items, _joined(map(dict.values, group))]
+    if kind in (list, tuple):
+        return [shape, items]
+    return [shape, _joined(map(sorted, group))] if are_sortable(items) else None
+
+
+def _of_arrays(arrays: Column) -> list[Column] | None:
+    dtypes = list(map(attrgetter("dtype"), arrays))
+    if dtypes[0].kind not in "biufc" or dtypes.count(dtypes[0]) < len(dtypes):
+        return None
+    # Dtypes are equal in spite of these.
+    if any(map(attrgetter("metadata"), dtypes)) or any(map(attrgetter("names"), dtypes)):
+        return None
+    if sum(map(attrgetter("nbytes"), arrays)) > MAX_ARRAY_BYTES * len(arrays):
+        return None
+    layouts = digest_of(list(map(attrgetter("shape", "flags.fnc"), arrays)))
+    data = (b"".join(map(type(arrays[0]).tobytes, batch)) for batch in batches(arrays, BATCH_LARGE))
+    return [[dtypes[0].str, layouts, digest(data)]]
+
+
+def are_sortable(members: Collection[Any]) -> bool:
+    """Return whether `sorted` gives the members of a set the same order in every process."""
+    return set(map(type, members)) in ({str}, {int}, set())
+
+
+def plain_containers(rows: Column) -> Column | None:
+    """Return the lists and dicts in these rows, at each occurrence.
+
+    None unless the rows are *plain*: only those, tuples and primitive values, within the limits."""
+    found: Column = []
+    level = rows
+    for _ in range(MAX_PLAIN_DEPTH):
+        kinds = list(map(type, level))
+        inner = set(kinds) - LEAVES
+        if not inner:
+            return found
+        if not inner <= {dict, list, tuple}:
+            return None
+        level = list(compress(level, map(inner.__contains__, kinds)))
+        if sum(map(len, level)) > MAX_CELLS * len(rows):
+            return None
+        found += filterfalse(tuple.__instancecheck__, level) if tuple in inner else level
+        level = gc.get_referents(*level)  # it leaves out only keys that are strings
+    return None
+
+
+def plain_memory(rows: Column) -> bytes:
+    """Serialize plain rows in the quickest way. Equal rows may differ here, but no others agree."""
+    return marshal.dumps(rows, 4)
+
+
+def digest_of_leaves(leaves: Column, kinds: set[type]) -> bytes:
+    """Hash many primitive values, whose classes are ``kinds``."""
+    if kinds.isdisjoint((str, bytes)):
+        return digest_of(leaves)
+    lengths = list(map(len if kinds == {str} else length_hint, leaves))
+    if sum(lengths) > MAX_CELL_CHARS * len(leaves):
+        return digest(map(_digest_of_long, batches(leaves, BATCH_LARGE)))
+    return digest_of((lengths, "".join(leaves)) if kinds == {str} else leaves)
+
+
+def _digest_of_long(leaves: Column) -> bytes:
+    def compute() -> bytes:
+        distinct = dict(zip(map(id, leaves), leaves, strict=True))
+        digests = {address: digest_of(leaf) for address, leaf in distinct.items()}
+        return digest(digests[id(leaf)] for leaf in leaves)
+
+    memory = plain_memory(leaves)
+    return remembered(lambda: [b"leaves", memory], compute)
+
+
+def _joined(containers: Any) -> Column:
+    return list(chain.from_iterable(containers))
+
+
+def batches(items: Collection[Any], size: int = BATCH_ROWS) -> Iterator[Column]:
+    """Yield the items in lists of that size."""
+    remaining = iter(items)
+    while batch := list(islice(remaining, size)):
+        yield batch
+
+
+# --- arrays of objects ----------------------------------------------------------------------------
+
+
+class _Views:
+    """The hashes of the views of one array, by the checksum of their pointers.
+
+    Each has a copy of those pointers, so that no other object can get one of the addresses."""
+
+    def __init__(self) -> None:
+        self.digests: dict[bytes, tuple[bytes, Any]] = {}
+        self.cells = 0
+
+
+_views: dict[int, _Views] = {}  # by the id of the array that owns the memory, while that lives
+
+
+def digest_of_cells(array: Any, describe: Callable[[Column], bytes]) -> bytes:
+    """Hash the objects in a numpy array by ``describe``.
+
+    If all are immutable, that is needed only once: the same pointers then mean the same values."""
+    array = array.T if array.flags.fnc else array
+    owner = array
+    while type(owner.base) is type(array):
+        owner = owner.base
+    views = _views.get(id(owner))
+    if views and (known := views.digests.get(checksum([array.ravel()]))):
+        return known[0]
+    copy = array.flatten()
+    cells = copy.tolist()
+    found = describe(cells)
+    if len(cells) >= MIN_ROWS and _are_immutable(cells):
+        if views is None:
+            finalize(owner, _views.pop, id(owner), None).atexit = False
+        if views is None or views.cells >= MAX_COPIES * owner.size:
+            views = _Views()
+            _views[id(owner)] = views
+        views.digests[checksum([copy])] = found, copy
+        views.cells += len(cells)
+    return found
+
+
+def _are_immutable(cells: Column) -> bool:
+    kinds = set(map(type, cells))
+    if not kinds.isdisjoint((datetime, time)):  # a zone may be any object
+        zones = map(getattr, cells, repeat("tzinfo"), repeat(None))
+        if not {NoneType, timezone}.issuperset(map(type, zones)):
+            return False
+    return all(_IMMUTABLE.fullmatch(library_name(kind) or "") for kind in kinds - LEAVES - SCALARS)
