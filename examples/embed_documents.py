@@ -86,12 +86,12 @@ def main() -> None:
         cluster.kill_node("n1", "n2", "n3")
         print("all three nodes are killed, and started again")
         cluster.restart_node("n1", "n2", "n3")
-        saved_s = sum(result.cost_s for result in cached_embed.results())
+        cost_s = sum(result.cost_s for result in cached_embed.results())
 
         print("second run")
         second = run(dask, cached_embed, documents)
         assert numpy.array_equal(first, second[:OLD])
-        print(f"  the cache saved {saved_s:.1f} s of computing")
+        print(f"  the cached rows had taken {cost_s:.1f} s of computing")
 
 
 if __name__ == "__main__":

@@ -117,6 +117,8 @@ class Api:
     """The calls for one namespace."""
 
     _accepts: Callable[[bytes, bytes], Procedure[bool]] | None = None
+    # Gets the seconds that a large value took to download, and those that it took to compute.
+    on_download: Callable[[float, float], None] | None = None
 
     def __init__(
         self,
@@ -280,8 +282,11 @@ class Api:
         for index in metadata:
             read.put(index, valid[index].data, valid[index].flags)
         for index in [index for index in valid if index not in metadata]:
+            began = monotonic()
             if (yield from self._download(read, index, valid[index].data)):
                 metadata[index] = valid[index].metadata
+                if self.on_download is not None:
+                    self.on_download(monotonic() - began, metadata[index].cost_s)
             else:
                 metadata |= yield from self._read_again(read, index, sealed[index], tries - 1)
         return metadata

@@ -308,6 +308,7 @@ class HitReporter(Hits):
     def forget(self) -> None:
         """In the child of a fork: the parent reports these hits."""
         self.pending.clear()
+        self._spent_s.clear()
         self._alarms, self._is_reporting = SimpleQueue(), False
 
     def _run(self) -> None:

@@ -25,3 +25,6 @@ enough time: nothing works during sleep. Never for a TTL or a lease."""
 
 unix_time: Callable[[], float] = partial(time.clock_gettime, time.CLOCK_REALTIME)
 """The wall clock, which may be set to any time."""
+
+cpu_time: Callable[[], float] = partial(time.thread_time)
+"""Seconds in which this thread has computed. Other threads and a busy machine do not add to it."""

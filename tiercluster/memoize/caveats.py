@@ -15,7 +15,7 @@ from .catalog.reports import visible
 MAX_REMEMBERED: Final = 4096  # caveats that a process has logged, and does not repeat
 
 _log = logging.getLogger("tiercluster")
-_logged: Recent[tuple[object, Caveat], bool] = Recent(MAX_REMEMBERED)
+_logged: Recent[tuple[object, Caveat | str], bool] = Recent(MAX_REMEMBERED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,11 +46,16 @@ class Caveats:
 
     def add(self, *caveats: Caveat) -> None:
         """Keep those for `log` that this process has not logged yet."""
-        for caveat in caveats:
+        for caveat in filter(self.is_new, caveats):
             with fork_lock():
-                if _logged.get((self._source, caveat)) is None:
-                    _logged.put((self._source, caveat), True)
-                    self._pending.append(caveat)
+                self._pending.append(caveat)
+
+    def is_new(self, topic: Caveat | str) -> bool:
+        """Return True only the first time that this process asks about a topic."""
+        with fork_lock():
+            is_new = _logged.get((self._source, topic)) is None
+            _logged.put((self._source, topic), True)
+        return is_new
 
     def log(self) -> None:
         """Call this at the end of each call."""

@@ -502,6 +502,7 @@ class Metadata(NamedTuple):
         persist: That argument of the call or the cached function.
         has_persistent_tokens: All of ``tokens`` are known to be persistent.
         trace: What a cached function has read to make the value.
+        busy_s: For the record of a cached function's result.
     """
 
     tokens: Tokens = ()
@@ -511,6 +512,7 @@ class Metadata(NamedTuple):
     persist: bool | None = None
     has_persistent_tokens: bool = False
     trace: bytes = b""
+    busy_s: float | None = None
 
 
 NO_METADATA = Metadata()

@@ -148,8 +148,9 @@ def test_hits_and_time_saved_add_up_over_clients(
         return [(one.hits, one.saved_s) for one in cache.functions()]
 
     monkeypatch.setattr(hits, "MAX_PRICED", 2)
-    monkeypatch.setattr(cached_calls, "monotonic", itertools.count(0.0, 0.5).__next__)
-    list(map(cache.cached(same), [1, 2, 3] * 2))
+    for step_s in (0.75, 0.25):  # what a run takes, and then a hit
+        monkeypatch.setattr(cached_calls, "monotonic", itertools.count(0.0, step_s).__next__)
+        list(map(cache.cached(same), [1, 2, 3]))
     assert figures() == [(3, 1.5)]
     with Client(served.address, namespace=cache.namespace, timeout=30) as closed:
         closed.cached(same)(1)
@@ -158,6 +159,10 @@ def test_hits_and_time_saved_add_up_over_clients(
     with Client(served.address, namespace=cache.namespace, timeout=30) as idle:
         idle.cached(same)(1)
         wait_until(lambda: figures() == [(5, 2.5)], "its thread reports")
+    monkeypatch.setattr(cached_calls, "monotonic", itertools.count(0.0, 5.25).__next__)
+    cache.cached(same)(1)
+    assert figures() == [(6, -2.0)]
+    assert str(cache.functions()).endswith(" -2.0 s")
 
 
 def test_secrets_are_not_stored(cache: Client) -> None:

@@ -45,6 +45,7 @@ from .results import Computed, Load
 from .rows import Row, Unsplittable
 from .runs import Run, UnwatchedRun, run_of
 from .single_flight import Fate, Outcome, Turn
+from .stepping_aside import Stopwatch
 
 MAX_BATCH_SIZE: Final = 10_000
 FIRST_READ: Final = 32  # items that are read within one timeout, while their sizes are unknown
@@ -61,10 +62,11 @@ _WHOLE = "so the call ran whole and without the cache"
 
 
 class _Lookup(NamedTuple):
-    """The key of each item of a call, and the rows that are cached."""
+    """The key of each item of a call, the rows that are cached, and the call without items."""
 
     keys: Sequence[Any]
     found: dict[Any, Row]
+    shared: Call | None = None
 
 
 def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str, Any]) -> Caching:
@@ -117,7 +119,10 @@ class BatchedCalls(CachedCalls):
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         mode = switches.mode()
-        results = self._results(self._parameters.given(args, kwargs), mode)
+        given = self._parameters.given(args, kwargs)
+        if mode == switches.ON and self._referee.is_aside():
+            return self._referee.uncached(self._results(given, switches.OFF))
+        results = self._results(given, mode)
         return self._api.gate.guarded(results) if mode == switches.ON else results
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
@@ -147,8 +152,8 @@ class BatchedCalls(CachedCalls):
     def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
         """Count the items that would miss, and explain the first of them."""
         given = self._parameters.given(args, kwargs)
-        if (mode := switches.mode()) != switches.ON:
-            return self._explainer.said("bypassed", f"caching is switched to {mode}")
+        if why := self._why_bypassed():
+            return self._explainer.said("bypassed", why)
         if names := self._parameters.doubtful(given):
             return self._explainer.said("bypassed", f"{names[0]} is in neither split= nor shared=")
         try:
@@ -223,6 +228,7 @@ class BatchedCalls(CachedCalls):
 
     def _look_up(self, given: Given, mode: str) -> Procedure[_Lookup | None]:
         """Derive the keys and read the rows; None if the items have no keys."""
+        began = monotonic()
         if (derived := (yield from self._if_checkable(self._derived(given)))) is None:
             return None
         shared, calls = derived
@@ -234,16 +240,19 @@ class BatchedCalls(CachedCalls):
             self.caveats.add(*self._of_repeated_items(calls[0]))
         found = dict[Key, Row]()
         if mode == switches.ON:
-            found = yield from self._read(distinct)
+            found = yield from self._read(distinct, began)
+            if not found:
+                self._count_miss(shared)
             if len(found) < len(distinct):
                 yield from self._log_miss(next(one for one in calls if one.key not in found))
-        return _Lookup(keys, found)
+        return _Lookup(keys, found, shared)
 
     def _by_item(self, given: Given, mode: str) -> Procedure[Any]:
+        began = monotonic()
         lookup = None
         if mode != switches.OFF:
             lookup = yield from shielded(self._look_up(given, mode), self.caveats, nothing)
-        keys, found = lookup or _Lookup(range(len(given.items)), {})
+        keys, found, shared = lookup or _Lookup(range(len(given.items)), {})
         items = {key: at for at, key in enumerate(keys)}
         missing = [key for key in items if key not in found]
         with self._progress(len(items), len(found)) as count:
@@ -253,6 +262,9 @@ class BatchedCalls(CachedCalls):
                 load = self._rows(batch, some, mode if lookup else switches.OFF, len(missing))
                 found.update(zip(some, (yield from load), strict=True))
                 count(len(some))
+        if shared is not None and mode == switches.ON:
+            review = self._referee.review(shared, began, keys[0], len(keys))
+            yield from shielded(review, self.caveats, nothing)
         return rows.join(list(_in_order(found, keys)))
 
     def _of_repeated_items(self, call: Call) -> Iterator[Caveat]:
@@ -271,7 +283,7 @@ class BatchedCalls(CachedCalls):
             raise Unsplittable("returns the position of each item in its batch", result)
         return found
 
-    def _read(self, keys: list[Key]) -> Procedure[dict[Key, Row]]:
+    def _read(self, keys: list[Key], called_at: float) -> Procedure[dict[Key, Row]]:
         api, found, at, count = self._api, dict[Key, Any](), 0, FIRST_READ
         while some := keys[at : at + count]:
             began, before, at = monotonic(), len(found), at + count
@@ -282,7 +294,7 @@ class BatchedCalls(CachedCalls):
                 count = min(count * 2, MAX_READ)
         found = {key: row for key, row in found.items() if rows.is_row(row)}
         if found:
-            self._hits.note(self._catalog.start, *found)
+            self._hits.note(self._catalog.start, monotonic() - called_at, *found)
         return found
 
     def _rows(self, batch: Given, missed: list[Key], mode: str, total: int) -> Procedure[list[Row]]:
@@ -320,7 +332,7 @@ class BatchedCalls(CachedCalls):
         # An earlier batch may have changed an argument, as ``model.eval()`` does. It did so in the
         # last run, too, so that run's results are under the new keys.
         if mode == switches.ON and keys != missed:
-            return shared, calls, (yield from self._read(keys))
+            return shared, calls, (yield from self._read(keys, monotonic()))
         return shared, calls, {}
 
     def _import_noted(self, shared: Call, calls: list[Call]) -> Procedure[bool]:
@@ -354,10 +366,14 @@ class BatchedCalls(CachedCalls):
         # For default keys, `Run.after` finds that.
         is_unchanged = bool(whole.group) or all(map(self._keys.scheme.is_unchanged, calls))
         run = run_of(self._keys, whole)
+        stopwatch = Stopwatch()
         began = monotonic()
         with run.watching():
             result = yield Compute(batch.applied_to(self._function))
-        cost_s = (monotonic() - began) / len(calls)
+        elapsed_s = monotonic() - began
+        cost_s = elapsed_s / len(calls)
+        if busy_s := stopwatch.busy_s(elapsed_s):
+            busy_s /= len(calls)
         computed = unshielded(self._split, result, batch)
         tracing = _traces(run, whole, result, batch.items)
         traces: list[bytes] = yield from api.best_effort(tracing, [], subject=name)
@@ -372,7 +388,9 @@ class BatchedCalls(CachedCalls):
             elif why := objection(self._decorated, rows.element(row), is_unchanged):
                 results.append(Outcome(row, Fate.UNSTORED, why))
             else:
-                complete = metadata._replace(cost_s=cost_s, persist=persist, trace=traces[at])
+                complete = metadata._replace(
+                    cost_s=cost_s, busy_s=busy_s, persist=persist, trace=traces[at]
+                )
                 results.append(Computed(row, calls[at], complete))
         return results
 

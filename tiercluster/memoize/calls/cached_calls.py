@@ -32,6 +32,7 @@ from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.reports import RESULT_HEADINGS, CachedResult, Explanation, Table
 from tiercluster.memoize.caveats import Caveat, Caveats
+from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.inputs.depends_on import Dependency, NoValidator
@@ -59,6 +60,7 @@ from tiercluster.values.serialization import (
 from . import claims, variants
 from .claims import Claim
 from .explanations import Explainer
+from .payoff import SLOW_S
 from .results import Computed, Load, Results
 from .runs import Run, UnwatchedRun, completed, run_of
 from .single_flight import (
@@ -72,6 +74,7 @@ from .single_flight import (
     single_flight_lock,
     try_lock,
 )
+from .stepping_aside import Referee, Stopwatch, note_download
 
 T = TypeVar("T")
 
@@ -216,11 +219,14 @@ class CachedCalls:
         api = api_for_results(api, self._keys.caveats)
         trust = Trust(api, self._keys)
         api = api.with_trace_check(trust.accepts)
+        if api.store.directory is None and api.options.disk_cache is None:
+            api.on_download = partial(note_download, self._keys.caveats)
         self._api = api
         self._explainer = Explainer(api, self._keys, trust)
         self._hits = hits or Hits()
         self._catalog = self._explainer.catalog
         self.caveats = self._keys.caveats
+        self._referee = Referee(api, self._keys, self._catalog, self._kept_for())
         given = Metadata(
             keeps_cost=caching.fresh.early > 0, is_optional=True, persist=caching.persist
         )
@@ -234,6 +240,18 @@ class CachedCalls:
         )
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
+
+    def _kept_for(self) -> str:
+        """Return why the function must stay cached even if that loses time; empty if nothing."""
+        functions = self._function, innermost(self._function)
+        persist = self._caching.persist
+        reasons = {
+            "of persist=": self._api.options.persist if persist is None else persist,
+            "of lock=": self._lock is not None,
+            "of its TTL": self._ttl_s is not None,
+            "it is async, and may cost money": any(map(inspect.iscoroutinefunction, functions)),
+        }
+        return next(filter(reasons.get, reasons), "")
 
     def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
         return self._keys.key(args, kwargs)
@@ -256,7 +274,11 @@ class CachedCalls:
         return (yield Compute(partial(self._function, *args, **kwargs)))
 
     def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
+        referee = self._referee
+        if referee.is_alert and mode == switches.ON and referee.is_aside():
+            return (yield from referee.uncached(self._plain(args, kwargs)))
         if mode != switches.OFF:
+            began = monotonic()
             try:
                 call = self._keys.scheme.call(args, kwargs)
             except NoKey as error:
@@ -265,7 +287,13 @@ class CachedCalls:
                 if call.key or (yield from self._can_complete(call)):
                     if mode == switches.REFRESH:  # an invalidation, which no gate may hold back
                         return (yield from self._recompute(call))
-                    return (yield from self._api.gate.guarded(self._cached(call)))
+                    value = yield from self._api.gate.guarded(self._cached(call, began))
+                    if call.check_s > SLOW_S or referee.is_alert:
+                        yield from referee.review(call, began, call.key)
+                    return value
+        return (yield from self._plain(args, kwargs))
+
+    def _plain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         return (yield Compute(partial(self._function, *args, **kwargs)))
 
     def _go_without_key(self, error: SerializationError) -> Procedure[None]:
@@ -295,7 +323,7 @@ class CachedCalls:
     def _derived_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Call]:
         return (yield from completed(self._keys, self._keys.scheme.call(args, kwargs)))
 
-    def _cached(self, call: Call) -> Procedure[Any]:
+    def _cached(self, call: Call, began: float) -> Procedure[Any]:
         api, fresh = self._api, self._caching.fresh
         deadline = first_read_deadline(api)
         claim = Claim(api, call.key)
@@ -305,30 +333,31 @@ class CachedCalls:
         if not fresh.renews:
             found = yield from api.cached(encoded_key, fetch)
             if found is not None:
-                self._hits.note(self._catalog.start, call.key)
+                self._hits.note(self._catalog.start, monotonic() - began, call.key)
                 return found.value
         else:
             aged = yield from api.or_recompute(self._read_with_age(encoded_key, fetch))
             if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - chance.random()):
                 loader = self._loader(call)
-                return self._counted(loader, (yield from self._renew(aged, loader)))
+                return self._counted(loader, began, (yield from self._renew(aged, loader)))
             if aged is not None:
-                self._hits.note(self._catalog.start, call.key)
+                self._hits.note(self._catalog.start, monotonic() - began, call.key)
                 return aged.value
-        return (yield from claims.withdrawn_on_error([claim], self._missed(call, claim, deadline)))
+        missed = self._missed(call, claim, began, deadline)
+        return (yield from claims.withdrawn_on_error([claim], missed))
 
-    def _missed(self, call: Call, claim: Claim, deadline: float) -> Procedure[Any]:
+    def _missed(self, call: Call, claim: Claim, began: float, deadline: float) -> Procedure[Any]:
         if not call.variant:
             fuller = yield from self._if_checkable(self._with_imports(call))
             if fuller is not None and fuller.key != call.key:
                 note_files(fuller.keyed_paths)
-                return (yield from self._cached(fuller))
+                return (yield from self._cached(fuller, began))
             if (other := (yield from _in_chosen_variant(self._decorated, call))).variant:
                 yield from claims.withdraw([claim])
-                return (yield from self._cached(other))
+                return (yield from self._cached(other, began))
         yield from self._log_miss(call)
         loader = self._loader(call, claim if claim.is_own else None)
-        return self._counted(loader, (yield from load_missing(loader, self._lock, deadline)))
+        return self._counted(loader, began, (yield from load_missing(loader, self._lock, deadline)))
 
     def _with_imports(self, call: Call) -> Procedure[Call]:
         return _with_imports(self._keys, self._catalog, call)
@@ -339,11 +368,18 @@ class CachedCalls:
             with suppress(TierclusterError):
                 _misses.info("%s", (yield from with_one_timeout(self._explainer.miss(call))))
 
-    def _counted(self, loader: CallLoader, outcome: Outcome) -> Any:
+    def _counted(self, loader: CallLoader, began: float, outcome: Outcome) -> Any:
         """The outcome's value, which counts as a hit if another caller has computed it."""
         if outcome.fate is Fate.FOUND:
-            self._hits.note(self._catalog.start, loader.call.key)
+            self._hits.note(self._catalog.start, monotonic() - began, loader.call.key)
+        else:
+            self._count_miss(loader.call)
         return outcome.value
+
+    def _count_miss(self, call: Call) -> None:
+        """Take a key that is slow again off the time saved. A quick one is not worth a report."""
+        if self._referee.is_alert:
+            self._hits.note(self._catalog.start, call.check_s)
 
     def _read_with_age(self, encoded_key: bytes, fetch: Fetch) -> Procedure[AgedResult | None]:
         """Read a result with the remaining TTL and the cost that decide about its renewal; None on
@@ -453,13 +489,18 @@ class CachedCalls:
         return any(delete.found)
 
     def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
-        if (mode := switches.mode()) != switches.ON:
-            return self._explainer.said("bypassed", f"caching is switched to {mode}")
+        if why := self._why_bypassed():
+            return self._explainer.said("bypassed", why)
         try:
             call = yield from self._with_imports((yield from self._derived_call(args, kwargs)))
         except (NoValidator, SerializationError) as error:
             return self._explainer.said("bypassed", why_uncached(error))
         return (yield from self._explainer.explain(call))
+
+    def _why_bypassed(self) -> str:
+        if (mode := switches.mode()) != switches.ON:
+            return f"caching is switched to {mode}"
+        return self._referee.times() if self._referee.is_aside() else ""
 
     def results(self) -> Procedure[list[CachedResult]]:
         return Table(
@@ -585,10 +626,12 @@ class CallLoader:
         is_unchanged = is_checked_later or decorated.keys.scheme.is_unchanged(call)
         run = run_of(decorated.keys, call)
         function = partial(decorated.function, *call.args, **call.kwargs)
+        stopwatch = Stopwatch()
         began = monotonic()
         with turn.running(), run.watching():
             value = yield Compute(function)
         cost_s = monotonic() - began
+        busy_s = stopwatch.busy_s(cost_s)
         if metadata is None:
             return Outcome(value, Fate.UNPREPARED)
         if why := objection(decorated, value, is_unchanged):
@@ -598,7 +641,7 @@ class CallLoader:
             (trace,) = yield from run.traces(after, value)
         except TierclusterError as error:
             return decorated.results.failed(value, error)
-        return Computed(value, after, metadata._replace(cost_s=cost_s, trace=trace))
+        return Computed(value, after, metadata._replace(cost_s=cost_s, busy_s=busy_s, trace=trace))
 
     def _after(self, run: Run | UnwatchedRun) -> Procedure[Call]:
         try:

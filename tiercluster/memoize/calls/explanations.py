@@ -93,6 +93,7 @@ class Explainer:
             if metadata.tokens
             else _NO_TOKENS,
             inputs=shortened(call.inputs),
+            busy_s=metadata.busy_s,
         )
 
     def note_stored(

@@ -8,6 +8,7 @@ its name:
     NAMESPACE:FUNCTION:vVERSION                      the `Symbols` of one version of the code
     NAMESPACE:FUNCTION:iINPUTS                       the `Imports` of a call
     NAMESPACE:FUNCTION:u                             why a call has run `Uncached`
+    NAMESPACE:FUNCTION:stake                         see `payoff`; in microseconds
     NAMESPACE:FUNCTION:hits, ...:saved               counters; the second is in microseconds
 
 Any writer can store any bytes here. So all entries are read by `read_entries`, and one counts as
@@ -120,7 +121,7 @@ class Imports:
 
 @dataclass(frozen=True, slots=True)
 class Uncached:
-    """The latest reason for which a call had no key. ``noted_at``: a Unix time."""
+    """The latest reason for which a call ran uncached. ``noted_at``: a Unix time."""
 
     namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
     function: Annotated[str, Size(MAX_KEY_BYTES - len(":{"))]
@@ -178,24 +179,25 @@ class Catalog:
         """``call``: from `DefaultKeys.imports_id`. ``ttl_s``: that of its result."""
         data = packed(Imports(tuple(modules[:MAX_SYMBOLS])))
         kind = bytes((RAW | PERSISTENT | cost_flags(COSTLY_S),))
-        key, ttl_s = self._imports_key(call), _extended(ttl_s, BRIEFLY_KEPT_S)
-        write = StoreOp(Mode.SET, (key,), (data,), kind, ttl_s)
-        write.until = monotonic() + MAX_WRITE_S
-        with suppress(TierclusterError):
-            yield write
+        return _note(self._imports_key(call), data, kind, _extended(ttl_s, BRIEFLY_KEPT_S))
 
     def note_uncached(self, why: str) -> Procedure[None]:
-        """Have the listings show that a call had no key."""
+        """Have the listings show that a call ran uncached."""
         now = monotonic()
         if self._uncached[0] == why and now < self._uncached[1]:
             return
         self._uncached = why, now + REWRITE_S
         function = self._prefix.removesuffix(":")
         entry = Uncached(self._api.space.name, function, why[:MAX_LABEL_CHARS], time.time())
-        write = StoreOp(Mode.SET, (_uncached_key(self.start),), (packed(entry),), RAW_FLAGS, KEPT_S)
-        write.until = now + MAX_WRITE_S
-        with suppress(TierclusterError):
-            yield write
+        yield from _note(_uncached_key(self.start), packed(entry))
+
+    def note_stake(self, stake_s: float) -> Procedure[None]:
+        """Tell later processes how much time to waste on checks before they run uncached."""
+        return _note(_stake_key(self.start), b"%d" % (stake_s * 1e6))
+
+    def stake(self) -> Procedure[float]:
+        (stake_us,) = (yield from read_entries([_stake_key(self.start)], _count)).values()
+        return stake_us / 1e6
 
     def imports(self, call: str) -> Procedure[Sequence[str]]:
         with suppress(TierclusterError):
@@ -222,7 +224,7 @@ class Catalog:
             scan = scans.all_keys(self._own, f"{self.start}r", MAX_MARKED)
             found = yield from with_deadline(self._api.end_of_call(), scan)
         yield from scans.delete_prefix(self._own, f"{self.start}r", on_keys)
-        yield DeleteOp((_uncached_key(self.start),))
+        yield DeleteOp((_uncached_key(self.start), _stake_key(self.start)))
         yield from self._mark(found)
 
     def clear_results(self, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
@@ -330,15 +332,16 @@ def delete_namespace(api: Api, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
     return count
 
 
-def add_hits(start: str, hits: Mapping[Key, int], more: int) -> Procedure[None]:
+def add_hits(start: str, hits: Mapping[Key, int], more: int, spent_s: float) -> Procedure[None]:
     """Count the hits on these keys, and ``more`` on others, for the function with this
-    `Catalog.start`. A hit whose cost is unknown has saved the average of the others."""
+    `Catalog.start`. A hit whose cost is unknown has saved the average of the others.
+    ``spent_s`` is taken off the time saved."""
     keys = [_record_key(start, key) for key in hits]
     entries = yield from read_entries(keys, _record)
     records = zip(hits.values(), map(entries.get, keys), strict=True)
     known = [(count, record.cost_s) for count, record in records if record]
     total, priced = sum(hits.values()) + more, sum(count for count, _ in known)
-    saved_s = sum(count * cost_s for count, cost_s in known) * total / max(priced, 1)
+    saved_s = sum(count * cost_s for count, cost_s in known) * total / max(priced, 1) - spent_s
     for key, delta in zip(_counter_keys(start), (total, round(saved_s * 1e6)), strict=True):
         yield IncrOp(Incr(key, min(delta, 2**62), 0, None))
 
@@ -406,6 +409,19 @@ def _uncached_key(start: str) -> bytes:
     return _SPACE.encode_key(f"{start}u")
 
 
+def _stake_key(start: str) -> bytes:
+    return _SPACE.encode_key(f"{start}stake")
+
+
+def _note(
+    key: bytes, data: bytes, flags: bytes = RAW_FLAGS, ttl_s: float | None = KEPT_S
+) -> Procedure[None]:
+    write = StoreOp(Mode.SET, (key,), (data,), flags, ttl_s)
+    write.until = monotonic() + MAX_WRITE_S
+    with suppress(TierclusterError):
+        yield write
+
+
 def _counter_keys(start: str) -> list[bytes]:
     return _SPACE.encode_keys((f"{start}hits", f"{start}saved"))
 
@@ -450,7 +466,7 @@ def parse_uncached(encoded_key: bytes, data: bytes | None) -> Uncached | None:
 
 
 def _count(encoded_key: bytes, data: bytes | None) -> int:
-    return int(data) if data and len(data) < 20 and data.isdigit() else 0
+    return int(data) if data and len(data) < 20 and data.removeprefix(b"-").isdigit() else 0
 
 
 def _token(encoded_key: bytes, data: bytes | None) -> bytes | None:

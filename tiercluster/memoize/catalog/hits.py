@@ -23,12 +23,15 @@ class Hits:
 
     def __init__(self) -> None:
         self.pending = defaultdict[str, Counter[Key]](Counter)
+        self._spent_s = defaultdict[str, float](float)
 
     def report_soon(self) -> None:
         """Have `report` run in a while. `HitReporter` implements this."""
 
-    def note(self, start: str, *keys: Key) -> None:
+    def note(self, start: str, spent_s: float, *keys: Key) -> None:
+        """Count a hit on each key, and the time that the cache has taken."""
         with fork_lock():
+            self._spent_s[start] += spent_s
             is_first, counts = not self.pending, self.pending[start]
             for key in keys:
                 counts[key if len(counts) < MAX_PRICED or key in counts else _OTHERS] += 1
@@ -40,8 +43,9 @@ class Hits:
         could count them twice."""
         with fork_lock():
             pending, self.pending = self.pending, defaultdict(Counter)
+            spent_s = {start: self._spent_s.pop(start) for start in pending}
         until = monotonic() + timeout_s
         for start, counts in pending.items():
             more = counts.pop(_OTHERS, 0)
             with suppress(TierclusterError):
-                yield from with_deadline(until, add_hits(start, counts, more))
+                yield from with_deadline(until, add_hits(start, counts, more, spent_s[start]))

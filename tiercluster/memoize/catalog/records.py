@@ -6,7 +6,9 @@ A node reads records too, to find those whose results have gone (`node/store/led
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, fields
+from functools import cache, partial
 from typing import Annotated, Any, Final, TypeVar
 
 from tiercluster.common import codec
@@ -32,7 +34,8 @@ Digests = tuple[tuple[Label, Annotated[bytes, Size(4)]], ...]
 @dataclass(frozen=True, slots=True)
 class Record:
     """What is known of one result. ``stored_at``: a Unix time. ``tokens``: those of its tags, in an
-    envelope without a value. ``inputs``: see `Call`."""
+    envelope without a value. ``inputs``: see `Call`. ``busy_s``: the time of its run on an idle
+    machine; None if the run mostly waited."""
 
     namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
     function: Annotated[str, Size(MAX_KEY_BYTES - len(":{"))]  # `prune` scans with this ending
@@ -45,6 +48,7 @@ class Record:
     ttl_s: float | None
     tokens: Annotated[bytes, Size(1024), unseal]
     inputs: Digests
+    busy_s: _Seconds | None = None
 
     @property
     def age_s(self) -> float:
@@ -56,6 +60,8 @@ class Record:
         return KEPT_S if self.cost_s >= COSTLY_S else BRIEFLY_KEPT_S
 
 
+# Records that were written before ``busy_s`` lack it.
+_form_of: Callable[[type], codec.Form] = cache(partial(codec.record, omits_defaults=True))
 _STORED_AT = [field.name for field in fields(Record)].index("stored_at")
 
 
@@ -76,6 +82,7 @@ def _plain(data: bytes | None) -> Any:
 
 def unpacked(kind: type[T], data: bytes | None) -> T | None:
     try:
-        return codec.from_plain(kind, _plain(data))
+        entry: T = _form_of(kind).unpack(_plain(data))
     except ValueError:  # a mark, from another release, or forged
         return None
+    return entry

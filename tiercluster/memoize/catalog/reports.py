@@ -93,7 +93,8 @@ class FunctionStats:
         size_bytes: Their serialized size.
         earlier_bytes: How much of that is from other code or globals than its newest result.
         hits: Calls that were answered from the cache. Processes report them every few seconds.
-        saved_s: The seconds that it would have taken to compute those.
+        saved_s: The seconds that it would have taken to compute those, less what the hits and the
+            slow keys of misses took. Negative if caching has lost time.
         uncached: Why a call has run without the cache since its newest result; mostly empty.
     """
 
@@ -115,10 +116,16 @@ def cells(row: CachedResult | FunctionStats) -> tuple[str, ...]:
     size = short_size(row.size_bytes)
     if isinstance(row, CachedResult):
         code = "current" if row.is_current else "earlier"
-        return visible(row.arguments) or "-", size, short_time(row.age_s), _time(row.cost_s), code
+        return (
+            visible(row.arguments) or "-",
+            size,
+            short_time(row.age_s),
+            duration(row.cost_s),
+            code,
+        )
     earlier = short_size(row.earlier_bytes) if row.earlier_bytes else "-"
     name = f"{row.name} (runs uncached: {row.uncached})" if row.uncached else row.name
-    return visible(name), f"{row.results:,}", size, earlier, f"{row.hits:,}", _time(row.saved_s)
+    return visible(name), f"{row.results:,}", size, earlier, f"{row.hits:,}", duration(row.saved_s)
 
 
 def visible(text: str) -> str:
@@ -128,8 +135,10 @@ def visible(text: str) -> str:
     return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text)
 
 
-def _time(seconds: float) -> str:
-    return f"{seconds * 1000:.0f} ms" if seconds < 1 else short_time(seconds)
+def duration(seconds: float) -> str:
+    if round(seconds, 3) < 0:
+        return f"-{duration(-seconds)}"
+    return f"{seconds * 1000:z.0f} ms" if seconds < 1 else short_time(seconds)
 
 
 class Table(list[R]):

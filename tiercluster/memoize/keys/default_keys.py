@@ -24,6 +24,7 @@ from types import MappingProxyType
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
+from tiercluster.common.clock import cpu_time
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.versions import version_of
@@ -120,11 +121,15 @@ class Call:
         files: The hash of each file in the key, by path.
         absent: The paths in the key at which there is nothing.
         variant: See `variants`.
+        check_s: The processor time that its key and the check of its trace have taken.
+        files_s: How much of that was for files.
     """
 
     group = version = ""
     has_tensors = False
     variant = 0
+    check_s = 0.0
+    files_s = 0.0
     arguments: Sequence[Argument] = ()
     hashed: Sequence[_Hashed] = ()
     reaches: Sequence[Reach] = ()
@@ -140,6 +145,10 @@ class Call:
     def keyed_paths(self) -> tuple[str, ...]:
         """The paths in the key, whether or not there is a file."""
         return (*self.files, *self.absent)
+
+    def add_file_time(self, seconds: float) -> None:
+        self.check_s += seconds
+        self.files_s += seconds
 
     def including(self, items: Sequence[Call]) -> Call:
         """A copy that also has the arguments, code and files of these items of a batch."""
@@ -298,6 +307,7 @@ class DefaultKeys:
     def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
         """Derive all of the key that takes no I/O. TypeError if the arguments do not fit the
         signature, SerializationError if no exact key can be derived."""
+        began = cpu_time()
         call = Call(args, kwargs)
         reach, call.version = self.current()
         call.reaches = reaches = [reach]
@@ -309,6 +319,7 @@ class DefaultKeys:
             inputs.update(named for text in texts for named in reach.named_by(text))
         if call.reaches_tensors:
             inputs[_TORCH_MODE] = digest_of(torch_mode())
+        call.check_s = cpu_time() - began
         if not call.looks_outside:
             return self._with_key(call)
         inputs |= self._probed(call)
@@ -317,6 +328,7 @@ class DefaultKeys:
     def complete(self, call: Call) -> Call:
         """Add the files and URLs to the key. This blocks. `NoValidator` if one cannot be
         checked."""
+        began = cpu_time()
         inputs, found, labels = dict(call.inputs), dict[str, bytes](), Labels()
         # A directory in a global is mostly a project's root, or the place of its output.
         paths = {path: type(path) is DataPath for reach in call.reaches for path in reach.paths}
@@ -335,7 +347,20 @@ class DefaultKeys:
             found |= held
         call.inputs, call.files = inputs, found
         call.absent = [path for path in paths if path not in found and not os.path.isdir(path)]
+        call.add_file_time(cpu_time() - began)
         return self._with_key(call)
+
+    def slowest_input(self, call: Call) -> str:
+        """Check each input of a call once more, and name the one that takes longest."""
+        times = {"its code": 0.0, "its files": call.files_s}
+        for reach in call.reaches:
+            for label, span in reach.spans.items():
+                times[f"the {label}"] = _time_of(reach.guards.between(*span).hold)
+        for argument in call.arguments:
+            with suppress(NoKey):
+                seconds = _time_of(self._fingerprint, argument, self._description(), None)
+                times[f"the argument {argument.name}"] = seconds
+        return max(times, key=times.__getitem__)
 
     def _file_label(self, path: str) -> str:
         return f"file {portable(path, self._checkout)}"
@@ -709,6 +734,12 @@ class DefaultKeys:
             if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):
                 what = "finds {} through a pickle, and will not notice changes of its code"
                 yield Caveat(what, f"{start}.{path}", "List it in depends_on=", name)
+
+
+def _time_of(function: Callable[..., object], *args: object) -> float:
+    began = cpu_time()
+    function(*args)
+    return cpu_time() - began
 
 
 def _outsides(call: Call) -> Iterable[Outside]:

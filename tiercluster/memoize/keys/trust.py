@@ -23,6 +23,7 @@ from typing import Final, assert_never
 from weakref import WeakValueDictionary
 
 from tiercluster.calls.api import Api
+from tiercluster.common.clock import cpu_time
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.files import Listing
@@ -87,7 +88,10 @@ class Trust:
             for one in sorted(trace.inputs, key=lambda one: one.kind is not Kind.LISTING):
                 if not named.allows(one):
                     return [f"{one.label} (unchecked: the writer does not share your {VARIABLE})"]
-        return list(dict.fromkeys(one.label for one in default.surroundings.changed(trace.inputs)))
+        began = cpu_time()
+        changed = default.surroundings.changed(trace.inputs)
+        call.add_file_time(cpu_time() - began)
+        return list(dict.fromkeys(one.label for one in changed))
 
     def _call_at(self, default: DefaultKeys, encoded_key: bytes) -> Call | None:
         if call := self._calls.get(encoded_key):

@@ -283,6 +283,7 @@ class Reach:
         has_tensors: As in `Description`.
         functions: Those of the user's.
         variables: By label.
+        spans: Where the guards of each variable begin and end.
         written: By a variable's name, the labels of the functions that may change it.
         assigned: The same for those that put another object in its place.
         changes: Those by cached functions that are still in effect.
@@ -310,6 +311,7 @@ class Reach:
     has_tensors: bool = False
     functions: list[FunctionType] = field(default_factory=list)
     variables: dict[str, _Variable] = field(default_factory=dict)
+    spans: dict[str, tuple[list[int], list[int]]] = field(default_factory=dict)
     written: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     assigned: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     changes: list[_OwnChange] = field(default_factory=list)
@@ -584,7 +586,9 @@ class _Walk:
         number = self._rules_number(context)
         label = self._labels.of(owner, f"{label} (hash_by #{number})" if number else label)
         if label not in self._found.variables:
+            start = self._guards.position()
             variable = self._read((id(owner), name), label, getter, context)
+            self._found.spans[label] = start, self._guards.position()
             self._found.variables[label] = variable = self._before_own_change(
                 label, variable, context
             )

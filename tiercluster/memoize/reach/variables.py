@@ -88,6 +88,16 @@ class Guards:
         for name, column in vars(other).items():
             vars(self)[name] += column
 
+    def position(self) -> list[int]:
+        return list(map(len, vars(self).values()))
+
+    def between(self, start: list[int], end: list[int]) -> Guards:
+        """Return the guards that were added from one `position` to another."""
+        some = Guards()
+        for (name, column), first, last in zip(vars(self).items(), start, end, strict=True):
+            vars(some)[name] = column[first:last]
+        return some
+
     @property
     def is_empty(self) -> bool:
         return not (self._getters or self._views)

@@ -26,11 +26,13 @@ async function look() {
 
 function show(told) {
   const all = told.functions;
-  const saved = duration(all.reduce((total, one) => total + one.saved_s, 0));
+  const saved = all.reduce((total, one) => total + one.saved_s, 0);
   shown = told;
   $("functions").hidden = !all.length;
   $("functions-title").textContent =
-    `Cached functions have saved ${told.partial ? "at least " : ""}${saved}`;
+    saved <= -1
+      ? `Cached functions have lost ${duration(-saved)}`
+      : `Cached functions have saved ${told.partial ? "at least " : ""}${duration(saved)}`;
   $("functions-partial").hidden = !told.partial;
   $("function-rows").replaceChildren(...(isAll ? all : all.slice(0, FEW)).map(row));
   $("more-functions").hidden = isAll || all.length <= FEW;
@@ -47,7 +49,7 @@ function row(one) {
     h("td", {}, size(one.size_bytes)),
     h("td", { class: "wide" }, size(one.earlier_bytes || null)),
     h("td", {}, count(one.hits)),
-    h("td", {}, duration(one.saved_s)),
+    h("td", {}, one.saved_s <= -1 ? `-${duration(-one.saved_s)}` : duration(one.saved_s)),
   );
 }
 

@@ -1,0 +1,55 @@
+"""When caching a function counts as losing, and when it comes back."""
+
+from __future__ import annotations
+
+import pytest
+
+from tiercluster.memoize.calls.payoff import REGRET, Payoff, RunTime, State
+
+QUICK = RunTime(1.0, has_waited=False)
+SLOW = RunTime(7.0, has_waited=False)
+WAITING = RunTime(1.5, has_waited=True)
+CHECK_S = 2.0
+
+
+def calls_until_aside(payoff: Payoff) -> int:
+    for count in range(1, 1000):
+        payoff.note_streak(CHECK_S, [QUICK])
+        payoff.step_aside()
+        if payoff.state is State.ASIDE:
+            return count
+    raise AssertionError("it stays cached")
+
+
+@pytest.mark.parametrize(
+    ("runs", "state"),
+    [
+        ([QUICK, QUICK, QUICK], State.ASIDE),
+        ([QUICK, QUICK, WAITING], State.ASIDE),
+        ([QUICK, WAITING, WAITING], State.LOSING),
+        ([QUICK, SLOW, QUICK], State.PAYING),
+    ],
+)
+def test_only_quick_runs_that_mostly_compute_go_uncached(runs: list[RunTime], state: State) -> None:
+    payoff = Payoff()
+    payoff.note_streak(CHECK_S, runs)
+    payoff.step_aside()
+    assert payoff.state is state
+
+
+def test_checks_must_waste_what_a_hit_can_save_and_much_more_once_that_was_lost() -> None:
+    payoff = Payoff()
+    payoff.note_streak(CHECK_S, [SLOW])
+    assert calls_until_aside(payoff) == 5 + 1
+    payoff.note_uncached(SLOW)
+    assert calls_until_aside(payoff) == 5 * REGRET + 1
+
+
+@pytest.mark.parametrize(
+    ("run", "state"), [(QUICK, State.ASIDE), (SLOW, State.PAYING), (WAITING, State.PAYING)]
+)
+def test_a_run_that_is_slow_or_waits_brings_the_cache_back(run: RunTime, state: State) -> None:
+    payoff = Payoff()
+    calls_until_aside(payoff)
+    is_costly = payoff.note_uncached(run)
+    assert (payoff.state, is_costly) == (state, run is SLOW)

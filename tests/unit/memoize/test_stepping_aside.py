@@ -1,0 +1,253 @@
+"""A function whose checks cost more than its runs goes uncached, or at least says so."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from tests.harness.process import WAIT_TIMEOUT_S
+from tests.harness.projects import Project
+from tests.harness.served_cluster import ServedCluster
+from tests.harness.small_parts import small_parts
+from tiercluster import AsyncClient, Client, cached_refresh, local
+from tiercluster.common.clock import monotonic
+from tiercluster.common.recent import Recent
+from tiercluster.memoize.calls import batches, cached_calls, stepping_aside
+from tiercluster.memoize.calls.payoff import SLOW_S, STREAK
+from tiercluster.memoize.keys import default_keys, trust
+
+pytestmark = pytest.mark.usefixtures("lenient")
+
+Log = pytest.LogCaptureFixture
+Patch = pytest.MonkeyPatch
+JUDGED = 1 + STREAK
+TIMES = "checking its inputs takes 30 ms, and running it 5 ms"
+APP = """
+from caches import cache
+class Table: pass
+SMALL = [1]
+TABLE = Table()
+def f(x, seconds=0.005):
+    machine.run(seconds)
+    return SMALL and TABLE and x
+def of_argument(x, table):
+    machine.run(0.005)
+async def later(x):
+    return f(x)
+"""
+
+
+class Machine:
+    """Clocks that only checks and runs move. ``load``: how much longer everything takes."""
+
+    def __init__(self, project: Project) -> None:
+        self.now = 0.0
+        self.cpu_s = 0.0
+        self.waits = 0
+        self.runs = 0
+        self.load = 1
+        self.check_s = 0.03
+        self.is_waiting = False
+        self.barrier = threading.Barrier(1)
+        self.app = project.load(APP)
+        self.app.machine = self
+        self.options: Any = {
+            "untracked": ["machine"],
+            "hash_by": {self.app.Table: lambda _: self.compute(self.check_s)},
+        }
+
+    def compute(self, seconds: float) -> int:
+        self.cpu_s += seconds
+        self.now += seconds * self.load
+        return 0
+
+    def run(self, seconds: float) -> None:
+        self.barrier.wait(WAIT_TIMEOUT_S)
+        self.runs += 1
+        if self.is_waiting:
+            self.waits += 1
+            self.now += seconds
+        else:
+            self.compute(seconds)
+
+    def cached(self, **options: Any) -> Any:
+        """Decorate the function anew, as another process would."""
+        return self.app.cache.cached(**self.options, **options)(self.app.f)
+
+    def runs_in(self, count: int, function: Any, *args: Any) -> int:
+        before = self.runs
+        for _ in range(count):
+            function(*args)
+        return self.runs - before
+
+
+@pytest.fixture
+def machine(project: Project, monkeypatch: Patch) -> Machine:
+    made = Machine(project)
+    for module in (default_keys, trust, stepping_aside):
+        monkeypatch.setattr(module, "cpu_time", lambda: made.cpu_s)
+    for module in (batches, cached_calls, stepping_aside):
+        monkeypatch.setattr(module, "monotonic", lambda: made.now)
+    monkeypatch.setattr(stepping_aside, "wait_count", lambda: made.waits)
+    monkeypatch.setattr("tiercluster.memoize.caveats._logged", Recent(100))
+    return made
+
+
+@pytest.mark.parametrize("load", [1, 10])
+def test_it_steps_aside_and_says_why(
+    machine: Machine, cache: Client, caplog: Log, load: int
+) -> None:
+    machine.load = load
+    for misses in (1, 0):  # the second process knows the time of a run only from the record
+        f = machine.cached()
+        assert machine.runs_in(JUDGED, f, 1) == misses
+        assert machine.runs_in(2, f, 1) == 2
+    (warning,) = caplog.messages
+    assert f"{TIMES}. Slowest to check: the global app.TABLE. " in warning
+    assert str(f.explain(1)) == f"app.f: miss, bypassed: {TIMES}"
+    assert cache.functions()[0].uncached == TIMES
+
+
+def test_an_argument_is_named(machine: Machine, cache: Client, caplog: Log) -> None:
+    f = cache.cached(**machine.options)(machine.app.of_argument)
+    machine.runs_in(JUDGED, f, 1, machine.app.TABLE)
+    assert "Slowest to check: the argument table." in caplog.text
+
+
+def test_slow_keys_of_misses_are_time_lost(machine: Machine, cache: Client) -> None:
+    list(map(machine.cached(), range(JUDGED)))
+    assert cache.functions()[0].saved_s == pytest.approx(-STREAK * machine.check_s)
+
+
+@pytest.mark.parametrize("options", [{"persist": True}, {"lock": True}, {"ttl": 600}, {}], ids=str)
+def test_some_only_get_the_warning(machine: Machine, caplog: Log, options: dict[str, Any]) -> None:
+    machine.is_waiting = not options
+    assert [machine.runs_in(2 * JUDGED, machine.cached(**options), 1) for _ in range(2)] == [1, 0]
+    (warning,) = caplog.messages
+    assert warning.startswith(f"app.f is slower with the cache: {TIMES}")
+
+
+def test_an_async_function_stays_cached(
+    machine: Machine, served: ServedCluster, caplog: Log
+) -> None:
+    async def main() -> None:
+        async with AsyncClient(served.address, timeout=WAIT_TIMEOUT_S) as client:
+            later = client.cached(**machine.options)(machine.app.later)
+            for _ in range(2 * JUDGED):
+                await later(1)
+
+    asyncio.run(main())
+    assert machine.runs == 1
+    assert "because it is async" in caplog.text
+
+
+def test_checks_must_be_slow_in_a_row_and_by_themselves(machine: Machine, caplog: Log) -> None:
+    machine.load = 10
+    f = machine.cached()
+    for check_s in ([1.0] * STREAK + [0.9 * SLOW_S]) * 3:
+        machine.check_s = check_s
+        f(1)
+    assert (machine.runs, caplog.messages) == (1, [])
+
+
+def test_the_first_checks_of_many_threads_count_once(machine: Machine, caplog: Log) -> None:
+    machine.barrier = threading.Barrier(JUDGED)
+    f = machine.cached()
+    with ThreadPoolExecutor(JUDGED) as pool, Patch.context() as patch:
+        patch.setattr(stepping_aside, "cpu_time", lambda: 0.0)  # the threads share our clock
+        list(pool.map(f, range(JUDGED)))
+    assert f.explain(1)
+    assert not caplog.messages
+
+
+def test_strict_means_cached(machine: Machine, caplog: Log, monkeypatch: Patch) -> None:
+    monkeypatch.setenv("TIERCLUSTER_CACHED", "strict")
+    assert (machine.runs_in(2 * JUDGED, machine.cached(), 1), caplog.messages) == (1, [])
+
+
+def test_a_job_loses_its_costly_result_only_once(machine: Machine) -> None:
+    def job() -> int:
+        f = machine.cached()
+        machine.runs_in(3 * JUDGED, f, 1)
+        return machine.runs_in(1, f, 1, 0.2)
+
+    assert [job(), job(), job()] == [1, 1, 0]
+
+
+@pytest.mark.parametrize(("recalled", "runs"), [(2, 0), (0, 2)])
+def test_a_costly_result_of_another_process_keeps_it_cached(
+    machine: Machine, monkeypatch: Patch, recalled: int, runs: int
+) -> None:
+    monkeypatch.setattr(stepping_aside, "MAX_RECALLED", recalled)
+    machine.cached()(1, 60.0)
+    f = machine.cached()
+    machine.runs_in(JUDGED, f, 1)
+    assert machine.runs_in(2, f, 1) == runs
+
+
+def test_refresh_and_invalidate_still_reach_the_cache(machine: Machine) -> None:
+    f = machine.cached()
+    machine.runs_in(JUDGED, f, 1)
+    f.refresh(2)
+    with cached_refresh():
+        f(3)
+    f(4)
+    assert [f.invalidate(x) for x in (1, 2, 3, 4)] == [True, True, True, False]
+
+
+def test_an_outer_function_still_learns_of_its_files(
+    machine: Machine, cache: Client, tmp_path: Path
+) -> None:
+    (path := tmp_path / "input").write_text("old")
+    f = machine.cached()
+    machine.runs_in(JUDGED, f, 1)
+    outer = cache.cached(untracked=["f", "path"])(lambda: bool(f(path)))
+    outer()
+    assert outer.explain()
+    path.write_text("newer")
+    assert outer.explain().reason == "changed"
+
+
+@pytest.mark.parametrize(("seconds", "runs"), [(0.005, 2), (0.05, 0)])
+def test_a_batch_is_judged_as_a_whole(
+    machine: Machine, cache: Client, seconds: float, runs: int
+) -> None:
+    f = cache.batched(**machine.options)(machine.app.f)
+    assert machine.runs_in(JUDGED, f, [5, 6, 7], seconds) == 1
+    assert machine.runs_in(2, f, [5, 6, 7], seconds) == runs
+
+
+@pytest.mark.parametrize(
+    ("kind", "run_s", "hints"),
+    [("cluster", 0.005, 1), ("cluster", 2.0, 0), ("disk_cache", 0.005, 0), ("local", 0.005, 0)],
+)
+def test_a_slow_download_names_the_disk_cache_where_that_would_help(
+    machine: Machine,
+    served: ServedCluster,
+    tmp_path: Path,
+    caplog: Log,
+    kind: str,
+    run_s: float,
+    hints: int,
+) -> None:
+    copies = tmp_path / "copies" if kind == "disk_cache" else None
+    connect = partial(Client, served.address, namespace=kind, timeout=WAIT_TIMEOUT_S)
+    machine.check_s = 0.0
+    with (
+        small_parts(10_000),
+        local(tmp_path / "store") if kind == "local" else connect(disk_cache=copies) as client,
+        Patch.context() as patch,
+    ):
+        patch.setattr("tiercluster.calls.api.monotonic", itertools.count(monotonic()).__next__)
+        f = client.cached(**machine.options)(machine.app.f)
+        assert machine.runs_in(3, f, Random(1).randbytes(100_000), run_s) == 1
+    assert caplog.text.count("1.0 s against 5 ms. Give the client a disk_cache=") == hints
+    assert len(caplog.messages) == hints
