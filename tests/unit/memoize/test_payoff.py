@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.memoize.calls.payoff import REGRET, Payoff, RunTime, State
+from tiercluster.memoize.calls.payoff import BACKOFF, CHECKS_OF_MISS, REGRET, Payoff, RunTime, State
 
 QUICK = RunTime(1.0, has_waited=False)
-SLOW = RunTime(7.0, has_waited=False)
+SLOW = RunTime(12.0, has_waited=False)
 WAITING = RunTime(1.5, has_waited=True)
 CHECK_S = 2.0
 
@@ -53,3 +53,23 @@ def test_a_run_that_is_slow_or_waits_brings_the_cache_back(run: RunTime, state: 
     calls_until_aside(payoff)
     is_costly = payoff.note_uncached(run)
     assert (payoff.state, is_costly) == (state, run is SLOW)
+
+
+def test_a_run_that_is_barely_slower_than_a_check_changes_nothing() -> None:
+    payoff = Payoff()
+    payoff.note_streak(0.012, [RunTime(0.009, has_waited=False)])
+    payoff.step_aside()
+    states = []
+    for share in (0.9, 1.1):
+        assert not payoff.note_uncached(RunTime(share * CHECKS_OF_MISS * 0.012, has_waited=False))
+        states.append(payoff.state)
+    assert states == [State.ASIDE, State.PAYING]
+
+
+def test_each_return_of_the_cache_lasts_longer() -> None:
+    payoff = Payoff()
+    for returns in (1, 2, 3):
+        calls_until_aside(payoff)
+        payoff.note_uncached(WAITING)
+        payoff.note_uncached(WAITING)  # in another thread
+        assert payoff.stake_s == WAITING.seconds * BACKOFF**returns

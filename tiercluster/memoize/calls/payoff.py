@@ -1,7 +1,7 @@
 """Decides from measured times whether caching a function pays. `stepping_aside` acts on it.
 
     PAYING --checks take longer than runs, and have wasted the stake--> LOSING --allowed--> ASIDE
-       ^------------------------a run that is slower than a check---------'------------------'
+       ^-----------------------------------a slow run---------------------'------------------'
 
 Without a key, a cheap call cannot be told from a costly one. So the *stake*, the most that one hit
 is known to save, has to be wasted on checks first. See docs/decisions/0098-stepping-aside.md.
@@ -17,7 +17,9 @@ from tiercluster.values.serialization import COSTLY_S
 
 SLOW_S: Final = 0.01  # a quicker check or download is not worth a word
 STREAK: Final = 3  # calls in a row with slow checks, which are judged together
-REGRET: Final = 20  # the stake after a slow run without the cache, in times what a hit had saved
+CHECKS_OF_MISS: Final = 2  # an uncached run is slow if it takes longer than these
+BACKOFF: Final = 4  # multiplies the stake whenever the cache comes back
+REGRET: Final = 20  # the stake after a costly uncached run, in times what a hit would have saved
 
 
 class State(Enum):
@@ -62,7 +64,7 @@ class Payoff:
         self.check_s = check_s
         self.run_s = max(run.seconds for run in runs)
         if self.run_s < check_s:
-            self._wasted_s += sum(check_s - run.seconds for run in runs)
+            self._wasted_s += check_s * len(runs)
         else:
             self._wasted_s = 0.0
         self.note_runs(runs)
@@ -89,9 +91,11 @@ class Payoff:
     def note_uncached(self, run: RunTime) -> bool:
         """Go back to caching if this run was slow or has waited. Return whether it was costly."""
         lost_s = run.seconds - self.check_s
-        if run.has_waited:
-            lost_s = max(lost_s, COSTLY_S)
-        if lost_s > 0:
+        is_costly = lost_s >= COSTLY_S
+        if is_costly or run.has_waited or run.seconds > CHECKS_OF_MISS * self.check_s:
             self._wasted_s = 0.0
+            if self.state is State.ASIDE:  # only once for the runs of many threads
+                self.raise_stake(BACKOFF * max(self.stake_s, run.seconds))
+        if is_costly:
             self.raise_stake(REGRET * lost_s)
-        return run.seconds - self.check_s >= COSTLY_S
+        return is_costly
