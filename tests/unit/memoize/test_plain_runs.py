@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import sys
 import traceback
 import weakref
@@ -16,6 +17,7 @@ import pytest
 from tiercluster import Client
 from tiercluster.client.runners import MIN_FREE_FRAMES
 from tiercluster.errors import Unavailable
+from tiercluster.memoize.inputs.watching import Reader, Watch
 
 DECORATORS: dict[str, Callable[..., Any]] = {
     "plain": lambda cache, function: cache.cached(function),
@@ -79,6 +81,25 @@ def test_no_argument_or_result_outlives_its_call(cache: Client, decorate: Any, s
         references = list(map(weakref.ref, arrays))
         del arrays
         assert all(reference() is None for reference in references), name
+
+
+def test_a_variable_is_noted_once_for_each_run_and_reader() -> None:
+    library: dict[str, Any] = {"__name__": "shop", "__file__": "/site-packages/shop.py", "os": os}
+    exec("def read(): os.getenv('PATH')", library)  # noqa: S102
+    asked: list[str] = []
+
+    def leaves_out(thing: str) -> bool:
+        asked.append(thing)
+        return False
+
+    outer = Watch(leaves_out)
+    with outer.running():
+        with Watch(lambda thing: True).running():
+            os.getenv("PATH")
+        for read in [library["read"]] * 3 + [lambda: os.getenv("PATH")] * 3:
+            read()
+    assert asked == ["env:PATH"] * 2
+    assert outer.variables["PATH"].reader is Reader.USER
 
 
 class Wrapper:

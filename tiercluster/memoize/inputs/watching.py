@@ -17,14 +17,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import IntEnum
-from functools import cache, partial, update_wrapper, wraps
+from functools import cache, lru_cache, partial, update_wrapper, wraps
 from types import FrameType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import unquote, urlsplit
 from weakref import WeakKeyDictionary, ref
 
 from tiercluster.memoize.bugs import is_bug
 from tiercluster.memoize.code.origins import (
+    MAX_MODULES,
     STANDARD_LIBRARY,
     THIS_LIBRARY,
     is_installed,
@@ -89,6 +90,7 @@ class Watch:
         made: The directories that it has created.
         listings: What it has found in directories.
         variables: The value of each variable when it was first read.
+        settled: For each variable, the highest reader whose further reads tell no run anything.
         replaced: The value of each variable before the run first set it.
         copied: None unless it has gone through all variables; then those not yet read in doing so.
         commands: The arguments of the programs that it has run.
@@ -111,6 +113,7 @@ class Watch:
         self.made: set[str] = set()
         self.listings: dict[Listing, Listed] = {}
         self.variables: dict[str, Variable] = {}
+        self.settled: dict[str, int] = {}
         self.replaced: dict[str, str | None] = {}
         self.copied: set[str] | None = None
         self.commands: set[str] = set()
@@ -209,6 +212,13 @@ def _watches() -> list[Watch]:
     return [watch for watch in found if watch and watch.is_running]
 
 
+def _innermost() -> Watch | None:
+    """Return the first of `_watches`, usually without making that list."""
+    if (found := _in_context.get()) and found[0].is_running:
+        return found[0]
+    return next(iter(_watches()), None) if found or _of_threads else None
+
+
 def is_watched() -> bool:
     return bool(_watches())
 
@@ -272,21 +282,36 @@ def _run_job(
         return job(*args, **kwargs)
 
 
-def _reader_at(frame: FrameType | None) -> Reader | None:
-    """None if this frame works for an import or for the cache, and not for the function."""
+def _reader_at(frame: FrameType | None, above: int = 0) -> Reader | None:
+    """Return whose code this frame works for, if that reader ranks ``above`` the given one.
+
+    Returns None if it works for an import or for the cache, and not for the function."""
     reader = None
-    while frame is not None and frame.f_code is not _run_job.__code__:
-        file = frame.f_code.co_filename
-        if file.startswith(THIS_LIBRARY):
-            return reader
-        if file.endswith(_EVENT_LOOP):
-            break
-        if any(one in file for one in _MACHINERY):
-            return None
-        if reader is None and not _is_standard(file):
-            reader = Reader.USER if is_users_frame(frame) else Reader.LIBRARY
+    while frame is not None and (code := frame.f_code) is not _run_job.__code__:
+        match _role_of(code.co_filename):
+            case "reader" if reader is None:
+                reader = Reader.USER if is_users_frame(frame) else Reader.LIBRARY
+                if reader <= above:
+                    return None
+            case "cache":
+                return reader
+            case "loop":
+                break
+            case "machinery":
+                return None
         frame = frame.f_back
     return reader or Reader.USER  # as in ``asyncio.to_thread(path.read_text)``
+
+
+@lru_cache(MAX_MODULES)
+def _role_of(file: str) -> Literal["cache", "loop", "machinery", "standard", "reader"]:
+    if file.startswith(THIS_LIBRARY):
+        return "cache"
+    if file.endswith(_EVENT_LOOP):
+        return "loop"
+    if any(part in file for part in _MACHINERY):
+        return "machinery"
+    return "standard" if _is_standard(file) else "reader"
 
 
 def _is_standard(file: str) -> bool:
@@ -496,20 +521,29 @@ def _opened_as(descriptor: int) -> str:
 def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
     is_finalizing = sys.is_finalizing
 
-    def note_lookup(caller: FrameType | None, environ: Any, name: str) -> None:
-        if caller and (reader := _reader_at(caller)):
-            value = None
-            with suppress(KeyError):
-                value = get(environ, name)
-            note = Watch.note_variable if caller.f_code.co_name in _LOOKUPS else Watch.note_item
-            for watch in watches_of_variable(name):
-                note(watch, name, value, reader)
+    def note_lookup(caller: FrameType, environ: Any, name: str, reader: Reader) -> int:
+        """Return the lowest reader that any of the runs has noted for the variable."""
+        value = None
+        with suppress(KeyError):
+            value = get(environ, name)
+        note = Watch.note_variable if caller.f_code.co_name in _LOOKUPS else Watch.note_item
+        lowest: int = Reader.USER
+        for watch in watches_of_variable(name):
+            note(watch, name, value, reader)
+            lowest = min(lowest, watch.variables[name].reader if name in watch.variables else 0)
+        return lowest
 
     @wraps(get)
     def __getitem__(environ: Any, name: str) -> str:
-        if not is_finalizing() and _watches() and type(name) is str:
-            with _deferring_bugs():
-                note_lookup(sys._getframe().f_back, environ, name)
+        if not is_finalizing() and type(name) is str and (watch := _innermost()):
+            settled = watch.settled.get(name, 0)
+            if settled < Reader.USER and (caller := sys._getframe().f_back):
+                try:
+                    if reader := _reader_at(caller, settled):
+                        watch.settled[name] = note_lookup(caller, environ, name, reader)
+                except Exception:  # entering the context for each read would double its cost
+                    with _deferring_bugs():
+                        raise
         return get(environ, name)
 
     return __getitem__
