@@ -19,6 +19,7 @@ from collections.abc import (
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 from tiercluster.calls import scans
@@ -55,7 +56,7 @@ from tiercluster.values.serialization import DEFAULT, TTL, Default, Serializer
 
 from .background import EVENTS_AGAIN_S, EVENTS_POLL_S
 from .files import AsyncFile
-from .functions import AsyncCachedFunction
+from .functions import AsyncCachedFunction, decorated
 from .setup import Handle, connection_of, disconnect_near_cache
 
 if TYPE_CHECKING:
@@ -82,6 +83,9 @@ class AsyncClient(Handle[AsyncConnection]):
 
     def _connect(self) -> AsyncConnection:
         return self._backend.store.connect_async()
+
+    def _for_event_loops(self) -> Self:
+        return self
 
     async def aclose(self) -> None:
         """Close all connections. Calls that are still waiting raise `Unavailable`.
@@ -374,10 +378,7 @@ class AsyncClient(Handle[AsyncConnection]):
             serializer,
             previews,
         )
-
-        def decorate(function: Callable[P, Awaitable[T]]) -> AsyncCachedFunction[P, T]:
-            return AsyncCachedFunction(self, function, caching)
-
+        decorate = partial(decorated, AsyncCachedFunction, self, caching)
         return decorate if bare is None else decorate(bare)
 
     @overload
@@ -399,10 +400,7 @@ class AsyncClient(Handle[AsyncConnection]):
 
         See `Client.batched`."""
         caching = batch_caching(function, batch_size, progress, options)
-
-        def decorate(function: Callable[P, Awaitable[T]]) -> AsyncCachedFunction[P, T]:
-            return AsyncCachedFunction(self, function, caching)
-
+        decorate = partial(decorated, AsyncCachedFunction, self, caching)
         return decorate if function is None else decorate(function)
 
     async def functions(self) -> list[FunctionStats]:

@@ -4,9 +4,18 @@ from __future__ import annotations
 
 import io
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import (
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    Sequence,
+)
 from contextlib import nullcontext
 from datetime import timedelta
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, overload
 
@@ -26,15 +35,15 @@ from tiercluster.memoize.catalog.reports import FunctionStats
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.inputs.depends_on import Dependency
 from tiercluster.memoize.keys.function_keys import KeyMaker, Version
-from tiercluster.store.interface import ABSENT, Connection
+from tiercluster.store.interface import ABSENT, AsyncConnection, Connection
 from tiercluster.store.operations import GetOp, Mode, Operation
 from tiercluster.store.steps import Compute, Pause, Procedure, Resume, Step, run
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, ENVELOPE, TTL, Default, Serializer
 
 from .files import as_file
-from .functions import CachedFunction
-from .setup import Handle
+from .functions import AsyncCachedFunction, CachedFunction, Decorator, decorated
+from .setup import Handle, connection_of, twin_of
 
 if TYPE_CHECKING:
     from tiercluster.tiermap import Event
@@ -99,6 +108,14 @@ class Client(Handle[Connection]):
 
     def _connect(self) -> Connection:
         return self._backend.store.connect()
+
+    def _for_event_loops(self) -> Handle[AsyncConnection]:
+        """Return a twin. All of them use one connection, which is closed with this client."""
+        from .async_client import AsyncClient  # noqa: PLC0415 - asyncio imports sockets
+
+        if not self._loop_connections:
+            self._loop_connections.append(connection_of(twin_of(self, AsyncClient)))
+        return twin_of(self, AsyncClient, self._loop_connections[0])
 
     def close(self) -> None:
         """Close all connections. Later calls raise `Unavailable`.
@@ -582,6 +599,10 @@ class Client(Handle[Connection]):
         return Lock(self._run, LockState(self._api, name, ttl), name, wait)
 
     @overload
+    def cached(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, T]], /
+    ) -> AsyncCachedFunction[P, T]: ...
+    @overload
     def cached(self, function: Callable[P, T], /) -> CachedFunction[P, T]: ...
     @overload
     def cached(
@@ -605,7 +626,7 @@ class Client(Handle[Connection]):
         stale: float = 0.0,
         early: float = 0.0,
         persist: bool | None = None,
-    ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]: ...
+    ) -> Decorator: ...
     def cached(
         self,
         first: TTL | Default | Callable[P, T] = DEFAULT,
@@ -631,7 +652,8 @@ class Client(Handle[Connection]):
     ) -> Any:
         """Return a decorator that caches a function's results in the cluster.
 
-        ``@cache.cached`` without parentheses is the same as ``@cache.cached()``.
+        ``@cache.cached`` without parentheses is the same as ``@cache.cached()``. An ``async def``
+        becomes an `AsyncCachedFunction`. A generator runs uncached, with a warning.
 
         Args:
             first: The function to cache, when there are no parentheses. Otherwise ``ttl``, given
@@ -668,10 +690,6 @@ class Client(Handle[Connection]):
                 higher values recompute earlier.
             persist: Whether results survive a crash. None leaves that to the client's ``persist``,
                 which by default keeps large results and those that took a second or more.
-
-        Raises:
-            TypeError: The decorated function is a generator or a coroutine function. For coroutine
-                functions, use `AsyncClient.cached`.
         """
 
         bare, ttl = function_and_ttl(first, ttl)
@@ -693,18 +711,19 @@ class Client(Handle[Connection]):
             serializer,
             previews,
         )
-
-        def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
-            return CachedFunction(self, function, caching)
-
+        decorate = partial(decorated, CachedFunction, self, caching)
         return decorate if bare is None else decorate(bare)
 
+    @overload
+    def batched(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, T]], /
+    ) -> AsyncCachedFunction[P, T]: ...
     @overload
     def batched(self, function: Callable[P, T], /) -> CachedFunction[P, T]: ...
     @overload
     def batched(
         self, /, *, batch_size: int = 256, progress: bool = False, **options: Any
-    ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]: ...
+    ) -> Decorator: ...
     def batched(
         self,
         function: Callable[P, T] | None = None,
@@ -738,10 +757,7 @@ class Client(Handle[Connection]):
                 number of items.
         """
         caching = batch_caching(function, batch_size, progress, options)
-
-        def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
-            return CachedFunction(self, function, caching)
-
+        decorate = partial(decorated, CachedFunction, self, caching)
         return decorate if function is None else decorate(function)
 
     def functions(self) -> list[FunctionStats]:

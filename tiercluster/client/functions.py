@@ -9,10 +9,10 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
-from types import FunctionType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
+from types import FunctionType, MethodType
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 from tiercluster.memoize import bugs
 from tiercluster.memoize.calls import autoreload
@@ -26,28 +26,72 @@ from tiercluster.memoize.code.origins import (
     label_script_classes,
     script_of,
 )
-from tiercluster.memoize.keys.arguments import signature_of
+from tiercluster.memoize.keys.arguments import is_generator, signature_of
 from tiercluster.memoize.reach.reach import Tracked, Tracking
 from tiercluster.store.steps import Compute
 from tiercluster.values.classes import SCRIPT, module_of
 from tiercluster.values.keys import Key
 
 from .runners import Runner
-from .setup import Handle, api_of, hits_of
+from .setup import Handle, api_of, for_event_loops, hits_of
 
 T = TypeVar("T")
 P = ParamSpec("P")
 Q = ParamSpec("Q")
 
 _SET_BY_INIT = (*functools.WRAPPER_ASSIGNMENTS, "__wrapped__", "__made_of__")
+_BUG = "its decoration has met a bug in tiercluster"
 _SHOWN_OPTIONS = ("key", "version", "tags", "lock", "ignore", "untracked")
+
+
+class Decorator(Protocol):
+    """What `Client.cached` and `Client.batched` return when they are given options."""
+
+    @overload
+    def __call__(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, T]], /
+    ) -> AsyncCachedFunction[P, T]: ...
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> CachedFunction[P, T]: ...
+
+
+def decorated(usual: type[_Cached], client: Handle[Any], caching: Caching, function: Any) -> Any:
+    """Return what takes the function's place: the client's ``usual`` kind, if that suits it."""
+    if isinstance(function, staticmethod | classmethod):
+        return type(function)(decorated(usual, client, caching, function.__func__))
+    if is_generator(function):
+        return CachedFunction(client, function, caching)
+    is_async = any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
+    return (AsyncCachedFunction if is_async else usual)(client, function, caching)
+
+
+class _Signature:
+    """The ``__signature__`` of a cached function, which leaves out the instance of a method.
+
+    With a property in its place, `inspect.signature` would fail for the class."""
+
+    def __get__(self, cached: _Cached | None, owner: type) -> Any:
+        if cached is None:
+            return None
+        if cached._bound_args:
+            unbound: Any = cached._view((), "call")
+            return inspect.signature(MethodType(unbound, *cached._bound_args))
+        if inspect.ismethod(cached.__wrapped__):
+            return inspect.signature(cached.__wrapped__)
+        if "__signature__" not in vars(cached):
+            raise AttributeError("__signature__")
+        return vars(cached)["__signature__"]
+
+    def __set__(self, cached: _Cached, signature: object) -> None:
+        vars(cached)["__signature__"] = signature
 
 
 def _of_original(name: str) -> Any:
     """An attribute that `inspect` expects of every function."""
 
     def get(cached: _Cached) -> Any:
-        if not cached._is_function() or autoreload.is_patching(sys._getframe(1)):
+        has_code = inspect.isfunction(cached.__wrapped__) or inspect.ismethod(cached.__wrapped__)
+        if not has_code or autoreload.is_patching(sys._getframe(1)):
             raise AttributeError(name)
         return getattr(cached.__wrapped__, name)
 
@@ -74,7 +118,8 @@ class _Cached(Tracked):
     def __init__(self, client: Handle[Any], function: Callable[..., Any], caching: Caching) -> None:
         # This comes first: if ``function`` is itself cached, its attributes would overwrite ours.
         functools.update_wrapper(self, function)  # type: ignore[arg-type]
-        self._run = Runner(client, function, UncachedCalls(function), {})
+        runs_on = for_event_loops(client) if isinstance(self, AsyncCachedFunction) else client
+        self._run = Runner(runs_on, function, UncachedCalls(function, _BUG), {})
         self._bound_args: tuple[Any, ...] = ()
         self._verb = "call"
         self.__made_of__ = lambda: (client, function, caching)
@@ -87,7 +132,7 @@ class _Cached(Tracked):
             calls = calls_of(api_of(client), function, caching, hits_of(client))
             if module_of(self) == SCRIPT:  # its classes may be pickled before this function
                 label_script_classes()
-            self._run = Runner(client, function, calls, script_of(function))
+            self._run = Runner(runs_on, function, calls, script_of(function))
 
     def __set_name__(self, owner: type, name: str) -> None:
         """Label a script's class that defines this method, so that worker processes derive the same
@@ -111,6 +156,7 @@ class _Cached(Tracked):
     def _is_function(self) -> bool:
         return not self._bound_args and inspect.isfunction(self.__wrapped__)
 
+    __signature__ = _Signature()
     __code__ = _of_original("__code__")
     __closure__ = _of_original("__closure__")
     __defaults__ = _of_original("__defaults__")
@@ -213,11 +259,6 @@ class CachedFunction(_Cached, Generic[P, T]):
     and can be pickled. If no cache key can be derived from the arguments, a call runs uncached and
     warns; pass ``hash_by`` or ``ignore`` to the decorator in that case."""
 
-    def __init__(self, client: Handle[Any], function: Callable[P, T], caching: Caching) -> None:
-        if inspect.iscoroutinefunction(function) or isinstance(function, AsyncCachedFunction):
-            raise TypeError(f"{function!r} is a coroutine function: use AsyncClient.cached")
-        super().__init__(client, function, caching)
-
     @overload
     def __get__(self, instance: None, owner: type | None = None) -> Self: ...
     @overload
@@ -296,7 +337,7 @@ class CachedFunction(_Cached, Generic[P, T]):
 
 
 class AsyncCachedFunction(_Cached, Generic[P, T]):
-    """A coroutine function decorated with `AsyncClient.cached`. See `CachedFunction`."""
+    """A coroutine function decorated with the ``cached`` of any client. See `CachedFunction`."""
 
     @overload
     def __get__(self, instance: None, owner: type | None = None) -> Self: ...

@@ -71,7 +71,9 @@ class Runner:
             self.calls.caveats.log()
 
     def begin(self, verb: str, args: Any, kwargs: dict[str, Any]) -> Procedure[Any] | None:
-        """Return the procedure of a ``call`` or a ``refresh``; None near the recursion limit."""
+        """Return the procedure of a ``call`` or a ``refresh``; None to call the plain function."""
+        if isinstance(self.calls, UncachedCalls):
+            return None
         try:
             _check_stack()
         except RecursionError:

@@ -26,7 +26,7 @@ from tiercluster.memoize.catalog.reports import (
     summary_html,
 )
 from tiercluster.memoize.hashing.fingerprints import StandsFor
-from tiercluster.store.interface import AsyncConnection, Connection, NearCache, NearFigures
+from tiercluster.store.interface import AsyncConnection, Connection, Counts, NearCache, NearFigures
 from tiercluster.store.operations import Patience
 from tiercluster.store.options import (
     DEFAULT_DISK_CACHE_SIZE,
@@ -108,6 +108,7 @@ class Handle(StandsFor, Generic[C]):
         self._backend: Backend = backend
         self._connection = self._connect()
         self._backend.follow(self._connection)
+        self._loop_connections: list[AsyncConnection] = []  # see `Client._for_event_loops`
         self._retrier = DeleteRetrier(options, self._backend, near)
         self._prober = Prober(options, self._backend)
         swallowed = Swallowed(self._retrier, self._prober)
@@ -255,6 +256,7 @@ class Handle(StandsFor, Generic[C]):
     def _borrow(self, lender: Self, options: Options, namespace: bytes) -> None:
         self._backend, self._keeper = lender._backend, lender._keeper
         self._hits = lender._hits
+        self._loop_connections = lender._loop_connections
         self._share = lender._share
         self._setup(options, lender._swallowed, namespace, lender._near)
         self._connection, self._retrier = lender._connection, lender._retrier
@@ -264,6 +266,10 @@ class Handle(StandsFor, Generic[C]):
         raise NotImplementedError
 
     def _resume(self, procedure: Procedure[Any], resume: Resume) -> Any:
+        raise NotImplementedError
+
+    def _for_event_loops(self) -> Handle[AsyncConnection]:
+        """Return the client on which this one's cached coroutine functions run."""
         raise NotImplementedError
 
     def _close(self) -> Procedure[None]:
@@ -296,6 +302,8 @@ class Handle(StandsFor, Generic[C]):
             self._keeper.close()
             if self._near is not None:
                 self._near.close()
+            for connection in self._loop_connections:
+                connection.close()
             self._connection.close()
         yield from self._retrier.close()
 
@@ -304,7 +312,8 @@ class Handle(StandsFor, Generic[C]):
         return Table(FUNCTION_HEADINGS, (yield from Listing(self._api).stats()))
 
     def _stats(self) -> Stats:
-        counts = self._connection.counts()
+        each = [self._connection.counts(), *(other.counts() for other in self._loop_connections)]
+        counts = sum(each, Counts())
         near_cache = self._near.figures() if self._near is not None else NearFigures()
         errors = self._swallowed.counts()
         return Stats(
@@ -320,7 +329,7 @@ class Handle(StandsFor, Generic[C]):
             late_answers=counts.late_answers,
             bad_answers=counts.bad_answers,
             connections=counts.connections,
-            map_version=counts.map_version,
+            map_version=max(own.map_version for own in each),
             near_hits=near_cache.hits,
             near_misses=near_cache.misses,
             near_entries=near_cache.entries,
@@ -355,18 +364,24 @@ def resumer_of(client: Handle[Any]) -> Callable[[Procedure[Any], Resume], Any]:
     return client._resume
 
 
+def for_event_loops(client: Handle[Any]) -> Handle[AsyncConnection]:
+    return client._for_event_loops()
+
+
 def connection_of(client: Handle[C]) -> C:
     return client._connection
 
 
-def twin_of(client: Handle[Any], kind: type[H]) -> H:
+def twin_of(client: Handle[Any], kind: type[H], connection: object = None) -> H:
     """A client of this kind that shares all but its connections with ``client``. So each sees the
-    writes of the other at once, also with a near cache."""
+    writes of the other at once, also with a near cache. It connects anew, unless it is given a
+    ``connection``."""
     twin = object.__new__(kind)
     # What they share ends with the first one's connections, so the twin keeps those alive.
     vars(twin).update(vars(client), _twin=client)
-    twin._connection = twin._connect()
-    twin._backend.follow(twin._connection)
+    twin._connection = connection or twin._connect()
+    if connection is None:
+        twin._backend.follow(twin._connection)
     return twin
 
 

@@ -84,11 +84,6 @@ def test_a_decorator_between_two_cached_ones_runs(cache: Client, key: str | None
     assert [gross("tea"), gross("tea"), net("tea")] == [120, 120, 100]
 
 
-def test_the_blocking_client_refuses_a_coroutine_function() -> None:
-    with pytest.raises(TypeError, match=r"AsyncClient\.cached"):
-        NOWHERE.cached()(asyncio.sleep)
-
-
 class Shop:
     name = "corner"
 

@@ -15,7 +15,12 @@ from tiercluster import Client, local
 
 # These files test what is stored. The others test keys, which are the same for both stores.
 # A test that names the fixture `served` runs only on the cluster.
-ON_BOTH_STORES = ("test_catalog.py", "test_pickled_results.py", "test_plain_runs.py")
+ON_BOTH_STORES = (
+    "test_catalog.py",
+    "test_definitions.py",
+    "test_pickled_results.py",
+    "test_plain_runs.py",
+)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -16,7 +16,7 @@ from tests.harness.memory_node import Going, Memory
 from tests.harness.seeds import seeds
 from tiercluster.cluster.protocol.messages import Store
 from tiercluster.cluster.session.operations import build_request
-from tiercluster.errors import SerializationError, Unavailable
+from tiercluster.errors import Unavailable
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching, Freshness
 from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S, get_or_set
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -271,13 +271,6 @@ def test_a_function_may_count_its_calls(memory: Memory) -> None:
     calls = keys(memory, double)
     assert [memory.run(calls.call((x,), {})) for x in (1, 2, 1, 2)] == [2, 4, 2, 4]
     assert (seen, count) == ([1, 2], 2)
-
-
-def test_generators_and_coroutines_that_nobody_awaits_are_refused(memory: Memory) -> None:
-    with pytest.raises(TypeError, match="return a list"):
-        keys(memory, lambda: (yield))
-    with pytest.raises(SerializationError, match="use AsyncClient"):
-        memory.run(keys(memory, lambda: asyncio.sleep(0)).call((), {}))
 
 
 # --- invalidations meet callers that are still computing ------------------------------------------

@@ -33,6 +33,7 @@ from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.inputs.depends_on import NoValidator
 from tiercluster.memoize.inputs.watching import is_watched, note_files
+from tiercluster.memoize.keys.arguments import is_generator
 from tiercluster.memoize.keys.default_keys import Call, ChangedArgument, DefaultKeys, NoKey
 from tiercluster.store.steps import Compute, FileWork, Just, Procedure
 from tiercluster.values.keys import Key
@@ -40,7 +41,15 @@ from tiercluster.values.serialization import DEFAULT, Metadata
 
 from . import rows
 from .batch_arguments import BatchParameters, Given
-from .cached_calls import Batching, CachedCalls, Caching, Freshness, objection, why_uncached
+from .cached_calls import (
+    Batching,
+    CachedCalls,
+    Caching,
+    Freshness,
+    UncachedCalls,
+    objection,
+    why_uncached,
+)
 from .results import Computed, Load
 from .rows import Row, Unsplittable
 from .runs import Run, UnwatchedRun, run_of
@@ -71,7 +80,7 @@ class _Lookup(NamedTuple):
 
 def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str, Any]) -> Caching:
     """Check the arguments of `Client.batched`. TypeError or ValueError."""
-    if first is not None and not callable(first):
+    if first is not None and not callable(first) and not isinstance(first, classmethod):
         raise TypeError(f"batched() takes its options by name, such as batch_size={first!r}")
     if unknown := options.keys() - _OPTIONS:
         raise TypeError(f"batched() has no option {min(unknown)!r}: {', '.join(_OPTIONS)}")
@@ -94,9 +103,18 @@ def _names(options: Mapping[str, Any], option: str) -> tuple[str, ...]:
     return tuple(names)
 
 
-def calls_of(api: Api, function: Callable[..., Any], caching: Caching, hits: Hits) -> CachedCalls:
+def calls_of(
+    api: Api, function: Callable[..., Any], caching: Caching, hits: Hits
+) -> CachedCalls | UncachedCalls:
     """The operations of a function under either decorator."""
-    return (BatchedCalls if caching.batching else CachedCalls)(api, function, caching, hits)
+    calls = (BatchedCalls if caching.batching else CachedCalls)(api, function, caching, hits)
+    if not is_generator(function):
+        return calls
+    calls.caveats.add(Caveat("is a generator, and runs without the cache", remedy="Return a list"))
+    calls.caveats.log()
+    uncached = UncachedCalls(function, "it is a generator")
+    uncached.tracking = calls.tracking  # its ``depends_on`` still counts for cached callers
+    return uncached
 
 
 class BatchedCalls(CachedCalls):

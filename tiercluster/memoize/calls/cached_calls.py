@@ -86,7 +86,7 @@ _misses = logging.getLogger("tiercluster.misses")
 def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
     """Interpret the first argument of `cached`: it is the function in ``@cached``, and the TTL in
     ``@cached(60)``. Returns the function (None in the second form) and the TTL."""
-    if callable(first):
+    if callable(first) or isinstance(first, classmethod):
         return first, ttl
     if first is not DEFAULT and ttl is not DEFAULT:
         raise TypeError("cached() got multiple values for argument 'ttl'")
@@ -238,8 +238,6 @@ class CachedCalls:
         self._decorated = Decorated(
             api, function, caching, self._keys, self._catalog, results, trust
         )
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
 
     def _kept_for(self) -> str:
         """Return why the function must stay cached even if that loses time; empty if nothing."""
@@ -527,22 +525,18 @@ class CachedCalls:
 
 
 class UncachedCalls:
-    """Stands in for the `CachedCalls` of a function whose decoration has met a bug."""
+    """Stands in for the `CachedCalls` of a function that is never cached, for this reason."""
 
     tracking = Tracking()
 
-    def __init__(self, function: Callable[..., Any]) -> None:
-        self._function = function
+    def __init__(self, function: Callable[..., Any], reason: str) -> None:
         self._name = getattr(function, "__qualname__", type(function).__qualname__)
+        self._reason = reason
         self.caveats = Caveats(self._name, self._name)
 
-    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
-        return (yield Compute(partial(self._function, *args, **kwargs)))
-
     def _refuse(self, *arguments: object) -> NoReturn:
-        raise NoKey(self._name, "its decoration has met a bug in tiercluster")
+        raise NoKey(self._name, self._reason)
 
-    refresh = call
     key_for = invalidate = explain = results = prune = clear = _refuse
 
 
@@ -657,13 +651,11 @@ def why_uncached(error: TierclusterError) -> str:
 
 def objection(decorated: Decorated, value: Any, is_unchanged: bool) -> str:
     """Why a result is not to be stored; empty if it is. ``is_unchanged``: its key still described
-    the inputs when the function began. SerializationError for a coroutine, which the blocking
-    client cannot await."""
+    the inputs when the function began."""
     if inspect.iscoroutine(value):
-        value.close()
-        raise SerializationError(
-            f"{decorated.keys.name} returns a coroutine: use AsyncClient.cached"
-        )
+        remedy = "Put the decorator directly on the async def"
+        decorated.keys.caveats.add(Caveat("returns a coroutine, which is not cached", "", remedy))
+        return "it returns a coroutine"
     if not is_unchanged:
         return "its inputs changed after its key was derived"
     if not decorated.caching.allows(value):

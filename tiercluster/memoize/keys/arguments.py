@@ -39,6 +39,10 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool) -> inspe
         return inspect.signature(lambda *args, **kwargs: None)
 
 
+def is_generator(function: Callable[..., Any]) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
 class Parameters:
     """The parameters of one function.
 
