@@ -130,6 +130,16 @@ SUBJECTS = {
         "vars(same(x)[at])",
         ["x[at].number = new", "x[at].added = new", "x[at].__dict__ = {'number': new}"],
     ),
+    "counters": Subject(
+        "from collections import Counter; return [Counter('a') for _ in range(N)]",
+        "same(x)[at]",
+        ["x[at]['a'] = new"],
+    ),
+    "namespaces": Subject(
+        "import types; return [types.SimpleNamespace() for _ in range(N)]",
+        "same(x)[at]",
+        ["x[at].a = new"],
+    ),
     "vectors": Subject("return list(numpy.zeros((N, 2)))", "same(x)[at]", ["x[at][1] = new"]),
 }
 MODEL = Subject(
@@ -213,6 +223,7 @@ def test_a_hit_checks_once_and_a_miss_twice(
         lambda: pandas.DataFrame(numpy.ones((ROWS, 2)), copy=False),
         lambda: pandas.Series(["a", None] * ROWS, dtype=object),
         lambda: polars.Series(["a", None] * ROWS),
+        lambda: bytes(columns.SLICE_CHARS + 1),
         lambda: pyarrow.array([[1], None] * ROWS),
         lambda: [{"tags": [n]} for n in range(columns.BATCH_ROWS)],
     ],
@@ -225,6 +236,12 @@ def test_a_known_value_is_not_hashed_again(
     monkeypatch.delattr(digests, "blake3")
     monkeypatch.delattr(columns, "digest_of_leaves")
     assert key(value) == first
+
+
+def test_long_texts_are_told_apart() -> None:
+    start = "a" * columns.SLICE_CHARS
+    texts = [start, start + "a", start + "b", start + "\ud800", (start + "a").encode()]
+    assert len(set(map(key, texts))) == len(texts)
 
 
 def test_a_hash_of_memory_that_was_changing_is_not_remembered() -> None:

@@ -34,6 +34,7 @@ MAX_CELL_CHARS: Final = 2048
 MAX_ARRAY_BYTES: Final = 16 * 1024
 BATCH_ROWS: Final = 1024  # that are described at a time, so that they stay in the processor's cache
 BATCH_LARGE: Final = 64  # arrays or long strings that are copied at a time
+SLICE_CHARS: Final = 64 * 1024  # of a long text that are copied at a time
 MAX_PLAIN_DEPTH: Final = 12
 MAX_COPIES: Final = 2  # of an array's pointers, after which the hashes of its views are forgotten
 
@@ -146,6 +147,17 @@ def _digest_of_long(leaves: Column) -> bytes:
 
     memory = plain_memory(leaves)
     return remembered(lambda: [b"leaves", memory], compute)
+
+
+def digest_of_text(text: str | bytes) -> bytes:
+    """Hash a long string, without a copy of the whole."""
+
+    def memory() -> Iterator[bytes]:
+        yield b"text"
+        for start in range(0, len(text), SLICE_CHARS):
+            yield marshal.dumps(text[start : start + SLICE_CHARS], 2)
+
+    return digest_of(("text", remembered(memory, lambda: digest(memory()))))
 
 
 def _joined(containers: Any) -> Column:

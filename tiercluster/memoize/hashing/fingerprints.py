@@ -23,13 +23,13 @@ import logging
 import re
 import sys
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
 from enum import Enum, Flag, auto
 from functools import cache, lru_cache, partial
 from itertools import chain, compress, count, islice, repeat
-from operator import contains, is_, ne
+from operator import contains, is_, length_hint, ne
 from pathlib import Path, PurePath, PureWindowsPath
 from types import (
     BuiltinFunctionType,
@@ -57,7 +57,6 @@ from tiercluster.values.classes import (
     ALIAS,
     MAX_CLASSES,
     attributes,
-    attributes_of_each,
     class_named,
     module_of,
     native_base,
@@ -80,6 +79,7 @@ from .states import (
     is_record,
     is_standard,
     state_of,
+    states_of,
     without_notes,
 )
 
@@ -301,7 +301,8 @@ class Description:
     def fingerprint(self, value: Any) -> Fingerprint:
         """TypeError if a part other than a cache has none."""
         if type(value) in self._leaves:
-            digest = digest_of(value)
+            is_long = length_hint(value) > columns.SLICE_CHARS
+            digest = columns.digest_of_text(value) if is_long else digest_of(value)
             return Fingerprint(digest, digest)
         try:
             settled = self._settled(value)
@@ -534,42 +535,45 @@ class Description:
     def _group(self, group: Column, levels: int, nesting: _Nesting) -> list[Any] | None:
         """Describe values of one class by their columns; None if they must go one by one."""
         kind: Any = type(group[0])
-        if levels <= 0 or nesting.has_cycle(group):
+        outer = self._context
+        if levels <= 0 or nesting.has_cycle(group) or _is_disguised(group[0]):
             return None
         if kind not in _BUILT_IN and self._listed_class(group[0]):
             return None
-        if (
-            kind is dict
-            and self._context is not _OUTSIDE
-            and any(map(contains, group, repeat("__builtins__")))
-        ):
+        if kind is dict and outer is not _OUTSIDE and _has_any(group, "__builtins__"):
             return None
-        if is_record(kind):
+        if are_records := is_record(kind):
             found = self._columns_of_records(group, nesting.most_cells)
         else:
             found = columns.columns_of(group, nesting.most_cells)
         if found is None:
             return None
         self._note_group(group)
+        name = self._class(kind) if are_records else library_name(kind) or kind.__name__
         within = nesting._replace(groups=(*nesting.groups, group))
-        name = self._class(kind) if is_record(kind) else library_name(kind) or kind.__name__
-        return ["group", name, *(self._column(column, levels - 1, within) for column in found)]
+        self._context = self._context_in(group[0]) if are_records else outer
+        try:
+            return ["group", name, *(self._column(column, levels - 1, within) for column in found)]
+        finally:
+            self._context = outer
 
     def _columns_of_records(self, records: Column, most_cells: int) -> list[Column] | None:
         kind: type = type(records[0])
-        if self._context is not _OUTSIDE:
+        if kind.__dictoffset__ and _has_any(map(vars, records), ALIAS):
             return None
-        if kind.__dictoffset__ and any(map(contains, map(vars, records), repeat(ALIAS))):
+        if issubclass(kind, dict | tuple) and sum(map(len, records)) > most_cells:
             return None
-        states = attributes_of_each(kind, records)
-        found = columns.columns_of(states, most_cells)
+        try:
+            self._class(kind)
+            held, rests = states_of(records)
+        except Exception:  # noqa: BLE001 - one by one, the others can still be seen
+            return None
+        found = columns.columns_of(held, most_cells)
         if found is None or roles(kind, tuple(dict.fromkeys(found[1]))):
             return None
-        if issubclass(kind, tuple):
-            return [*found, list(map(tuple, map(tuple.__iter__, records)))]
-        if is_compared_by_identity(kind) and not (all(states) and self._number_all(records)):
+        if is_compared_by_identity(kind) and not (all(held) and self._number_all(records)):
             return None
-        return found
+        return [*found, rests]
 
     def _number_all(self, records: Column) -> bool:
         """Give each a number, by which it is known from then on; False unless all are new."""
@@ -868,6 +872,10 @@ class Description:
             return [self._each(held, levels), described, self._each(state.rest, levels)]
         finally:
             self._context = outer
+
+
+def _has_any(dicts: Iterable[Mapping[Any, Any]], key: str) -> bool:
+    return any(map(contains, dicts, repeat(key)))
 
 
 def _is_small(container: Any) -> bool:

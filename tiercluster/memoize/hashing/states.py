@@ -19,6 +19,8 @@ from datetime import datetime, time
 from decimal import Decimal
 from functools import WRAPPER_ASSIGNMENTS, lru_cache, partial
 from ipaddress import IPv6Address
+from itertools import repeat
+from operator import contains
 from types import FunctionType, MappingProxyType, MethodType, SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -26,7 +28,9 @@ from tiercluster.memoize.code.origins import globals_in, is_users
 from tiercluster.values.classes import (
     MAX_CLASSES,
     attributes,
+    attributes_of_each,
     calendar_of,
+    derives_from,
     module_of,
     native_base,
     package_of,
@@ -40,7 +44,8 @@ _ARGUMENTS = ("__getnewargs_ex__", "__getnewargs__")
 _PICKLING = ("__reduce_ex__", "__reduce__", "__getstate__", *_ARGUMENTS)
 _PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 _FORWARDING = ("__class__", "__getattr__", "__setattr__")
-_RECORD_BASES = ("builtins", "abc", "typing", "pydantic")
+_RECORD_PACKAGES = frozenset(("builtins", "abc", "collections", "types", "typing"))
+_RECORD_NATIVES = (object, tuple, dict, defaultdict, OrderedDict, SimpleNamespace)
 _CODE = (FunctionType, MethodType, partial)
 # An address in the vectorizers of scikit-learn, and what a sparse matrix has noted about itself.
 _NOTES = ("_stop_words_id", "_has_sorted_indices", "_has_canonical_format")
@@ -89,16 +94,26 @@ def state_of(value: Any) -> State:
 
 
 def is_record(kind: type) -> bool:
-    """Return whether this is a class of the user's to which no rule but the general one applies.
-
-    Its objects consist of their attributes, and of their items if they are tuples."""
-    if not is_users(kind) or native_base(kind) not in (object, tuple) or registered_shape(kind):
-        return False
+    """Return whether this class holds plain data, to which no rule but the general one applies."""
     if any(_overrides(kind, name) for name in ("__cache_key__", "__call__", "__class__")):
         return False
-    if native_base(kind) is object and _is_made_of_arguments(kind):
+    if registered_shape(kind) or kind in (dict, tuple) or native_base(kind) not in _RECORD_NATIVES:
         return False
-    return all(is_users(base) or package_of(base) in _RECORD_BASES for base in kind.__mro__)
+    if derives_from(kind, "pydantic.main:BaseModel"):
+        return True
+    if native_base(kind) is object and not is_users(kind):
+        return False
+    packages = {package_of(base) for base in kind.__mro__ if not is_users(base)}
+    return packages <= _RECORD_PACKAGES
+
+
+def states_of(records: list[Any]) -> tuple[list[dict[str, Any]], list[Any]]:
+    """Return the `State.held` of records of one class, and their `State.rest` if they have any."""
+    kind: type = type(records[0])
+    if is_users(kind) and native_base(kind) is object and not _is_made_of_arguments(kind):
+        return attributes_of_each(kind, records), []
+    states = list(map(state_of, records))
+    return [state.held for state in states], [state.rest for state in states]
 
 
 def is_compared_by_identity(kind: Any) -> bool:
@@ -166,7 +181,7 @@ def _has_no_room(base: type) -> bool:
 
 
 def _overrides(kind: type, method: str) -> bool:
-    return any(method in vars(base) for base in kind.__mro__[:-1])
+    return any(map(contains, map(vars, kind.__mro__[:-1]), repeat(method)))
 
 
 @lru_cache(MAX_CLASSES)

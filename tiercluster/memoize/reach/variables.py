@@ -35,7 +35,7 @@ from tiercluster.memoize.hashing.fingerprints import (
     is_inert,
     singleton_name,
 )
-from tiercluster.memoize.hashing.states import State, is_proxy, is_standard
+from tiercluster.memoize.hashing.states import State, is_proxy, is_record, is_standard
 from tiercluster.values.classes import module_of, native_base
 from tiercluster.values.shapes import library_name
 
@@ -203,11 +203,14 @@ class Reading(Description):
         kind: type = type(group[0])
         if self.is_volatile:
             return
-        if kind in CONTAINERS:
+        if kind in (list, set, dict):
             self._guard_plain(group)
+        elif kind in CONTAINERS:
+            for container in group:
+                self._guard_container(container)
         elif library_name(kind) == "numpy.ndarray":
             self._note_volatile()
-        elif is_users(kind) and not all(map(self._guard_attributes, group)):
+        elif is_record(kind) and not all(map(self._guard_attributes, group)):
             self._note_unguarded()
 
     def _leaves_out(self, error: Exception) -> bool:
