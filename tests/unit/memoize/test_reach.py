@@ -227,7 +227,7 @@ def test_a_result_is_not_stored_if_others_changed_a_global_meanwhile(
 @pytest.mark.parametrize(
     ("above", "read", "name"),
     [
-        ("import queue\nPOOL = [queue.Queue(), 1]", "POOL[1]", "POOL"),
+        ("import queue\nPOOL = [queue.Queue(), 1]", "len(POOL)", "POOL"),
         ("N = 1", "globals()['N']", "globals"),
         ("import importlib", "importlib.import_module('math').e", "importlib"),
         ("import kit\nclass C(kit.Model): age = kit.Field()", "bool(C)", "kit"),

@@ -144,7 +144,8 @@ class Run:
         self._caveats += self._findings(default, after)
         keyed = after.keyed_paths
         names = default.names_of(after, (*items, *self._settings()))
-        recording = Recording(self._watch, names, default.surroundings, keyed, self._began_ns)
+        surroundings = default.surroundings_of(after)
+        recording = Recording(self._watch, names, surroundings, keyed, self._began_ns)
         inputs: list[tuple[Input, ...]] = yield FileWork(partial(recording.inputs, result, items))
         self._caveats += default.check_memos(after, recording.guessed(), recording.seen())
         if recording.is_incomplete():
@@ -164,7 +165,8 @@ class Run:
 
     def _findings(self, default: DefaultKeys, after: Call) -> Iterator[Caveat]:
         """The caveats that only a run can show, so that a hit must repeat them."""
-        yield from (one for one in default.last_reach.warnings if one.what == OWN_CHANGE)
+        for reach in after.reaches_after or after.own_reaches:
+            yield from (caveat for caveat in reach.warnings if caveat.what == OWN_CHANGE)
         yield from default.unreached(after, self._watch.unpickled)
         for name in _drawn_from(self._generators):
             if (option := f"seed:{name}") not in default.surroundings.untracked:

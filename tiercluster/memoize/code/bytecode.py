@@ -14,7 +14,7 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
 from enum import Enum, auto
 from functools import lru_cache
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
@@ -42,6 +42,9 @@ _LOADS = (*_GLOBAL_LOADS, "LOAD_FAST", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FR
 _STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_FAST", "STORE_NAME")
 _COLLECTORS = ("BUILD_LIST", "BUILD_TUPLE", "BUILD_MAP", "BUILD_CONST_KEY_MAP")
 _APPEND_MODES = ("a", "ab", "at")
+_DELETES = ("DELETE_FAST", "DELETE_DEREF")
+_FRAME_READERS = ("locals", "vars", "globals", "eval", "exec")
+_LONGEST_SELECTOR = 4  # instructions, for ``.get(key, default)``
 
 
 class Access(Enum):
@@ -53,6 +56,26 @@ class Access(Enum):
     COLLECT = auto()  # ``[x, y]``, ``{"a": x}``: a read, after which a function may never be called
 
 
+class Lookup(Enum):
+    """How code takes something out of a value, and how that is written."""
+
+    ATTRIBUTE = ".{}"
+    SUBSCRIPT = "[{}]"
+    GET = ".get({})"
+
+
+class Selector(NamedTuple):
+    """One step of a route. If it ``is_variable``, the ``key`` is the name of a parameter or a
+    closure variable that the code never assigns."""
+
+    lookup: Lookup
+    key: Any
+    is_variable: bool = False
+
+
+Route = tuple[Selector, ...]
+
+
 class Use(NamedTuple):
     """One use of a variable, such as ``config.DATA / "sales.csv"``.
 
@@ -60,6 +83,7 @@ class Use(NamedTuple):
         path: The attributes and subscripts (`ITEM`) that follow the name.
         joined: The literal strings that are then appended with ``/``.
         target: For a write, the attribute or the `ITEM` at the end of the path that it goes to.
+        route: The start of the path, with its keys, as far as those are known before the code runs.
     """
 
     name: str
@@ -68,6 +92,25 @@ class Use(NamedTuple):
     access: Access = Access.READ
     joined: tuple[str, ...] = ()
     target: str = ""
+    route: Route = ()
+
+    def knowing(self, variables: Collection[str]) -> Use:
+        """Return this use with its route cut off at the first key that is another variable."""
+        if not self.route:
+            return self
+        known = takewhile(lambda step: not step.is_variable or step.key in variables, self.route)
+        return self._replace(route=tuple(known))
+
+    def inside(self) -> Use:
+        """Return the use of the module's variable that the path begins with."""
+        is_attribute = self.route and self.route[0].lookup is Lookup.ATTRIBUTE
+        route = self.route[1:] if is_attribute else ()
+        return self._replace(name=self.path[0], path=self.path[1:], route=route)
+
+    def behind(self, attributes: tuple[str, ...]) -> Use:
+        """Return this use with these attributes before its path."""
+        route = *(Selector(Lookup.ATTRIBUTE, name) for name in attributes), *self.route
+        return self._replace(path=attributes + self.path, route=route)
 
 
 class Import(NamedTuple):
@@ -128,7 +171,7 @@ def digest_of(described: Any) -> bytes:
 @lru_cache(MAX_CODES)
 def analyze(code: CodeType) -> Code:
     steps = _without_class_notes(list(_steps(code)))
-    course = tuple(_course(steps))
+    course = tuple(_course(steps, code.co_freevars))
     uses = [one for one, _ in course if isinstance(one, Use)]
     imports = [one for one, _ in course if isinstance(one, Import)]
     stores = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")
@@ -140,8 +183,9 @@ def analyze(code: CodeType) -> Code:
     strings = set(_strings(code, steps))
     mentioned = words | strings
     words.update(use.name for use in uses if use.is_global)
-    for inner in (analyze(step.argument) for step in steps if type(step.argument) is CodeType):
-        uses += inner.uses
+    for nested in (step.argument for step in steps if type(step.argument) is CodeType):
+        inner = analyze(nested)
+        uses += (use.knowing(nested.co_freevars) for use in inner.uses)
         imports += inner.imports
         assigned |= inner.assigned
         rebound |= inner.rebound
@@ -150,9 +194,13 @@ def analyze(code: CodeType) -> Code:
         strings.update(one.replace(PARAMETER, "") for one in inner.strings)  # it has its own
         mentioned |= inner.mentioned
         size += inner.size
+    unchanged = {*parameters_of(code), *code.co_freevars} - rebound
+    unchanged -= {step.argument for step in steps if step.name in (*_STORES, *_DELETES)}
+    if any(use.is_global and use.name in _FRAME_READERS for use in uses):
+        uses = [use._replace(route=()) for use in uses]
     return Code(
         digest=_digest(code, steps),
-        uses=tuple(dict.fromkeys(uses)),
+        uses=tuple(dict.fromkeys(use.knowing(unchanged) for use in uses)),
         imports=tuple(imports),
         assigned=frozenset(assigned),
         rebound=frozenset(rebound),
@@ -165,11 +213,18 @@ def analyze(code: CodeType) -> Code:
     )
 
 
-def _course(steps: Sequence[_Step]) -> Iterator[tuple[Use | Import, bool]]:
+def parameters_of(code: CodeType) -> tuple[str, ...]:
+    """Return the names of the parameters, without ``*args`` and ``**kwargs``."""
+    return code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+
+
+def _course(steps: Sequence[_Step], cells: Collection[str]) -> Iterator[tuple[Use | Import, bool]]:
     """A step is certain if no jump or return before it can skip it. Exceptions do not count."""
     certain_from = 0.0  # an offset
     for at, step in enumerate(steps):
         is_certain = step.offset >= certain_from
+        if step.name == "LOAD_FAST" and step.argument in cells:
+            continue  # since Python 3.13, this hands a cell to nested code, which has its own uses
         if step.name in _LOADS:
             yield _use(steps, at), is_certain
         elif step.name == "IMPORT_NAME":
@@ -270,7 +325,7 @@ def _attributes(steps: Sequence[_Step]) -> Iterator[str]:
 
 
 def _strings(code: CodeType, steps: Sequence[_Step]) -> Iterator[str]:
-    parameters = set(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
+    parameters = set(parameters_of(code))
     parameters.difference_update(step.argument for step in steps if step.name in _STORES)
     pieces = set[int]()  # of f-strings
     for at, step in reversed(list(enumerate(steps))):
@@ -352,7 +407,43 @@ def _use(steps: Sequence[_Step], start: int) -> Use:
                 if (above := above + step.effect) < 1:
                     break
     is_global = load.name in _GLOBAL_LOADS
-    return Use(load.argument, is_global, tuple(path), access, tuple(joined), target)
+    use = Use(load.argument, is_global, tuple(path), access, tuple(joined), target)
+    return use._replace(route=tuple(_route(steps, start + 1)))
+
+
+def _route(steps: Sequence[_Step], at: int) -> Iterator[Selector]:
+    """Yield the selectors that are applied, from ``at`` on, to the value on top of the stack."""
+    while True:
+        match [step[:2] for step in steps[at : at + _LONGEST_SELECTOR]]:
+            case [("LOAD_ATTR", "get"), key, ("PRECALL" | "CALL", 1), *_]:
+                lookup = Lookup.GET
+                at += 3
+            case [("LOAD_ATTR", "get"), key, default, ("PRECALL" | "CALL", 2)] if _pushes(*default):
+                lookup = Lookup.GET
+                at += 4
+            case [("LOAD_ATTR", name), *_]:
+                lookup = Lookup.ATTRIBUTE
+                key = "LOAD_CONST", name
+                at += 1
+            case [key, ("BINARY_OP", "[]"), *_]:
+                lookup = Lookup.SUBSCRIPT
+                at += 2
+            case _:
+                return
+        if steps[at - 1].name == "PRECALL":  # in Python 3.11, a call takes two instructions
+            at += 1
+        match key:
+            case "LOAD_CONST", constant:
+                yield Selector(lookup, constant)
+            case "LOAD_FAST" | "LOAD_DEREF", name:
+                yield Selector(lookup, name, is_variable=True)
+            case _:
+                return
+
+
+def _pushes(name: str, argument: Any) -> bool:
+    """Return whether an instruction adds a value to the stack, and takes none from it."""
+    return name in ("LOAD_CONST", *_LOADS) or (name in _COLLECTORS and argument == 0)
 
 
 def _target(above: int, step: _Step, after: _Step) -> str:

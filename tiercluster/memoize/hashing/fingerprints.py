@@ -143,6 +143,12 @@ class Labels:
             self._labels[id(thing), name] = name if count == 1 else f"{name} #{count}", thing
         return self._labels[id(thing), name][0]
 
+    def copy(self) -> Labels:
+        other = Labels()
+        other._labels = self._labels.copy()
+        other._counts = self._counts.copy()
+        return other
+
     def hashed(self, label: str) -> str:
         """What stands for this label in a fingerprint."""
         return label

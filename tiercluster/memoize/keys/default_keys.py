@@ -17,6 +17,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
+from functools import partial
 from importlib import import_module
 from inspect import Parameter
 from pathlib import PurePath
@@ -48,6 +49,7 @@ from tiercluster.memoize.inputs.depends_on import Dependency, Outside
 from tiercluster.memoize.inputs.named_files import Names, strings_in
 from tiercluster.memoize.inputs.traces import Surroundings
 from tiercluster.memoize.inputs.watching import Watch
+from tiercluster.memoize.reach.choices import Choices, Chosen
 from tiercluster.memoize.reach.imports import import_ahead
 from tiercluster.memoize.reach.reach import (
     INTROSPECTED,
@@ -113,7 +115,8 @@ class Call:
 
     Attributes:
         key: Empty until `DefaultKeys.complete` has read the files and URLs, if there are any.
-        reaches: That of the function, then those of the code in the arguments.
+        reaches: That of the function, of what the arguments choose, and of the code in them.
+        reaches_after: The `own_reaches` after a run that has changed them.
         inputs: The fingerprints of the arguments and of what is outside the program, by label.
         hashed: The arguments that can change. In a batch, each item has a list of its own.
         paths: Those in the arguments.
@@ -133,6 +136,7 @@ class Call:
     arguments: Sequence[Argument] = ()
     hashed: Sequence[_Hashed] = ()
     reaches: Sequence[Reach] = ()
+    reaches_after: Sequence[Reach] = ()
     paths: Sequence[str] = ()
     absent: Sequence[str] = ()
     inputs: Mapping[str, bytes] = MappingProxyType({})
@@ -140,6 +144,11 @@ class Call:
 
     def __init__(self, args: Sequence[Any], kwargs: Mapping[str, Any], key: Key = "") -> None:
         self.args, self.kwargs, self.key = args, kwargs, key
+
+    @property
+    def own_reaches(self) -> list[Reach]:
+        """The reaches without those of the code in the arguments."""
+        return [reach for reach in self.reaches if not reach.origin.is_argument]
 
     @property
     def keyed_paths(self) -> tuple[str, ...]:
@@ -224,11 +233,12 @@ class DefaultKeys:
         self._checkout, inner = checkout or checkout_of(function), innermost(function)
         self._logs = log_parameters(inner)
         self._seeds = seed_parameters(inner) - tracking.untracked
-        self.surroundings = Surroundings(self._checkout, tracking.untracked, self._settings)
+        self.surroundings = Surroundings(self._checkout, tracking.untracked, dict)
         self.has_outdated = False
         self.calls: set[ref[Call]] = set()  # a `WeakSet` would slow each hit down
         self._caveats = caveats
         self._current: tuple[Reach, str] | None = None
+        self._choices: Choices | None = None
         self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)
 
     def current(self) -> tuple[Reach, str]:
@@ -238,6 +248,7 @@ class DefaultKeys:
             self._caveats.add(*import_ahead(self.function, self._tracking.leaves_out))
             reach = self._walk(self.function, self._tracking, is_argument=False)
             self._parameters = Parameters(self.function, self._tracking.ignored)
+            self._choices = None
             self._current = current = reach, version_of(digest_of([reach.digest, self.options]))
         return current
 
@@ -248,13 +259,13 @@ class DefaultKeys:
         """Return the fingerprints that make up the version of a call, by label."""
         return {**self.options, **call.reaches[0].symbols}
 
-    @property
-    def last_reach(self) -> Reach:
-        """That of the latest key. Unlike `current`, this costs nothing."""
-        return (self._current or self.current())[0]
+    def surroundings_of(self, call: Call) -> Surroundings:
+        """Return the `surroundings` with the settings that this call names."""
+        return Surroundings(self._checkout, self._tracking.untracked, partial(self._settings, call))
 
-    def _settings(self) -> dict[str, str]:
-        found = environment.named_settings(self.last_reach.words, self.last_reach.strings)
+    def _settings(self, call: Call) -> dict[str, str]:
+        strings = set[str]().union(*(reach.strings for reach in call.own_reaches))
+        found = environment.named_settings(call.reaches[0].words, strings)
         return {
             name: found[name]
             for name in found
@@ -312,6 +323,10 @@ class DefaultKeys:
         reach, call.version = self.current()
         call.reaches = reaches = [reach]
         inputs, definitions = self._add_arguments(call, reach)
+        if reach.choices:
+            reach, data, chosen = self._chosen(call, reach)
+            reaches[:] = reach, data
+            inputs |= chosen
         if definitions:
             inputs |= self._add_definitions(definitions, reaches, {})
         if reach.askers:
@@ -565,15 +580,32 @@ class DefaultKeys:
         try:
             reach = reach_of(root, tracking, self._checkout, is_argument=is_argument, beside=beside)
         except UnknownVariable as error:
-            way_out = f", or, only if the result does not depend on it, untracked=[{error.name!r}]"
-            raise NoKey(
-                self._name,
-                f"its variable {error.name!r} has no key" if error.name else "it has no key",
-                f" ({error}). Give cached() hash_by= to say what identifies it"
-                + (way_out if error.name else ""),
-            ) from error
+            raise self._refusal_of_variable(error) from error
         self._caveats.add(*reach.warnings)
         return reach
+
+    def _chosen(self, call: Call, reach: Reach) -> Chosen:
+        """Read what the arguments choose in the variables of the function's current ``reach``."""
+        choices = self._choices
+        if choices is None or choices.reach is not reach:
+            choices = self._choices = Choices(reach)
+        # Reversed, since a word in ``**kwargs`` may be the name of a positional-only parameter.
+        arguments = {argument.name: argument.value for argument in reversed(call.arguments)}
+        try:
+            chosen = choices.of(arguments)
+        except UnknownVariable as error:
+            raise self._refusal_of_variable(error) from error
+        self._caveats.add(*chosen.code.warnings, *chosen.data.warnings)
+        return chosen
+
+    def _refusal_of_variable(self, error: UnknownVariable) -> NoKey:
+        way_out = f", or, only if the result does not depend on it, untracked=[{error.name!r}]"
+        return NoKey(
+            self._name,
+            f"its variable {error.name!r} has no key" if error.name else "it has no key",
+            f" ({error}). Give cached() hash_by= to say what identifies it"
+            + (way_out if error.name else ""),
+        )
 
     def _add_definitions(
         self, definitions: Mapping[str, Any], reaches: list[Reach], walked: dict[int, Reach]
@@ -697,7 +729,8 @@ class DefaultKeys:
                 f"the {listed(changed)} changed while it was running; if that cannot change the "
                 "result, list the name in untracked="
             )
-        self.current()  # warns about what the function has changed
+        reach, _ = self.current()  # warns about what the function has changed
+        call.reaches_after = self._chosen(call, reach)[:2] if reach.choices else [reach]
         return self.probed_again(call)
 
     def probed_again(self, call: Call) -> Call:

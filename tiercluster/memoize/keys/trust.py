@@ -89,7 +89,7 @@ class Trust:
                 if not named.allows(one):
                     return [f"{one.label} (unchecked: the writer does not share your {VARIABLE})"]
         began = cpu_time()
-        changed = default.surroundings.changed(trace.inputs)
+        changed = default.surroundings_of(call).changed(trace.inputs)
         call.add_file_time(cpu_time() - began)
         return list(dict.fromkeys(one.label for one in changed))
 
@@ -131,7 +131,7 @@ class _Named:
     """What one call names in its code, globals and arguments, and in the variables named there."""
 
     def __init__(self, default: DefaultKeys, call: Call, inputs: Sequence[Input]) -> None:
-        self._surroundings = default.surroundings
+        self._surroundings = default.surroundings_of(call)
         self._inputs = inputs
         self._names = default.names_of(call, ())
         asked = {os.fsdecode(one.name) for one in inputs if one.kind is Kind.VARIABLE}

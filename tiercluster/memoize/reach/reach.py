@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -31,7 +31,16 @@ from typing import Any, Final, NamedTuple, get_args
 
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.caveats import Caveat
-from tiercluster.memoize.code.bytecode import Access, Code, Import, Use, analyze, digest_of
+from tiercluster.memoize.code.bytecode import (
+    Access,
+    Code,
+    Import,
+    Route,
+    Use,
+    analyze,
+    digest_of,
+    parameters_of,
+)
 from tiercluster.memoize.code.origins import (
     checkout_of,
     file_of,
@@ -79,6 +88,7 @@ from .packages import (
     package_with,
     sources_digest,
 )
+from .selections import WHOLE, Selection, is_plain, spelled
 from .texts import (
     Language,
     imports_in,
@@ -112,9 +122,11 @@ INTROSPECTED: Final = {
 }
 _UNNOTICED = "will not notice changes of {}"
 _LARGE = "code of large packages"
+_ROOT = "the callable"
+_FRAME_ATTRIBUTES = frozenset(("f_locals", "f_globals", "__globals__", "__closure__"))
 _MODULE_NOTES = ("__name__", "__file__", "__package__", "__spec__", "__builtins__")
 
-_Place = tuple[int, str]  # of a variable: the id of its owner, and its name
+_Place = tuple[Hashable, str]  # of a variable: its owner's id, with any routes; and its name
 
 
 class Unknown(Enum):
@@ -162,6 +174,14 @@ class UnknownVariable(TypeError):
         self.name = name
 
 
+class _Widening(NamedTuple):
+    """The definitions and strings that a call adds to a reach with these ``symbols``."""
+
+    symbols: Mapping[str, bytes]
+    definitions: Sequence[tuple[Any, _Context]]
+    texts: frozenset[str]
+
+
 class _Origin(NamedTuple):
     """Where a walk begins. ``is_argument``: the root was passed to a cached function. ``beside``:
     another reach in the same key, whose work on large packages is not repeated. ``large``: the
@@ -173,6 +193,10 @@ class _Origin(NamedTuple):
     is_argument: bool
     beside: Reach | None
     large: frozenset[str]
+    choosers: frozenset[str] = frozenset()  # the root's parameters that may be keys in routes
+    widening: _Widening | None = None
+    chosen_in: Reach | None = None  # instead of walking, read what the keys choose in that reach
+    keys: Mapping[str, Any] | None = None
 
 
 class _Variable(NamedTuple):
@@ -194,6 +218,25 @@ class _Context(NamedTuple):
 
     def but(self, unknown: Unknown) -> _Context:
         return _Context(unknown, self.tracking)
+
+
+class _Reader(NamedTuple):
+    """A use of a variable that may read only some of it. The fields are as in `_Walk._variable`."""
+
+    owner: object
+    name: str
+    label: str
+    getter: Callable[[], Any]
+    context: _Context
+    is_log: bool
+
+
+class _Choice(NamedTuple):
+    """A variable with all its ``routes``, of which the ``pending`` ones have arguments as keys."""
+
+    reader: _Reader
+    routes: frozenset[Route]
+    pending: frozenset[Route]
 
 
 class _Texts(NamedTuple):
@@ -240,7 +283,15 @@ def reach_of(
     """The reach of a cached function, or of a definition in an argument. `UnknownVariable` if a
     variable in its closure has no fingerprint."""
     large = beside.origin.large if beside else frozenset()
-    reach = _derive(_Origin(root, tracking, checkout, is_argument, beside, large), frozenset())
+    choosers = frozenset[str]()
+    is_called = not is_argument and beside is None  # with the very arguments that are in the key
+    if is_called and type(root) is FunctionType and "__signature__" not in vars(root):
+        choosers = frozenset(parameters_of(root.__code__)) - tracking.ignored
+    return _reach_from(_Origin(root, tracking, checkout, is_argument, beside, large, choosers))
+
+
+def _reach_from(origin: _Origin) -> Reach:
+    reach = _derive(origin, frozenset())
     if places := reach.changed_by_itself():  # which is known only after a whole walk
         return _derive(reach.origin, places)
     return reach
@@ -266,7 +317,8 @@ class Reach:
 
     Attributes:
         symbols: The fingerprint of each definition and variable, by label.
-        digest: The hash of all symbols.
+        counted: The symbols, with equal copies counted once.
+        digest: The hash of those.
         classes: The label of each class, by its id.
         paths: The paths in the variables.
         directories: Those of the modules whose ``__file__`` the code reads.
@@ -289,12 +341,19 @@ class Reach:
         changes: Those by cached functions that are still in effect.
         memo_options: For each helper under `functools.cache`, the options that it was reached with.
         askers: The globals and the words of each function that runs queries.
+        spoken: The words of all functions, by which a `Language` is known.
+        choices: The variables in which the root's arguments choose what is read, by label.
+        unfollowed: The definitions in what they have chosen.
+        route_guards: Those of the ``guards`` that lead from variables to what is read of them.
+        widened_guards: Those that the reach did not have before it was widened.
         skimmed: What it has been through in large packages, by id.
     """
 
     origin: _Origin
     symbols: dict[str, bytes] = field(default_factory=dict)
+    counted: Mapping[str, bytes] = field(default_factory=dict)
     digest: bytes = b""
+    labels: Labels = field(default_factory=Labels)
     classes: dict[int, str] = field(default_factory=dict)
     paths: set[str] = field(default_factory=set)
     directories: set[str] = field(default_factory=set)
@@ -318,10 +377,24 @@ class Reach:
     memo_options: dict[Any, Tracking] = field(default_factory=dict)
     askers: list[tuple[dict[str, Any], AbstractSet[str]]] = field(default_factory=list)
     skimmed: Mapping[int, object] = field(default_factory=dict)
+    spoken: set[str] = field(default_factory=set)
+    choices: dict[str, _Choice] = field(default_factory=dict)
+    unfollowed: Sequence[tuple[Any, _Context]] = ()
     guards: Guards = field(default_factory=Guards)
+    route_guards: Guards = field(default_factory=Guards)
+    widened_guards: Guards = field(default_factory=Guards)
 
     def is_current(self) -> bool:
         return self.guards.hold()
+
+    def chosen_by(self, keys: Mapping[str, Any]) -> Reach:
+        """Read what these arguments choose, without following the definitions in it."""
+        return _reach_from(self.origin._replace(chosen_in=self, keys=keys))
+
+    def widened(self, chosen: Reach, texts: frozenset[str]) -> Reach:
+        """Walk again, as if the root also held the ``chosen`` definitions and these strings."""
+        widening = _Widening(self.symbols, chosen.unfollowed, texts)
+        return _reach_from(self.origin._replace(widening=widening))
 
     @cached_property
     def memos(self) -> dict[Any, bytes]:
@@ -412,13 +485,15 @@ class Reach:
 def _derive(origin: _Origin, reverted: frozenset[_Place]) -> Reach:
     """The variables at the ``reverted`` places count as they were before a cached function changed
     them; see `Reach.adopt_changes`."""
-    walk = _Walk(origin, reverted, Labels())
+    outer = origin.chosen_in
+    walk = _Walk(origin, reverted, outer.labels.copy() if outer else Labels())
     try:
-        reach = walk.run()
+        reach = walk.read_choices(outer) if outer else walk.run()
     except TooLarge as error:
         return _derive(origin._replace(large=origin.large | {error.package}), reverted)
     merged = _merged_symbols(origin, reverted) if walk.has_met_copies else None
-    reach.digest = digest_of(sorted((merged or reach.symbols).items()))
+    reach.counted = merged or reach.symbols
+    reach.digest = digest_of(sorted(reach.counted.items()))
     return reach
 
 
@@ -442,14 +517,15 @@ def _merged_symbols(origin: _Origin, reverted: frozenset[_Place]) -> dict[str, b
 class _Walk:
     """Goes from a root to all that it reaches, the nearest first, and fills in a `Reach`.
 
-    A variable is read as soon as it is met. The definitions in its value wait in a queue. The
+    A variable is read as soon as it is met, or, if only some of it may count, once its other
+    uses are known. The definitions in its value wait in a queue. The
     method for each kind of definition returns a description, whose hash becomes its symbol."""
 
     def __init__(self, origin: _Origin, reverted: frozenset[_Place], labels: Labels) -> None:
         self._origin = origin
         self._reverted = reverted
         self._labels = labels
-        self._found = Reach(origin, mentioned=set(origin.tracking.introspected))
+        self._found = Reach(origin, labels=labels, mentioned=set(origin.tracking.introspected))
         self._guards = self._found.guards
         self._called = None if origin.is_argument else innermost(origin.root)
         self._queue: deque[tuple[str, Any, _Context]] = deque()
@@ -462,19 +538,30 @@ class _Walk:
             origin.large, origin.beside.skimmed if origin.beside else (), self._guards
         )
         self._texts: list[_Texts] = []
-        self._spoken = set[str]()  # the words of all functions, by which a `Language` is known
         self._scripts = set[int]()  # the ids of the script's globals, and of their copies
         self._rules: list[HashBy] = []  # see `_rules_number`
         self._incremented = set[str]()  # the attributes that the code changes as with ``+=``
         self._doubtful: list[tuple[str, bool, Callable[[], object]]] = []  # see `_if_read`
+        self._choosers = origin.choosers
+        self._uses = defaultdict[str, set[Use]](set)  # by label; the copies of a global share them
+        self._altered = set[int]()  # the ids of the variables' values that the code writes into
+        self._readers: list[tuple[_Reader, Route, frozenset[Route]]] = []  # see `_settle_readers`
+        self._routes: dict[str, frozenset[Route]] = {}  # by which each variable was last read
 
     def run(self) -> Reach:
         root = self._origin.root
         context = _Context(Unknown.REFUSE, self._origin.tracking)
-        self._variable(None, "", "the callable", lambda: root, context)
+        self._variable(None, "", _ROOT, lambda: root, context)
         self._options(None, "the decorator", context)
         self._walk()
+        start = Guards().position()
+        if widening := self._origin.widening:
+            if widening.symbols == self._found.symbols:  # each call checks the narrower reach
+                start = self._guards.position()
+            self._widen(widening)
         self._add_large_packages()
+        if widening:
+            self._found.widened_guards = self._guards.between(start, self._guards.position())
         self._values.clear()  # the walk refers to itself, and would keep them alive
         return self._found
 
@@ -493,8 +580,14 @@ class _Walk:
                 described = self._definition(self._labels.hashed(label), definition, context)
                 self._found.symbols[label] = digest_of([self._found.symbols.get(label), described])
             if not self._queue:
-                self._settle_texts()
-                self._settle_doubts()
+                self._settle()
+
+    def _settle(self) -> None:
+        """Add what had to wait for the rest of the code."""
+        self._settle_texts()
+        self._settle_doubts()
+        if not self._queue:
+            self._settle_readers()
 
     def _rules_number(self, context: _Context) -> int:
         """Which ``hash_by`` applies; 0 for the root's. A variable is read once under each, because
@@ -580,14 +673,16 @@ class _Walk:
         context: _Context,
         *,
         is_log: bool = False,
+        routes: frozenset[Route] = WHOLE,
     ) -> str:
         """Add a variable as a symbol, and queue the definitions in its value. Returns its label.
-        ``is_log``: if it is a path, this use only appends to the file."""
-        number = self._rules_number(context)
-        label = self._labels.of(owner, f"{label} (hash_by #{number})" if number else label)
-        if label not in self._found.variables:
+        ``is_log``: if it is a path, this use only appends to the file.
+        ``routes``: these lead to what counts of it."""
+        label = self._label(owner, label, context)
+        if self._routes.get(label) not in (routes, WHOLE):
+            self._routes[label] = routes
             start = self._guards.position()
-            variable = self._read((id(owner), name), label, getter, context)
+            variable = self._read_selected((id(owner), name), label, getter, context)
             self._found.spans[label] = start, self._guards.position()
             self._found.variables[label] = variable = self._before_own_change(
                 label, variable, context
@@ -597,17 +692,28 @@ class _Walk:
         variable = self._found.variables[label]
         self._found.paths.update(() if is_log else variable.paths)
         self._queue += [(*one, context) for one in sorted(variable.definitions.items())]
+        if label != _ROOT and id(self._origin.root) in map(id, variable.definitions.values()):
+            self._choosers = frozenset()  # it may be called again, with other arguments
         return self._labels.hashed(label)
 
+    def _label(self, owner: object, label: str, context: _Context) -> str:
+        number = self._rules_number(context)
+        return self._labels.of(owner, f"{label} (hash_by #{number})" if number else label)
+
     def _read(
-        self, place: _Place, label: str, getter: Callable[[], Any], context: _Context
+        self,
+        place: _Place,
+        label: str,
+        getter: Callable[[], Any],
+        context: _Context,
+        selection: Selection | None = None,
     ) -> _Variable:
         name = place[1]
         is_strict = context.unknown is Unknown.REFUSE
         how = self._labels, context.tracking.hash_by, self._origin.checkout, is_strict
         reading = _CountingReading(*how)
         reading.values = {}
-        value = getter()
+        value = selection.content() if selection else getter()
         try:
             whole = Fingerprint(b"", b"") if value is MISSING else reading.fingerprint(value)
         except TypeError as error:
@@ -622,7 +728,11 @@ class _Walk:
                 partial(_has_digest, partial(Rereading, *how), getter, digest), True
             )
         else:
-            self._guards.expect(getter, value)
+            if selection:
+                self._guards.add(selection.guards)
+                self._found.route_guards.add(selection.guards)
+            else:
+                self._guards.expect(getter, value)
             self._guards.add(reading.guards)
         self._found.strings.update(strings_in(value))
         if reading.unseen:
@@ -661,6 +771,7 @@ class _Walk:
         if may_change(value, use):
             self._found.written[use.name].add(self._visiting)
         if only_records(value, use):
+            self._altered.add(id(value))
             return None
         for part in handed_on(value, use):
             inner = partial(_attribute_of, getter, part)
@@ -677,6 +788,11 @@ class _Walk:
             and issubclass(type(base := static_attribute(value, use.path)), Path)
         ):
             self._found.paths.add(os.path.join(base, *use.joined))
+        self._uses[label].add(use)
+        if use.route and is_plain(value, use.route[0]):
+            reader = _Reader(owner, use.name, label, getter, context, is_log)
+            self._readers.append((reader, use.route, frozenset()))
+            return self._labels.hashed(self._label(owner, label, context))
         return self._variable(owner, use.name, label, getter, context, is_log=is_log)
 
     def _global(self, known: dict[str, Any], use: Use, context: _Context) -> str | None:
@@ -708,7 +824,90 @@ class _Walk:
             return self._variable(module, use.name, label, lambda: module, context)
         if use.path[0] not in known and "__getattr__" in known:
             self._global(known, Use("__getattr__", True), context)
-        return self._global(known, use._replace(name=use.path[0], path=use.path[1:]), context)
+        if not is_users(module) or package_with(module) in self._origin.large:
+            use = use._replace(route=())  # its code may read the rest, unseen
+        return self._global(known, use.inside(), context)
+
+    # --- variables of which only some is read (see `selections` and `choices`) ------------------
+
+    def _settle_readers(self) -> None:
+        """Read each variable by the routes of all its uses so far. The code in what they select
+        may have further uses of it, and then it is read again."""
+        self._package = ""
+        self._found.choices.clear()
+        choosers = self._choosers
+        by_variable = {}
+        for at, (reader, own, settled) in enumerate(self._readers):
+            label = self._label(reader.owner, reader.label, reader.context)
+            if label not in by_variable:
+                by_variable[label] = self._choice_in(reader, choosers)
+            _, routes, pending = by_variable[label]
+            if own in pending:
+                known = self._found.choices.get(label)
+                if known is None or known.reader.is_log:
+                    self._found.choices[label] = _Choice(reader, routes, pending)
+            if routes != settled:
+                self._readers[at] = reader, own, routes
+                self._variable(*reader[:-1], is_log=reader.is_log, routes=routes)
+
+    def _choice_in(self, reader: _Reader, choosers: frozenset[str]) -> _Choice:
+        routes = frozenset(use.knowing(choosers).route for use in self._uses[reader.label])
+        selection = Selection(reader.getter, routes, reader.context.tracking.hash_by, None)
+        if selection.is_whole or self._is_in_doubt(reader):
+            return _Choice(reader, WHOLE, frozenset())
+        return _Choice(reader, routes, frozenset(selection.pending))
+
+    def _is_in_doubt(self, reader: _Reader) -> bool:
+        """Return whether code may change a variable, or get to it by a way that has no route."""
+        found = self._found
+        if id(reader.getter()) in self._altered or _FRAME_ATTRIBUTES & found.words:
+            return True
+        if package_with(self._called) in self._origin.large:  # its other code is not followed
+            return True
+        # A query or a formula can name any variable of its frame, but is a use only of globals.
+        is_local = not all(use.is_global for use in self._uses[reader.label])
+        return is_local and bool(found.askers or uses_in(found.strings, found.spoken))
+
+    def _read_selected(
+        self, place: _Place, label: str, getter: Callable[[], Any], context: _Context
+    ) -> _Variable:
+        """Read all that a variable's routes select as one value, which shows what they share."""
+        if (routes := self._routes[label]) == WHOLE:
+            return self._read(place, label, getter, context)
+        keys = self._origin.keys
+        select = partial(Selection, getter, routes, context.tracking.hash_by, keys)
+        place = (place[0], routes, *(keys or {}).items()), place[1]
+        variable = self._read(place, label, lambda: select().content(), context, select())
+        return variable._replace(address=id(getter()), is_mutable=True)
+
+    def read_choices(self, outer: Reach) -> Reach:
+        """Read what the origin's keys choose in the variables of ``outer``."""
+        found = self._found
+        found.written = outer.written
+        found.assigned = outer.assigned
+        for reader, routes, pending in outer.choices.values():
+            owner, name, label, getter, context, is_log = reader
+            label += ", ".join(sorted(map(spelled, pending)))
+            counted = pending
+            if routes != pending:
+                chosen = Selection(getter, pending, context.tracking.hash_by, self._origin.keys)
+                if not LEAVES.issuperset(map(type, chosen.values)):
+                    counted = routes  # the code may ask whether ``nodes[name] is nodes["root"]``
+            self._variable(owner, name, label, getter, context, is_log=is_log, routes=counted)
+        found.unfollowed = [(definition, context) for _, definition, context in self._queue]
+        return found
+
+    def _widen(self, widening: _Widening) -> None:
+        """Go on with the definitions and the strings that a call has chosen."""
+        for definition, context in widening.definitions:
+            self._variable(definition, "", "the chosen code", _constant(definition), context)
+        if widening.texts:
+            _, root, texts, context, _ = self._texts[0]
+            texts.update(widening.texts)
+            for named in imports_in(widening.texts):
+                list(self._imported(root, named, analyze(root.__code__), context))
+            self._settle()
+        self._walk()
 
     # --- functions ------------------------------------------------------------------------------
 
@@ -721,6 +920,8 @@ class _Walk:
         context = context.but(Unknown.WARN) if context.unknown is Unknown.PASS else context
         self._budget.spend(self._package, code.size)
         self._found.functions.append(function)
+        choosers = self._choosers if function is self._origin.root else ()
+        code = code._replace(uses=tuple(use.knowing(choosers) for use in code.uses))
         words = code.mentioned | {use.name for use in code.uses if use.is_global}
         self._found.mentioned |= code.mentioned
         self._found.words |= code.words
@@ -763,7 +964,7 @@ class _Walk:
             self._variable(function, "", f"what {label} wraps", lambda: wrapped, context)
             self._annotations(label, function, innermost(wrapped), context.but(Unknown.PASS))
         written = {} if is_exact and not wrapped else written_parts(code, closure_of(function))
-        uses = [use for use in code.uses if use.name not in written]
+        uses = [use._replace(route=()) for use in code.uses if use.name not in written]
         is_made_for_user = not wrapped and context.unknown is not Unknown.PASS
         context = context if is_exact and not wrapped else context.but(Unknown.PASS)
         self._defaults(label, function, context)
@@ -837,7 +1038,7 @@ class _Walk:
         self, function: FunctionType, one: Import, code: Code, context: _Context
     ) -> Iterator[str | None]:
         """Follow the uses of what an import inside a function gives, without carrying it out."""
-        uses = [u._replace(path=one.path + u.path) for u in code.uses if u.name == one.variable]
+        uses = [use.behind(one.path) for use in code.uses if use.name == one.variable]
         uses = uses or [Use(one.variable, False, one.path)]  # other code uses it, or its effects
         try:
             name = absolute_name(one, function.__globals__)
@@ -900,7 +1101,7 @@ class _Walk:
         texts = set(analyze(function.__code__).strings)
         texts.update(text for name in words for text in strings_in(known.get(name)))
         words = {*words, *library_words(function)}
-        self._spoken |= words
+        self._found.spoken |= words
         self._texts.append(_Texts(self._visiting, function, texts, context, set()))
         if any(one.value and one.is_spoken(words) for one in Language):
             self._found.askers.append((known, words))
@@ -917,7 +1118,7 @@ class _Walk:
         string may be in one function and the use of its library in another."""
         for label, function, texts, context, done in self._texts:
             self._visiting = label
-            for use in uses_in(texts, self._spoken):
+            for use in uses_in(texts, self._found.spoken):
                 is_global = use.name in function.__globals__ and use.name not in _locals_of(
                     function
                 )

@@ -1,0 +1,349 @@
+"""Of a plain container or object only what the code reads counts, and in any doubt the whole."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from textwrap import indent
+from typing import Any
+
+import pytest
+
+from tests.harness.projects import Project
+from tiercluster.memoize.reach.choices import MAX_CHOICES
+
+Log = pytest.LogCaptureFixture
+HEAD = """
+import argparse, collections, dataclasses, enum, functools, os, pathlib, sys, types, typing
+from caches import cache
+RUNS = []
+class Box:
+    def __init__(self, **held): vars(self).update(held)
+"""
+PAIR = "G = {'a': 1, 'b': 2}"
+FIELDS = "\n a: int = 1\n b: int = 2\nG = C()"
+
+
+def program(above: str, body: str, decorator: str = "@cache.cached") -> str:
+    return f"{HEAD}{above}\n{decorator}\ndef f(k='a'):\n RUNS.append(0)\n{indent(body, ' ')}"
+
+
+def run(statement: str, app: Any) -> None:
+    exec(statement, vars(app))  # noqa: S102
+
+
+@pytest.mark.parametrize(
+    ("above", "read", "unread_change", "change"),
+    [
+        (PAIR, "G['a']", "G['c'] = 3", "G['a'] = 3"),
+        (PAIR, "G[k]", "G = {'a': 1}", "G = {'a': 3}"),
+        (PAIR, "G.get(k)", "del G['b']", "del G['a']"),
+        (PAIR, "sum(G[k] for _ in 'ab')", "G['b'] = 3", "G['a'] = 3"),
+        ("G = {}", "G.get(k, 5)", "G['b'] = 3", "G['a'] = None"),
+        ("G = {'a': {}}", "G.get(k, {'x': 1}).get('x')", "pass", "G.clear()"),
+        ("G = {'a': {'x': 1}}", "G.get(k, {}).get('x')", "G['a']['y'] = 1", "G.clear()"),
+        ("G = [1, 2]", "G[-1]", "G[0] = 3", "G.append(3)"),
+        ("G = Box(d={'a': [1]}, n=1)", "G.d[k][0] + G.n", "G.d['a'] += [2]", "G.n = 2"),
+        ("G = Box(a=1, rows=iter([]))", "G.a", "del G.rows", "Box.a = property(lambda _: 3)"),
+        ("G = argparse.Namespace(a=1)", "G.a", "G.workers = 3", "G.a = 3"),
+        ("G = types.SimpleNamespace(a=1)", "G.a", "G.b = 3", "G.a = 3"),
+        (f"@dataclasses.dataclass(slots=True)\nclass C:{FIELDS}", "G.a", "G.b = 3", "G.a = 3"),
+        (f"class C(typing.NamedTuple):{FIELDS}", "G.a", "G = C(b=3)", "G = C(3)"),
+        (f"import pydantic\nclass C(pydantic.BaseModel):{FIELDS}", "G.a", "G.b = 3", "G.a = 3"),
+        ("import conf", "conf.G['x'][k]", "conf.G['x']['b'] = 3", "conf.G['x']['a'] = 3"),
+        (
+            "import conf\ndef h():\n from conf import G\n return G['x']['a']",
+            "h()",
+            "conf.G['x']['b'] = 3",
+            "conf.G['x']['a'] = 3",
+        ),
+        (
+            f"{PAIR}\nh = (lambda held: lambda: sum(held['a'] for _ in 'ab'))(G)",
+            "h()",
+            "G['b'] = 3",
+            "G['a'] = 3",
+        ),
+        ("A = B = 1\nG = {'a': lambda: A, 'b': lambda: B}", "G[k]()", "B = 2", "A = 2"),
+        ("G = {'a': lambda: G['b'], 'b': 1}", "G[k]()", "G['c'] = 2", "G['b'] = 2"),
+        ("G = {'a': lambda: G['b'], 'b': 1}", "G['a']()", "G['c'] = 2", "G['b'] = 2"),
+        ("Box.n = 1\nG = {'a': Box(x=1)}", "G[k].n", "G['b'] = 2", "Box.n = 2"),
+        ("def h(): ...\nh.n = 1\nG = {'a': lambda g: g.n}", "G[k](h)", "G['b'] = 2", "h.n = 2"),
+        ("G = {'a': bytearray(1)}", "G[k][0]", "G['b'] = 2", "G['a'][0] = 2"),
+        ("G = Box(a=Box(n=1), b=Box(n=1))", "G.a is G.b", "G.c = 1", "G.a = G.b"),
+        ("G = dict(a=Box(n=1), b=Box(n=1))", "G[k] is G['b']", "G['c'] = 1", "G['a'] = G['b']"),
+        ("A = object()\nG = {'a': A}", "G[k] is A", "G['b'] = 1", "G['a'] = object()"),
+    ],
+)
+def test_only_what_is_read_counts(
+    project: Project, caplog: Log, above: str, read: str, unread_change: str, change: str
+) -> None:
+    source = program(above, f"return {read}")
+    others = {"conf.py": "G = {'x': {'a': 1}}"}
+    first = project.load(source, others).f()
+    app = project.load(source, others)
+    assert app.f() == first
+    run(unread_change, app)
+    assert (app.f(), app.RUNS) == (first, [])
+    run(change, app)
+    assert app.f() == app.f.__wrapped__() != first
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("above", "body"),
+    [
+        ("", "k = 'b'\nreturn G[k]"),
+        ("", "for k in 'b': pass\nreturn G[k]"),
+        ("", "return [G[k] for k in 'b']"),
+        ("", "return (lambda k: G[k])('b')"),
+        ("", "return (lambda k: lambda: G[k])('b')()"),
+        ("", "def h():\n nonlocal k\n k = 'b'\nh()\nreturn G[k]"),
+        ("", "class C:\n k = 'b'\n n = G[k]\nreturn C.n"),
+        ("", "return G['b' if k else k]"),
+        ("", "return G[k and 'b']"),
+        ("", "return list(map(G.get, 'bb'))"),
+        ("", "alias = G\nreturn G[k] + alias['b']"),
+        ("", "return G[k] + (f('b') if k == 'a' else 0)"),
+        ("", "return G[k] + globals()['G']['b']"),
+        ("", "return G[k] + sys._getframe().f_globals['G']['b']"),
+        ("G['a'] = lambda: f('b')", "return G[k]() if k == 'a' else G[k]"),
+        ("def h(k): return G[k]", "return G[k] + h('b')"),
+        ("@cache.cached\ndef h(k): return G[k]", "return h('b')"),
+        ("h = (lambda d: lambda: d['a'] + locals()['d']['b'])(G)", "return h()"),
+        ("class C(Box): a = property(lambda c: c.d['b'])\nH = C(a=1, d=G)", "return H.a"),
+        ("class C(Box): get = lambda c, k: c.d['b']\nH = C(a=1, d=G)", "return H.get(k)"),
+        ("class C(Box): __getattr__ = lambda c, k: c.d['b']\nH = C(d=G)", "return H.a"),
+        ("class C(dict): __missing__ = lambda c, k: c['b']\nG = C(b=2)", "return G[k]"),
+        ("class C(dict): __getitem__ = lambda c, k: c.get('b')\nG = C(G)", "return G[k]"),
+    ],
+)
+def test_in_any_doubt_the_whole_counts(project: Project, above: str, body: str) -> None:
+    app = project.load(program(f"{PAIR}\n{above}", body))
+    first = app.f()
+    app.G["b"] = 7
+    assert app.f() != first
+
+
+def test_a_wrapper_or_a_caller_may_pass_another_key(project: Project) -> None:
+    above = f"""{PAIR}
+def other(function): return functools.wraps(function)(lambda k: function('b'))
+@cache.cached
+def apply(function, k): return function('b')
+def read(k): return G[k]"""
+    app = project.load(program(above, "return G[k]", "@cache.cached\n@other"))
+    for app.G["b"] in (2, 3):
+        assert app.f("a") == app.apply(app.read, "a") == app.G["b"]
+
+
+def test_a_keyword_is_not_taken_for_a_positional_only_parameter(project: Project) -> None:
+    app = project.load(f"{HEAD}{PAIR}\n@cache.cached\ndef f(k, /, **rest): return G[k]")
+    for app.G["a"] in (2, 3):
+        assert app.f("a", k="b") == app.G["a"]
+
+
+def test_a_formula_may_read_the_rest_of_a_local_variable(project: Project) -> None:
+    body = "from app import G as held\nreturn held.a, 'y ~ I(x * held.b)'"
+    app = project.load(program("G = Box(a=1, b=2)", body))
+    before = app.f.key_for()
+    app.G.b = 3
+    assert app.f.key_for() != before
+
+
+def test_an_ignored_argument_chooses_nothing(project: Project) -> None:
+    app = project.load(program(PAIR, "return G[k]", "@cache.cached(ignore=['k'])"))
+    assert app.f.key_for("a") == app.f.key_for("b")
+
+
+def test_hash_by_says_what_counts_of_its_classes(project: Project) -> None:
+    decorator = "@cache.cached(hash_by={Box: lambda box: box.version})"
+    app = project.load(program("G = Box(a=1, version=1)", "return G.a", decorator))
+    before = app.f.key_for()
+    app.G.version = 2
+    assert app.f.key_for() != before
+
+
+def test_in_a_batch_only_a_shared_argument_chooses(project: Project) -> None:
+    source = f"""{HEAD}{PAIR}
+H = dict(G)
+@cache.batched
+def f(items, k):
+    RUNS.extend(items)
+    return [G[k] * H[item] for item in items]"""
+    app = project.load(source)
+    assert app.f(["a", "b"], "a") == [1, 2]
+    app.G["b"] = 5
+    assert (app.f(["b"], "a"), app.RUNS) == ([2], ["a", "b"])
+    app.G["a"] = 3
+    assert app.f(["b"], "a") == [6]
+    app.H["b"] = 3
+    assert app.f(["b"], "a") == [9]
+
+
+def test_what_an_argument_chooses_is_an_input_of_its_call(project: Project) -> None:
+    app = project.load(program("G = {'a': {'text': 1}, 'b': {'text': 2}}", "return G[k]['text']"))
+    assert (app.f("a"), app.f("b")) == (1, 2)
+    app.G["a"]["text"] = 3
+    assert app.f.explain("a").changed == ("global app.G[k]['text']",)
+    assert app.f.explain("b").reason == "hit"
+    assert app.f.key_for("a").split(":")[-2] == app.f.key_for("b").split(":")[-2]
+    assert app.f.invalidate("a")
+
+
+@pytest.mark.parametrize("key", ["k", "'a'"])
+@pytest.mark.parametrize("kind", ["str", "pathlib.Path"])
+def test_a_selected_file_counts(project: Project, tmp_path: Path, key: str, kind: str) -> None:
+    file = tmp_path / "rows.csv"
+    above = f"import pyarrow\nG = {{'a': {kind}('{file}')}}"
+    app = project.load(program(above, f"return pyarrow.OSFile(str(G[{key}])).read()"))
+    for content in (b"1", b"22"):
+        file.write_bytes(content)
+        assert app.f() == content
+
+
+def test_a_chosen_string_may_name_a_setting(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = project.load(program("G = {'a': 'SHOP_RATE'}", "return os.environ.copy()[G[k]]"))
+    for rate in "122":
+        monkeypatch.setenv("SHOP_RATE", rate)
+        assert app.f() == rate
+    assert len(app.RUNS) == 2
+
+
+@pytest.mark.parametrize("text", ["y ~ scaled(x)", "app.scaled"])
+def test_a_chosen_string_may_name_code(project: Project, text: str) -> None:
+    app = project.load(program("G = {'a': ''}\nN = 1\ndef scaled(): return N", "return G[k]"))
+    app.f()
+    app.G["a"] = text
+    before = app.f.key_for()
+    app.N = 2
+    assert app.f.key_for() != before
+
+
+@pytest.mark.parametrize("key", ["k", "'a'"])
+def test_a_change_during_the_run_is_noticed(project: Project, key: str) -> None:
+    above = f"{PAIR}\ndef meanwhile(): G['a'] = 5"
+    decorator = "@cache.cached(untracked=['meanwhile'])"
+    app = project.load(program(above, f"meanwhile()\nreturn G[{key}]", decorator))
+    assert app.f() == 5
+    run(f"{PAIR}\ndef meanwhile(): ...", app)
+    assert "changed while it was running" in app.f.explain().detail
+    assert app.f() == 1
+
+
+def test_its_own_change_of_a_chosen_value_warns_also_at_a_hit(
+    project: Project, caplog: Log
+) -> None:
+    for runs in (1, 0):
+        caplog.clear()
+        app = project.load(program("G = {'a': [1, 2]}", "return G[k].pop()"))
+        assert (app.f(), len(app.RUNS)) == (2, runs)
+        assert "changes the global app.G[k]" in caplog.text
+
+
+def test_a_call_does_not_look_at_the_other_records(project: Project) -> None:
+    above = """
+SEEN = set()
+class Record(Box):
+    def __cache_key__(self):
+        SEEN.add(self.n)
+        return self.n
+G = [Record(n=n) for n in range(100)]"""
+    app = project.load(program(above, "return G[k].n"))
+    assert [app.f(k) for k in (3, -1, 3)] == [3, 99, 3]
+    assert (app.SEEN, len(app.RUNS)) == ({3, 99}, 2)
+
+
+def test_a_deleted_record_is_freed_by_the_next_choice(project: Project) -> None:
+    app = project.load(program("G = {'a': {1}, 'b': {2}}", "return len(G[k])"))
+    app.f.key_for("a")
+    record = weakref.ref(app.G.pop("a"))
+    app.f.key_for("b")
+    assert record() is None
+
+
+@pytest.mark.parametrize("read", ["G[k]", "G['a']", "G['b']"])
+def test_an_array_in_a_deleted_container_is_freed_at_once(project: Project, read: str) -> None:
+    app = project.load(program("import numpy\nG = {'a': numpy.ones(3), 'b': 1}", f"return {read}"))
+    app.f.key_for()
+    array = weakref.ref(app.G["a"])
+    del app.G
+    assert array() is None
+
+
+def test_only_the_latest_keys_are_remembered(project: Project) -> None:
+    app = project.load(program("import uuid\nG = {}", "return G.get(k)"))
+    keys = [app.uuid.UUID(int=number) for number in range(MAX_CHOICES + 5)]
+    alive = weakref.WeakSet(keys)
+    while keys:
+        app.f.key_for(keys.pop())
+    gc.collect()
+    assert len(alive) == MAX_CHOICES
+
+
+# --- generated programs -------------------------------------------------------------------------
+
+KEYS = (0, 1, -1, 2, "a", "b", True, 1.0)
+SHAPES = (
+    *("{{0: {}, 1: {}, 'a': {}}}", "{{0: {}, -1: {}, 'a': {}}}", "[{}, {}]", "({}, {}, {})"),
+    *("types.SimpleNamespace(a={}, b={})", "Mirror({{0: {}, 1: {}}})"),
+)
+STEPS = ("[k]", "[k]", "[j]", "[0]", "[-1]", "['a']", ".a", ".get(k)", ".get(j, 7)", ".get(0, [])")
+FORMS = (
+    *["{}"] * 8,
+    *("[{} for _ in 'a']", "[{} for k in (0, 1)]", "(lambda j: {})(0)", "(lambda: {})()"),
+    *("(k := 1, {})", "(helper(j, k), {})", "({}, k != 1 and again(1, j))", "(len(G), {})"),
+)
+CHANGES = (
+    *("{}[0] = {}", "{}[1] = {}", "{}[-1] = {}", "{}['a'] = {}", "{}.a = {}", "{} = {}"),
+    *("{}.append({})", "{}.insert(0, {})", "del {}[0]", "{}.clear()"),
+)
+
+
+def random_value(random: Random, levels: int) -> str:
+    if not levels:
+        return random.choice(["None", "1", "2", "3", "'xy'"])
+    return random.choice(SHAPES).format(*(random_value(random, levels - 1) for _ in range(3)))
+
+
+def random_read(random: Random) -> str:
+    start = random.choice(["G", "G", "H", "(G if j else H)"])
+    return start + "".join(random.choices(STEPS, k=random.randint(1, 2)))
+
+
+def random_program(random: Random) -> str:
+    """Return a module with the cached function ``f`` and its uncached twin ``plain``."""
+    reads = (random.choice(FORMS).format(random_read(random)) for _ in range(3))
+    attempt = " try: out.append({})\n except Exception as error: out.append(type(error))\n"
+    body = f" out = []\n{''.join(map(attempt.format, reads))} return repr(out)"
+    return f"""{HEAD}
+class Mirror(dict):
+    def __missing__(self, key): return len(self)
+G = {random_value(random, 2)}
+H = {random.choice(["G", random_value(random, 2)])}
+def helper(k, j): return {random_read(random)}
+def plain(k, j):\n{body.replace("again", "plain")}
+@cache.cached
+def f(k, j):\n{body.replace("again", "f")}"""
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("seed", range(60))
+def test_a_generated_program_returns_what_it_would_uncached(
+    project: Project, caplog: Log, seed: int
+) -> None:
+    random = Random(seed)
+    source = random_program(random)
+    app = project.load(source)
+    calls = [random.choices(KEYS, k=2) for _ in range(3)]
+    for _ in range(30):
+        for arguments in calls:
+            assert app.f(*arguments) == app.plain(*arguments), source
+        target = random.choice("GGH") + random.choice(["", "", "[0]", "[1]", "['a']", ".a"])
+        value = random_value(random, random.randint(0, 2))
+        with suppress(LookupError, TypeError, AttributeError):
+            run(random.choice(CHANGES).format(target, value), app)
+    assert not caplog.messages
