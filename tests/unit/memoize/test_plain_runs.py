@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import gc
 import os
 import sys
@@ -100,6 +101,15 @@ def test_a_variable_is_noted_once_for_each_run_and_reader() -> None:
             read()
     assert asked == ["env:PATH"] * 2
     assert outer.variables["PATH"].reader is Reader.USER
+
+
+def test_a_deep_copy_has_the_usual_ids_without_audit_events() -> None:
+    with Watch(bool).running():
+        assert vars(copy)["id"] is not id
+    for value in (None, 1, int, type, [], Wrapper(1)):
+        assert vars(copy)["id"](value) == id(value)
+    kept = [1]
+    assert copy.deepcopy([kept], {id(kept): kept})[0] is kept
 
 
 class Wrapper:

@@ -9,6 +9,8 @@ Native code and other processes open files unseen; `named_files` guesses those.
 
 from __future__ import annotations
 
+import copy
+import ctypes
 import os
 import sys
 import threading
@@ -40,6 +42,7 @@ MAX_WATCHED: Final = files.MAX_FILES  # things of each kind that are noted for o
 # What these open is no data: modules, source lines for tracebacks, and the client's credentials.
 _MACHINERY = ("<frozen importlib", "/importlib/metadata/", "/linecache.py", "/zmq/auth/")
 _EVENT_LOOP = "/asyncio/events.py"  # the frames above this one say nothing about a task
+_METH_NOARGS = 4
 _LOOKUPS = ("get", "__contains__")  # the methods of a mapping that no copy uses
 _GLOBS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursive_step")
 _RESOLVERS = ("realpath", "resolve")  # these give the same path whether or not a file is there
@@ -456,6 +459,29 @@ def _audit_hook() -> Callable[[str, tuple[Any, ...]], None]:
     return audit
 
 
+def _unaudited_id() -> Any:
+    """Return `id` without its audit event: CPython's function behind it, as a method of `object`.
+
+    `copy.deepcopy` calls `id` so often that any audit hook, even an empty one, doubles its time."""
+    api = ctypes.PyDLL(None)
+    api.PyDescr_NewMethod.restype = ctypes.py_object
+    address_of = ctypes.cast(api.PyLong_FromVoidPtr, ctypes.c_void_p)
+    definition = _MethodDef(b"id", address_of, _METH_NOARGS)
+    api.Py_IncRef(ctypes.py_object(definition))  # the method points to it, even while Python ends
+    return api.PyDescr_NewMethod(ctypes.py_object(object), ctypes.byref(definition))
+
+
+class _MethodDef(ctypes.Structure):
+    """``PyMethodDef`` of CPython's stable ABI."""
+
+    _fields_ = (
+        ("name", ctypes.c_char_p),
+        ("function", ctypes.c_void_p),
+        ("flags", ctypes.c_int),
+        ("doc", ctypes.c_char_p),
+    )
+
+
 # --- what raises no event -------------------------------------------------------------------------
 
 
@@ -593,6 +619,8 @@ def _watching_job(submit: Callable[..., Any]) -> Callable[..., Any]:
 def _install() -> None:
     """Two threads may both get here. Each event is then noted twice, which changes nothing."""
     sys.addaudithook(_audit_hook())
+    with suppress(AttributeError):  # an embedded Python may not export its functions
+        vars(copy)["id"] = _unaudited_id()
     for name in ("stat", "lstat", "access"):
         setattr(os, name, _WatchedLookup(name))
     environ: Any = os._Environ
