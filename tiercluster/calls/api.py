@@ -1089,6 +1089,7 @@ class Swallowed:
     ) -> None:
         """``consequence``: the fallback used instead of raising, for the log. ``subject``: the
         cached function that is affected; each has bursts of its own."""
+        error.__traceback__ = None  # its frames hold the error: a cycle, with the arguments in it
         now, name = monotonic(), public_name(error)
         what = f"{subject}: {name}" if subject else name
         with fork_lock():

@@ -84,6 +84,15 @@ def test_no_argument_or_result_outlives_its_call(cache: Client, decorate: Any, s
         assert all(reference() is None for reference in references), name
 
 
+@pytest.mark.usefixtures("no_collector")
+def test_no_argument_outlives_a_failure_of_the_cache() -> None:
+    with Client("127.0.0.1:1", timeout=0.01) as cache:
+        arrays = [numpy.ones(8)]
+        reference = weakref.ref(arrays[0])
+        cache.cached(doubled)([arrays.pop()], None)
+        assert reference() is None
+
+
 def test_a_variable_is_noted_once_for_each_run_and_reader() -> None:
     library: dict[str, Any] = {"__name__": "shop", "__file__": "/site-packages/shop.py", "os": os}
     exec("def read(): os.getenv('PATH')", library)  # noqa: S102
