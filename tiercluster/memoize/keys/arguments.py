@@ -55,6 +55,9 @@ class Parameters:
         self._outer = signature_of(function, follow_wrapped=False)
         self._inner = signature_of(function, follow_wrapped=True)
         self._listed, self._ignored = list(self._outer.parameters.values()), ignored
+        self._slots = [_slot_of(parameter, at) for at, parameter in enumerate(self._listed)]
+        self._names = list(self._outer.parameters)
+        self._defaults = [parameter.default for parameter in self._listed]
         inner = self._inner.parameters.values()
         self._inner_names = [one.name for one in inner if one.kind in _POSITIONAL]
         self._is_shifted = hasattr(inspect.unwrap(function, stop=_shifts), "__wrapped__")
@@ -73,13 +76,13 @@ class Parameters:
         values = args
         if kwargs or not self._is_simple or len(args) != len(self._listed):
             values = list(_bound(self._outer, args, kwargs).values())
+        elif not self._ignored:  # the usual call
+            return list(map(Argument, self._slots, self._names, args, self._defaults))
         found: list[Argument] = []
         for at, (one, value) in enumerate(zip(self._listed, values, strict=True)):
             name, kind, default = one.name, one.kind, one.default
             if kind is not one.VAR_POSITIONAL and kind is not one.VAR_KEYWORD:
-                # A required parameter may be renamed, and an optional one inserted.
-                is_required = default is one.empty and kind is not one.KEYWORD_ONLY
-                found.append(Argument(at if is_required else f"={name}", name, value, default))
+                found.append(Argument(self._slots[at], name, value, default))
             elif name in self._ignored and self._outer == self._inner:
                 continue
             elif kind is one.VAR_KEYWORD:
@@ -103,6 +106,12 @@ class Parameters:
         """All arguments, also the ignored ones."""
         inner = _bound(self._inner, args, kwargs) if fits(self._inner, args, kwargs) else {}
         return inner | _bound(self._outer, args, kwargs)
+
+
+def _slot_of(parameter: Parameter, position: int) -> int | str:
+    """Return a slot that lets a required parameter be renamed, and an optional one inserted."""
+    is_required = parameter.default is Parameter.empty and parameter.kind in _POSITIONAL
+    return position if is_required else f"={parameter.name}"
 
 
 def fits(signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
