@@ -274,6 +274,7 @@ def test_an_array_in_a_deleted_container_is_freed_at_once(project: Project, read
     assert array() is None
 
 
+@pytest.mark.slow
 def test_only_the_latest_keys_are_remembered(project: Project) -> None:
     app = project.load(program("import uuid\nG = {}", "return G.get(k)"))
     keys = [app.uuid.UUID(int=number) for number in range(MAX_CHOICES + 5)]

@@ -17,7 +17,7 @@ from .reach import Reach
 from .selections import is_key
 from .texts import imports_in, uses_in
 
-MAX_CHOICES: Final = 32  # whose fingerprints one function remembers, and as many widened reaches
+MAX_CHOICES: Final = 256  # whose fingerprints one function remembers, and as many widened reaches
 
 
 class Chosen(NamedTuple):
@@ -51,11 +51,22 @@ class Choices:
         chosen = self._chosen.get(identity)
         if chosen is None or not (chosen.data.is_current() and self._is_current(chosen.code)):
             chosen = self._read(keys)
-            # A program may load one large table after another, and delete each after its call.
-            recent = list(self._chosen.items())[1 - MAX_CHOICES :]
-            kept = {known: old for known, old in recent if old.data.route_guards.hold()}
-            self._chosen = kept | {identity: chosen}
+            self._remember(identity, chosen)
         return chosen
+
+    def _remember(self, identity: Hashable, chosen: Chosen) -> None:
+        """Add a choice, and forget those that would keep deleted values alive.
+
+        A program may load one large table after another, and delete each after its call. Checking
+        all choices is slow, so that happens only if the oldest or the latest is outdated."""
+        kept = self._chosen.copy()  # other threads may be reading it
+        known = list(kept.values())
+        if not all(old.data.route_guards.hold() for old in known[:1] + known[-1:]):
+            kept = {key: old for key, old in kept.items() if old.data.route_guards.hold()}
+        kept[identity] = chosen
+        if len(kept) > MAX_CHOICES:
+            del kept[next(iter(kept))]
+        self._chosen = kept
 
     def _is_current(self, code: Reach) -> bool:
         return code is self.reach or code.widened_guards.hold()
