@@ -114,7 +114,7 @@ def test_misses_are_logged_only_if_asked_for(
     caplog.set_level(logging.DEBUG)
     (app := project.load(APP)).f(1)
     caplog.set_level(logging.INFO, "tiercluster.misses")
-    app.RATES.append(0)
+    app.RATES[0] += 1
     line = str(app.f.explain(1))
     app.f(1), app.f(1)
     assert [one.message for one in caplog.records if one.name == "tiercluster.misses"] == [line]
@@ -207,7 +207,7 @@ def test_beyond_its_limits_an_explanation_is_less_exact(
     monkeypatch.setattr(catalog, "MAX_MARKED", 1)
     app = project.load(APP)
     app.f(1), app.f(2)
-    app.RATES.append(0)
+    app.RATES[0] += 1
     assert app.f.explain(1).changed == ("its code or globals",)
     app.f.clear()
     assert {app.f.explain(x).reason for x in (1, 2)} == {"invalidated", "never computed"}

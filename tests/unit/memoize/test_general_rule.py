@@ -146,7 +146,7 @@ def test_what_is_pickled_as_the_way_to_find_it_has_no_key() -> None:
 
 
 def test_a_client_in_a_global_counts_by_its_class_alone(project: Project, caplog: Log) -> None:
-    apps = [given(project, f"[kit.Session({n}), 1]", body="return given[1]") for n in (1, 2)]
+    apps = [given(project, f"[kit.Session({n}), 1]", body="return len(given)") for n in (1, 2)]
     assert apps[0].f.key_for() == apps[1].f.key_for()
     assert "will not notice all changes of the global app.given" in caplog.text
     apps[1].given[1] = 2
