@@ -292,9 +292,9 @@ SHAPES = (
     *("{{0: {}, 1: {}, 'a': {}}}", "{{0: {}, -1: {}, 'a': {}}}", "[{}, {}]", "({}, {}, {})"),
     *("types.SimpleNamespace(a={}, b={})", "Mirror({{0: {}, 1: {}}})"),
 )
-STEPS = ("[k]", "[k]", "[j]", "[0]", "[-1]", "['a']", ".a", ".get(k)", ".get(j, 7)", ".get(0, [])")
+STEPS = (*["[k]", "[j]"] * 3, "[0]", "[-1]", "['a']", ".a", ".get(k)", ".get(j, 7)", ".get(0, [])")
 FORMS = (
-    *["{}"] * 8,
+    *["{}"] * 3,
     *("[{} for _ in 'a']", "[{} for k in (0, 1)]", "(lambda j: {})(0)", "(lambda: {})()"),
     *("(k := 1, {})", "(helper(j, k), {})", "({}, k != 1 and again(1, j))", "(len(G), {})"),
 )
@@ -311,20 +311,21 @@ def random_value(random: Random, levels: int) -> str:
 
 
 def random_read(random: Random) -> str:
-    start = random.choice(["G", "G", "H", "(G if j else H)"])
-    return start + "".join(random.choices(STEPS, k=random.randint(1, 2)))
+    start = random.choice([*"GGGHHH", "(G if j else H)"])
+    return start + "".join(random.choices(STEPS, k=random.choice([1, 1, 2])))
 
 
 def random_program(random: Random) -> str:
     """Return a module with the cached function ``f`` and its uncached twin ``plain``."""
-    reads = (random.choice(FORMS).format(random_read(random)) for _ in range(3))
+    reads = (random.choice(FORMS).format(random_read(random)) for _ in range(2))
     attempt = " try: out.append({})\n except Exception as error: out.append(type(error))\n"
     body = f" out = []\n{''.join(map(attempt.format, reads))} return repr(out)"
     return f"""{HEAD}
 class Mirror(dict):
     def __missing__(self, key): return len(self)
-G = {random_value(random, 2)}
-H = {random.choice(["G", random_value(random, 2)])}
+def initial():
+    first = {random_value(random, 2)}
+    return first, {random.choice(["first", random_value(random, 2)])}
 def helper(k, j): return {random_read(random)}
 def plain(k, j):\n{body.replace("again", "plain")}
 @cache.cached
@@ -332,7 +333,7 @@ def f(k, j):\n{body.replace("again", "f")}"""
 
 
 @pytest.mark.slow_after_first
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(80))
 def test_a_generated_program_returns_what_it_would_uncached(
     project: Project, caplog: Log, seed: int
 ) -> None:
@@ -340,11 +341,11 @@ def test_a_generated_program_returns_what_it_would_uncached(
     source = random_program(random)
     app = project.load(source)
     calls = [random.choices(KEYS, k=2) for _ in range(3)]
-    for _ in range(30):
-        for arguments in calls:
-            assert app.f(*arguments) == app.plain(*arguments), source
-        target = random.choice("GGH") + random.choice(["", "", "[0]", "[1]", "['a']", ".a"])
-        value = random_value(random, random.randint(0, 2))
-        with suppress(LookupError, TypeError, AttributeError):
-            run(random.choice(CHANGES).format(target, value), app)
+    for change in random.sample(CHANGES, len(CHANGES)):
+        for target in ("G", "H", random.choice(["G[0]", "G[1]", "G['a']", "G.a"])):
+            app.G, app.H = app.initial()  # so that a stored result is one change away
+            with suppress(LookupError, TypeError, AttributeError):
+                run(change.format(target, random_value(random, 1)), app)
+            for arguments in calls:
+                assert app.f(*arguments) == app.plain(*arguments), source
     assert not caplog.messages
