@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from importlib import reload
 from typing import Any
 
 import pytest
 
 from tests.harness.projects import Project
-from tiercluster.memoize.reach import imports, packages
+from tiercluster.memoize.reach import imports, packages, summaries
 
 from .test_reach import program
 
@@ -24,16 +25,23 @@ def make(n): return lambda: n + far()
 def lazy():
     import other
     return other.N
+_table = {"a": 0}
+def set_option(value): _table["a"] = value
+def by_name(name): return getattr(config, name)
+def late():
+    from . import engine
+    return engine.run()
 def near(): return far()
 def far():
     _memo[len(_memo)] = 0
-    hooked = sum(hook() for hook in HOOKS)
+    hooked = sum(hook() for hook in HOOKS) + _table["a"]
     return (config.RATE + _OFFSET + OPTIONS.level + hooked + small.get()) * Options.scale + 100
 """
 FILES = {
     "big/__init__.py": "from .core import *",
     "big/core.py": CORE,
-    "big/config.py": "RATE = 1",
+    "big/config.py": "RATE = 1\nLATE = 0",
+    "big/engine.py": "from . import config\nGEAR = 0\ndef run(): return config.LATE + GEAR",
     "big/unused.py": "# " + "x" * packages.MIN_LARGE_BYTES,
     "small.py": "def get(): return 0\ndef unused(): return 0",
     "other.py": "N = 0",
@@ -79,6 +87,10 @@ def test_a_package_with_little_source_is_followed_whatever_it_takes(project: Pro
         "big.OPTIONS.level = 1",
         "big.HOOKS.append(lambda: 1)",
         "big.core.far = lambda: 1",
+        "big.core.far = int",
+        "big.core.sum = lambda hooks: 1",
+        "big.set_option(1)",
+        "big.core._table.update(a=1)",
     ],
 )
 def test_its_settings_count_and_its_caches_do_not(project: Project, change: str) -> None:
@@ -92,7 +104,11 @@ def test_what_differs_among_processes_without_a_meaning_does_not_count(project: 
     more = (
         "for name in %r: setattr(Options, name, make(ord(name)))\n"
         "class Dummy:\n def __getnewargs__(self): ...\n"
-        "Options.dummy = Dummy()\nOptions.dummy.index = id(Options)"
+        "Options.dummy = Dummy()\nOptions.dummy.index = id(Options)\n"
+        "Options._count = id(Options)\n"
+        "Options.overloads = {(Options,) * ord(name): far}\n"
+        "from collections import defaultdict\n"
+        "_table = Options()\n_table.rows = defaultdict(set)\n_table.rows[name]"
     )
     keys = set()
     for order in ("ab", "ba"):
@@ -122,17 +138,112 @@ def test_its_own_function_can_be_cached(project: Project) -> None:
     assert project.load(source, edited("big/core.py", "100", "200")).f() == 201
 
 
-def test_its_code_counts_as_an_argument_and_is_skimmed_once(
+def test_its_code_counts_as_an_argument_and_is_read_once_for_all_functions(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hashed: list[str] = []
-    monkeypatch.setattr(
-        "tiercluster.memoize.reach.reach.sources_digest", lambda name: hashed.append(name) or b""
-    )
+    read: list[str] = []
+    content = packages._content  # noqa: SLF001
+    summary = summaries.Summary
+    monkeypatch.setattr(packages, "_content", lambda path: read.append(path) or content(path))
+    monkeypatch.setattr(summaries, "Summary", lambda of: read.append(of.qualified) or summary(of))
     app = project.load(program("import big", "return x[0]().total() + x[1]()"), FILES)
     for n in (1, 2):
         assert app.f([app.big.Options, app.big.make(n), app.big.near]) == 202 + n
-    assert hashed == ["big"]
+    assert app.cache.cached(app.big.near)() == 101
+    assert (read.count("big.core.far"), read.count(app.big.core.__file__)) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("setting", "call"),
+    [
+        ("big.config.LATE = %d", "big.by_name('LATE')"),
+        ("vars(big.config).update(LATE=%d)", "big.late()"),
+        ("from big import engine\nengine.GEAR = %d", "big.late()"),
+        ("import array\nbig.config.LATE = array.array('b', [%d])", "big.by_name('LATE')[0]"),
+    ],
+)
+def test_a_setting_counts_that_a_helper_assigns_and_no_name_leads_to(
+    project: Project, caplog: pytest.LogCaptureFixture, setting: str, call: str
+) -> None:
+    source = program("import big, helper", f"return big.near() + {call}")
+    helpers = [{"helper.py": "import big\n" + setting % n} for n in (1, 2)]
+    results = [project.load(source, FILES | helper).f() for helper in helpers]
+    assert (results, caplog.messages) == ([102, 103], [])
+
+
+@pytest.mark.parametrize(
+    ("store", "read", "write"),
+    [
+        ("threading.local()", "vars(_s).get('n', 0)", "_s.n = 1"),
+        ("contextvars.ContextVar('n')", "_s.get(0)", "_s.set(1)"),
+        ("collections.ChainMap()", "_s.get('n', 0)", "_s['n'] = 1"),
+        ("{}.get", "_s('n', 0)", "_s.__self__['n'] = 1"),
+    ],
+)
+def test_an_option_counts_wherever_its_setter_keeps_it(
+    project: Project, store: str, read: str, write: str
+) -> None:
+    more = f"import collections, contextvars, threading\n_s = {store}\ndef put(): {write}\n"
+    core = more + CORE.replace("+ 100", f"+ 100 + {read}")
+    app = project.load(APP, FILES | {"big/core.py": core})
+    assert (app.f(), app.f(), app.big.put(), app.f(), len(app.RUNS)) == (101, 101, None, 102, 2)
+
+
+@pytest.mark.parametrize("change", ["big.set_option(1)", "big.config.RATE = 2"])
+def test_a_setting_counts_that_another_cached_function_has_made(
+    project: Project, change: str
+) -> None:
+    app = project.load(f"{APP}\n@cache.cached\ndef g(): {change}; return big.near()", FILES)
+    assert (app.f(), app.g(), app.f()) == (101, 102, 102)
+
+
+def test_what_a_call_loads_counts_only_once_something_else_replaces_it(project: Project) -> None:
+    more = (
+        "from pathlib import PurePath\nMODEL = None\n"
+        "def load():\n global MODEL\n MODEL = MODEL or PurePath('a')\n return MODEL.name"
+    )
+    source = program("import big", "return big.near() and big.load()")
+    app = project.load(source, FILES | {"big/core.py": CORE + more})
+    assert (app.f(), app.f(), len(app.RUNS)) == ("a", "a", 1)
+    app.big.core.MODEL = app.big.PurePath("b")
+    assert app.f() == "b"
+
+
+def test_what_lies_too_deep_counts_if_other_code_assigns_it(project: Project) -> None:
+    depth = summaries.MAX_LEVELS + 1
+    keys = set()
+    for n in (1, 2):
+        top = f"import big\nbig.config.RATE = {'[' * depth}{n}{']' * depth}"
+        keys.add(project.load(program(top, "return big.near()"), FILES).f.key_for())
+    assert len(keys) == 2
+
+
+def test_the_key_does_not_depend_on_what_earlier_calls_have_imported(project: Project) -> None:
+    source = program("import big", "return big.near() + big.late()")
+    key = project.load(source, FILES).f.key_for()
+    app = project.load(source, FILES)
+    app.big.late()
+    assert app.f.key_for() == key
+
+
+def test_an_edit_counts_after_a_reload_and_old_code_never_gets_its_key(project: Project) -> None:
+    app = project.load(program("import big", "return big.near() + big.late()"), FILES)
+    assert app.f() == 101
+    (project.checkout / "big/engine.py").write_text("def run(): return 1")
+    reload(app.big.config)
+    assert app.f() == 101
+    reload(app.big.engine)
+    assert app.f() == 102
+
+
+@pytest.mark.parametrize("limit", ["MAX_FOLLOWED_BYTES", "MAX_DEFINITIONS"])
+def test_its_size_or_a_table_of_functions_makes_it_large_at_once(
+    project: Project, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(packages, "MAX_WORK", 10_000)
+    key = project.load(APP, FILES).f.key_for()
+    monkeypatch.setattr(packages, limit, 0)
+    assert project.load(APP, FILES).f.key_for() != key
 
 
 def test_imports_wait_for_the_call_beyond_the_limit_of_the_search(

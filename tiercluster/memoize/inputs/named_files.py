@@ -73,6 +73,12 @@ _VARIABLE = lazy_pattern(r"\b[A-Z][A-Z0-9_]{1,63}\b")
 _FIELD = lazy_pattern(rf"\{{(?:{PARAMETER}(\w+):)?([^{{}}]*)\}}|%\d*[sd]")
 
 
+def may_name_file(text: str) -> bool:
+    """Whether a string looks like the name of a file, or like a pattern for such names."""
+    is_likely = ("." in text or "/" in text) and "\n" not in text and "://" not in text
+    return is_likely and bool(_FILE_NAME().fullmatch(text))
+
+
 def strings_in(value: Any) -> list[str]:
     """The strings and paths in a value that may name files, as in a list or a configuration."""
     if type(value) is str:  # it may be a directory, or a part of a name
@@ -289,10 +295,10 @@ class Names:
         for word in sorted(commands):
             yield Guess(Extent.ONE, [word] if os.path.isfile(word) else [])
         for text in sorted(self._given | set(self._with_suffixes())):
-            if _FILE_NAME().fullmatch(text) and "://" not in text:
+            if may_name_file(text):
                 yield self._exactly(text)
         for text in sorted(self._written):
-            if _FILE_NAME().fullmatch(text) and "://" not in text:
+            if may_name_file(text):
                 yield self._guess(text)
         yield from map(_of_long_list, self._arguments.values()) if self._may_open else ()
 

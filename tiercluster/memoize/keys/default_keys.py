@@ -626,8 +626,8 @@ class DefaultKeys:
     def _reach_in_argument(self, definition: Any, others: Sequence[Reach]) -> Reach:
         """``others``: those of the call so far, beginning with the function's."""
         introspected = frozenset(others[0].mentioned.intersection(INTROSPECTED))
-        skimming = [one for one in others if one.origin.large]
-        beside = max(skimming, key=lambda one: len(one.origin.large), default=None)
+        with_large = [reach for reach in others if reach.origin.large]
+        beside = max(with_large, key=lambda reach: len(reach.summarized), default=None)
         key = id(definition), introspected  # a reach keeps its root, and so that id, alive
         reach = self._reaches.get(key)
         if reach is None or reach.origin.beside is not beside or not reach.is_current():

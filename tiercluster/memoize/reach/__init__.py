@@ -9,4 +9,5 @@ members     which members of a class are part of the key
 texts       the globals that queries and formulas name
 imports     imports inside functions
 packages    packages that are too large to follow
+summaries   what the variables of those packages hold
 """

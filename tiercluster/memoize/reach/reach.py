@@ -4,7 +4,7 @@
         ^------- the functions, classes and modules in those values <-------'
 
 Each becomes a *symbol*: a label such as ``global shop.RATES``, and a fingerprint. The walk ends at
-installed libraries, and only skims the `packages` that are too large.
+installed libraries, and goes by `summaries` through the `packages` that are too large.
 A `_Walk` is made once and leaves a `Reach`, which serves until one of its
 guards fails. See docs/decisions/0063-what-a-function-reads.md.
 """
@@ -23,7 +23,6 @@ from fnmatch import fnmatchcase
 from functools import cached_property, partial
 from pathlib import Path
 from types import (
-    CellType,
     FunctionType,
     ModuleType,
 )
@@ -79,16 +78,9 @@ from .members import (
     libraries_of,
     member_content,
 )
-from .packages import (
-    WORK_OF_VARIABLE,
-    Budget,
-    Skim,
-    TooLarge,
-    is_made_at_runtime,
-    package_with,
-    sources_digest,
-)
+from .packages import WORK_OF_VARIABLE, Budget, Sources, TooLarge, package_with, sources_of
 from .selections import WHOLE, Selection, is_plain, spelled
+from .summaries import Binding, Summary, guard_of, imported_by, named_in, summary_of
 from .texts import (
     Language,
     imports_in,
@@ -108,7 +100,7 @@ from .uses import (
     static_attribute,
     written_parts,
 )
-from .variables import MISSING, Guards, Reading, Rereading
+from .variables import MISSING, Global, Guards, Reading, Rereading, cell_content, home_of
 
 MAX_MERGING_WALKS: Final = 8  # after these, copies count separately, which can only cause a miss
 MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
@@ -121,7 +113,6 @@ INTROSPECTED: Final = {
     "__subclasses__": (),
 }
 _UNNOTICED = "will not notice changes of {}"
-_LARGE = "code of large packages"
 _ROOT = "the callable"
 _FRAME_ATTRIBUTES = frozenset(("f_locals", "f_globals", "__globals__", "__closure__"))
 _MODULE_NOTES = ("__name__", "__file__", "__package__", "__spec__", "__builtins__")
@@ -210,6 +201,7 @@ class _Variable(NamedTuple):
     has_tensors: bool
     is_mutable: bool
     fingerprint: Fingerprint
+    summary: Summary | None = None
 
 
 class _Context(NamedTuple):
@@ -346,7 +338,7 @@ class Reach:
         unfollowed: The definitions in what they have chosen.
         route_guards: Those of the ``guards`` that lead from variables to what is read of them.
         widened_guards: Those that the reach did not have before it was widened.
-        skimmed: What it has been through in large packages, by id.
+        summarized: The labels of the variables of large packages, also in the reach beside it.
     """
 
     origin: _Origin
@@ -376,10 +368,10 @@ class Reach:
     changes: list[_OwnChange] = field(default_factory=list)
     memo_options: dict[Any, Tracking] = field(default_factory=dict)
     askers: list[tuple[dict[str, Any], AbstractSet[str]]] = field(default_factory=list)
-    skimmed: Mapping[int, object] = field(default_factory=dict)
     spoken: set[str] = field(default_factory=set)
     choices: dict[str, _Choice] = field(default_factory=dict)
     unfollowed: Sequence[tuple[Any, _Context]] = ()
+    summarized: set[str] = field(default_factory=set)
     guards: Guards = field(default_factory=Guards)
     route_guards: Guards = field(default_factory=Guards)
     widened_guards: Guards = field(default_factory=Guards)
@@ -457,8 +449,6 @@ class Reach:
         changed = [
             label for label, one in self.symbols.items() if now.symbols.get(label, one) != one
         ]
-        if _LARGE in changed:  # a package has imported more of itself; its source counts, too
-            changed.remove(_LARGE)
         changed = [label for label in changed if not self._adopt_fills(label, now)]
         own = {label: writers for label in changed if (writers := self._writers(label, now))}
         for label, writers in own.items():
@@ -532,11 +522,11 @@ class _Walk:
         self._visited: set[tuple[str, frozenset[str], int]] = set()
         self._visiting = ""  # the label of the current definition
         self._package = ""  # that of the current definition, if it is the user's
-        self._budget = Budget(origin.large)
+        self._budget = Budget(origin.large, package_with(self._called))
         self._values: dict[int, object] = {}  # all that were read, by id
-        self._skim = Skim(
-            origin.large, origin.beside.skimmed if origin.beside else (), self._guards
-        )
+        self._bindings: dict[tuple[int, str], Binding] = {}
+        self._sources: dict[str, Sources] = {}
+        self._found.summarized.update(origin.beside.summarized if origin.beside else ())
         self._texts: list[_Texts] = []
         self._scripts = set[int]()  # the ids of the script's globals, and of their copies
         self._rules: list[HashBy] = []  # see `_rules_number`
@@ -559,7 +549,10 @@ class _Walk:
             if widening.symbols == self._found.symbols:  # each call checks the narrower reach
                 start = self._guards.position()
             self._widen(widening)
-        self._add_large_packages()
+        for package in self._origin.large:
+            self._add_sources(package)
+        if self._bindings:
+            self._guards.expect(guard_of(self._bindings.values()), True)
         if widening:
             self._found.widened_guards = self._guards.between(start, self._guards.position())
         self._values.clear()  # the walk refers to itself, and would keep them alive
@@ -616,8 +609,8 @@ class _Walk:
     def _definition(self, label: str, definition: Any, context: _Context) -> Any:
         if isinstance(definition, Tracked):
             return self._cached(label, definition, context)
-        if self._is_skimmed(definition):
-            return self._skimmed(definition, context)
+        if variables := self._in_large_package(definition):
+            return self._summarize(variables, context.but(Unknown.PASS))
         if isinstance(definition, FunctionType):
             return self._function(label, definition, context)
         if isinstance(definition, type):
@@ -634,33 +627,77 @@ class _Walk:
 
     # --- large packages -------------------------------------------------------------------------
 
-    def _is_skimmed(self, definition: Any) -> bool:
-        """What a factory has made is more than its source says, so it is followed all the same."""
+    def _in_large_package(self, definition: Any) -> dict[str, Global]:
+        """Return the variables of a large package that stand for a definition. None does for the
+        cached function itself, or for what a factory has made: those are followed exactly."""
+        if not self._origin.large or definition is self._called:
+            return {}
+        if (home := home_of(definition)) and home.package in self._origin.large:
+            return {home.qualified: home}
         is_large = self._package in self._origin.large
-        return is_large and definition is not self._called and not is_made_at_runtime(definition)
+        return dict(named_in(globals_in(definition), (), self._guards)) if is_large else {}
 
-    def _skimmed(self, definition: Any, context: _Context) -> Any:
-        quiet = context.but(Unknown.PASS)
-        for owner, qualified, getter in self._skim.settings(definition):
-            name = qualified.rpartition(".")[2]
-            if not _is_untracked(context, qualified, None):
-                # A skim does not see who assigns what, so a change during a call may be its own.
-                self._found.written[name].add(_LARGE)
-                self._found.assigned[name].add(_LARGE)
-                self._variable(owner, name, f"setting {qualified}", getter, quiet)
-        return type(definition) is FunctionType and analyze(definition.__code__).digest
+    def _summarize(self, variables: Mapping[str, Global], context: _Context) -> None:
+        """Add these variables of large packages, and all that their code names."""
+        queue = [(self._visiting, variables)]
+        for user, used in queue:  # it grows
+            for qualified, variable in sorted(used.items()):
+                label = self._label(variable.known, f"variable {qualified}", context)
+                # Names do not tell who writes, so any code that names a variable may change it.
+                self._found.written[variable.name].add(user)
+                if label in self._found.summarized:
+                    continue
+                if variable.package not in self._origin.large:
+                    self._global(variable.known, Use(variable.name, True), context)
+                elif not context.tracking.leaves_out(qualified, variable.name):
+                    self._found.summarized.add(label)
+                    queue.append((label, self._add_summary(label, variable, context)))
 
-    def _add_large_packages(self) -> None:
-        found = self._found
-        beside = self._origin.beside
-        self._skim.finish()
-        found.skimmed = self._skim.seen
-        found.strings |= self._skim.file_names
-        packages = self._origin.large.difference(beside.origin.large if beside else ())
-        for package in packages | self._skim.imports:
-            found.symbols[f"source of the package {package}"] = sources_digest(package)
-        if self._skim.code:
-            found.symbols[_LARGE] = digest_of(sorted(self._skim.code))
+    def _add_summary(self, label: str, variable: Global, context: _Context) -> dict[str, Global]:
+        """Add one variable of a large package as a symbol, and return those that it leads to."""
+        sources = self._add_sources(variable.package)
+        read = partial(self._read_summary, label, variable, sources, context)
+        summary = self._add(label, read, context).summary
+        assert summary is not None
+        self._follow(label, context)
+        self._found.strings |= summary.strings
+        for package in summary.packages:
+            self._add_sources(package)
+        return summary.links | dict(imported_by(summary, sources, self._guards))
+
+    def _read_summary(
+        self, label: str, variable: Global, sources: Sources, context: _Context
+    ) -> _Variable:
+        """Read a variable without an address: names do not tell assignments from other changes."""
+        summary = summary_of(variable)
+        self._bindings |= summary.bindings
+        if not summary.guards.is_empty:
+            self._guards.add(summary.guards)
+        # The place differs from that of the same global where other code reads it exactly.
+        place = -id(variable.known), variable.name
+        assigned = [value for name, value in summary.skipped if name in sources.assigned]
+        if held := (*summary.others, *assigned):
+            read = self._read(place, label, _constant((summary.digest, *held)), context)
+            return read._replace(address=0, is_mutable=True, summary=summary)
+        whole = Fingerprint(summary.digest, summary.digest)
+        return _Variable(
+            place,
+            0,
+            whole.digest,
+            {},
+            (),
+            has_tensors=False,
+            is_mutable=True,
+            fingerprint=whole,
+            summary=summary,
+        )
+
+    def _add_sources(self, package: str) -> Sources:
+        if package not in self._sources:
+            self._sources[package] = sources = sources_of(package)
+            self._guards.expect(sources.current, sources.current())
+            self._found.symbols[f"source of the package {package}"] = sources.digest
+        return self._sources[package]
 
     # --- variables ------------------------------------------------------------------------------
 
@@ -681,20 +718,26 @@ class _Walk:
         label = self._label(owner, label, context)
         if self._routes.get(label) not in (routes, WHOLE):
             self._routes[label] = routes
-            start = self._guards.position()
-            variable = self._read_selected((id(owner), name), label, getter, context)
-            self._found.spans[label] = start, self._guards.position()
-            self._found.variables[label] = variable = self._before_own_change(
-                label, variable, context
-            )
-            self._found.symbols[label] = variable.digest
-            self._found.has_tensors |= variable.has_tensors
+            read = partial(self._read_selected, (id(owner), name), label, getter, context)
+            self._add(label, read, context)
+        self._follow(label, context, is_log=is_log)
+        return self._labels.hashed(label)
+
+    def _add(self, label: str, read: Callable[[], _Variable], context: _Context) -> _Variable:
+        start = self._guards.position()
+        variable = read()
+        self._found.spans[label] = start, self._guards.position()
+        self._found.variables[label] = variable = self._before_own_change(label, variable, context)
+        self._found.symbols[label] = variable.digest
+        self._found.has_tensors |= variable.has_tensors
+        return variable
+
+    def _follow(self, label: str, context: _Context, *, is_log: bool = False) -> None:
         variable = self._found.variables[label]
         self._found.paths.update(() if is_log else variable.paths)
         self._queue += [(*one, context) for one in sorted(variable.definitions.items())]
         if label != _ROOT and id(self._origin.root) in map(id, variable.definitions.values()):
             self._choosers = frozenset()  # it may be called again, with other arguments
-        return self._labels.hashed(label)
 
     def _label(self, owner: object, label: str, context: _Context) -> str:
         number = self._rules_number(context)
@@ -710,7 +753,8 @@ class _Walk:
     ) -> _Variable:
         name = place[1]
         is_strict = context.unknown is Unknown.REFUSE
-        how = self._labels, context.tracking.hash_by, self._origin.checkout, is_strict
+        origin = self._origin
+        how = self._labels, context.tracking.hash_by, origin.checkout, is_strict, origin.large
         reading = _CountingReading(*how)
         reading.values = {}
         value = selection.content() if selection else getter()
@@ -721,7 +765,7 @@ class _Walk:
         digest = whole.digest
         # The user's data takes the time that it takes. Only reading it again is work of the walk.
         repeated = sum(map(self._values.__contains__, reading.values))
-        self._budget.spend(self._package, WORK_OF_VARIABLE + repeated)
+        self._budget.spend(self._package, WORK_OF_VARIABLE + repeated, len(reading.definitions))
         self._values |= reading.values
         if reading.is_volatile:
             self._guards.expect(
@@ -1000,7 +1044,7 @@ class _Walk:
         for name, cell in cells:
             for use in uses if name not in context.tracking.untracked else ():
                 if use.name == name and not use.is_global:
-                    getter = partial(_content, cell)
+                    getter = partial(cell_content, cell)
                     yield self._used(cell, f"variable {name} of {label}", getter, use, context)
 
     def _defaults(self, label: str, function: FunctionType, context: _Context) -> None:
@@ -1246,13 +1290,6 @@ def _locals_of(function: FunctionType) -> set[str]:
 
 def _constant(value: Any) -> Callable[[], Any]:
     return lambda: value
-
-
-def _content(cell: CellType) -> Any:
-    try:
-        return cell.cell_contents
-    except ValueError:
-        return MISSING
 
 
 def _is_dunder(name: str) -> bool:

@@ -17,11 +17,18 @@ from enum import Enum
 from functools import partial
 from itertools import chain, repeat
 from operator import call, is_
-from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any, Final
+from types import (
+    BuiltinFunctionType,
+    CellType,
+    FunctionType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
+from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.bytecode import digest_of
-from tiercluster.memoize.code.origins import is_users, portable
+from tiercluster.memoize.code.origins import globals_in, is_users, portable
 from tiercluster.memoize.hashing.cache_attributes import Role
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.columns import LEAVES, plain_memory
@@ -33,6 +40,7 @@ from tiercluster.memoize.hashing.fingerprints import (
     StandsFor,
     TooLarge,
     is_inert,
+    own_attribute,
     singleton_name,
 )
 from tiercluster.memoize.hashing.states import State, is_proxy, is_record, is_standard
@@ -55,6 +63,37 @@ _FIXED = LEAVES | {
     *(object, SimpleNamespace, tuple, frozenset, range, slice, timezone, re.Pattern),
     *(partial, MethodType, BuiltinFunctionType),
 }
+
+
+class Global(NamedTuple):
+    """A variable of a module. ``known``: the globals of that module."""
+
+    known: dict[str, Any]
+    name: str
+    module: str
+
+    @property
+    def qualified(self) -> str:
+        return f"{self.module}.{self.name}"
+
+    @property
+    def package(self) -> str:
+        return self.module.partition(".")[0]
+
+
+def home_of(value: Any) -> Global | None:
+    """Return the variable that a function or class was defined as, if that still holds it."""
+    if not callable(value) or issubclass(type(value), StandsFor):
+        return None
+    if issubclass(type(value), FunctionType | type):
+        module = module_of(value)
+        name = value.__qualname__
+    else:  # what a decorator has made of a function
+        held = own_attribute(value, "__dict__", {})
+        module = held.get("__module__")
+        name = held.get("__name__")
+    known = globals_in(sys.modules.get(module)) if type(module) is str else {}
+    return Global(known, name, module) if type(name) is str and known.get(name) is value else None
 
 
 class Guards:
@@ -115,6 +154,7 @@ class Guards:
 
 class Reading(Description):
     """The description of one variable's value. ``is_strict``: refuse it if any part is unknown.
+    ``large``: the `packages` that are not followed.
 
     Attributes:
         unseen: Why a part of the value is not in its fingerprint; empty if all are.
@@ -124,9 +164,17 @@ class Reading(Description):
 
     _is_of_library = False  # the whole value is a library's callable
 
-    def __init__(self, labels: Labels, hash_by: HashBy, checkout: str, is_strict: bool) -> None:
+    def __init__(
+        self,
+        labels: Labels,
+        hash_by: HashBy,
+        checkout: str,
+        is_strict: bool,
+        large: Collection[str] = (),
+    ) -> None:
         super().__init__(labels, hash_by, checkout)
         self._is_strict = is_strict
+        self._large = large
         self._leaves = LEAVES - {str} if checkout else LEAVES
         self._begin()
 
@@ -240,6 +288,13 @@ class Reading(Description):
         if isinstance(container, defaultdict):
             self.guards.attribute(container, "default_factory")
 
+    def _code(self, value: Any, levels: int) -> list[Any] | None:
+        """A large package's function counts by its name here, whatever its decorators hold."""
+        home = home_of(value) if self._large and not issubclass(type(value), type) else None
+        if home and home.package in self._large:
+            return ["function", self._defined(value, f"function {home.qualified}")]
+        return super()._code(value, levels)
+
     def _listed_class(self, value: Any) -> type | None:
         """A rule for all callables is meant for arguments, and must not hide the code."""
         is_code = issubclass(type(value), FunctionType | MethodType | type | ModuleType | StandsFor)
@@ -305,6 +360,14 @@ class Rereading(Reading):
     def _begin(self) -> None:
         super()._begin()
         self.is_volatile = True
+
+
+def cell_content(cell: CellType) -> Any:
+    """Return the value of a closure variable, or `MISSING`."""
+    try:
+        return cell.cell_contents
+    except ValueError:
+        return MISSING
 
 
 def _is_frozen(array: Any) -> bool:
