@@ -667,3 +667,9 @@ def test_a_pool_whose_initializer_cannot_be_read_causes_a_warning(
     pool = "from concurrent.futures import Executor\nPOOL = Executor()\n"
     project.load(f"{HEAD}{pool}@cache.cached\ndef f(): return bool(POOL)").f()
     assert "will not notice changes of the initializer of the global app.POOL" in caplog.text
+
+
+def test_a_function_counts_that_its_wrapper_finds_only_by_its_attribute(project: Project) -> None:
+    top = "def inner(): return %d\ndef outer(): return outer.__wrapped__()\n"
+    top += "outer.__wrapped__ = inner"
+    assert [project.load(program(top % n, "return outer()")).f() for n in (1, 2)] == [1, 2]

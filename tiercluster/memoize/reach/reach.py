@@ -1075,7 +1075,7 @@ class _Walk:
             add = partial(
                 self._variable, held, name, f"attribute {name} of {label}", getter, context
             )
-            if not _is_dunder(name):
+            if name == "__wrapped__" or not _is_dunder(name):
                 self._if_read(name, add)
 
     def _imported(
