@@ -118,6 +118,7 @@ RELEASE = [
     Stage("worlds", ("simulation/",)),
     Stage("faults", (*EACH_FAULT_ONCE, *ON_A_FULL_CLUSTER)),
     Stage("corpus", ("corpus/",)),
+    Stage("suites", ("suites/",)),
     Stage("systems", ("systems/",)),
     Stage("budgets", TEN_BUDGETS),
 ]

@@ -1,0 +1,1 @@
+"""Other libraries' own tests, run with those libraries' functions cached."""
