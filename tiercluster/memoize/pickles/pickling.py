@@ -434,7 +434,10 @@ class _Sentinels:
 
     def __init__(self) -> None:
         self._searched: set[str] = set()
-        self._places: dict[int, list[tuple[str, str, Any]]] = {}  # by id: module, name, object
+        self._namespaces: list[tuple[str, str, dict[str, Any]]] = []  # module, prefix, contents
+        self._ids: set[int] = set()  # of all that they hold
+        self._places = defaultdict[int, list[tuple[str, str]]](list)  # by id
+        self._indexed = 0  # so many of the namespaces are in ``_places``
         for module in (SCRIPT, *sorted(_users_modules(len(sys.modules)))):
             self._search(module)
 
@@ -447,11 +450,11 @@ class _Sentinels:
     def by_name(self, item: Any) -> tuple[Any, ...] | None:
         """The reduction of a sentinel; None for any other object."""
         kind: Any = type(item)
-        if id(item) not in self._places or kind.__eq__ is not object.__eq__:
+        if id(item) not in self._ids or kind.__eq__ is not object.__eq__:
             return None
         held = attributes(item)
         if _SCALARS.issuperset(map(type, held.values())):
-            for module, name, _ in self._places[id(item)]:
+            for module, name in self._places_of(item):
                 if _is_constant(item, module, name, held):
                     return _sentinel, (module, name, kind.__qualname__, held)
         return None
@@ -461,8 +464,8 @@ class _Sentinels:
         does. The library's own pickle would tie the object to another registry."""
         if native_base(kind) is not object or class_named(_full_name(kind)) is kind:
             return None
-        for held in vars(kind).values():
-            for module, name, maker in self._places.get(id(held), ()):
+        for maker in vars(kind).values():
+            for module, name in self._places_of(maker):
                 is_made = attributes(maker).get(kind.__name__) is kind
                 if is_made and "." not in name:
                     return module, f"{name}.{kind.__name__}"
@@ -475,9 +478,19 @@ class _Sentinels:
             self._add(module, "", known)
 
     def _add(self, module: str, prefix: str, known: Mapping[str, Any]) -> None:
-        for name, one in list(known.items()):
-            if name != "_":  # the last result at a prompt
-                self._places.setdefault(id(one), []).append((module, f"{prefix}{name}", one))
+        contents = dict(known)
+        contents.pop("_", None)  # the last result at a prompt
+        self._namespaces.append((module, prefix, contents))
+        self._ids.update(map(id, contents.values()))
+
+    def _places_of(self, item: Any) -> list[tuple[str, str]]:
+        """Return each module and name of an object. Few pickles need that, and a large project has
+        many globals, so they are indexed only now."""
+        for module, prefix, contents in self._namespaces[self._indexed :]:
+            for name, value in contents.items():
+                self._places[id(value)].append((module, f"{prefix}{name}"))
+        self._indexed = len(self._namespaces)
+        return self._places[id(item)]
 
 
 def _is_constant(item: Any, module: str, name: str, held: Mapping[str, Any]) -> bool:
