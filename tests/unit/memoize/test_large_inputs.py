@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 import weakref
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import date
@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.hashing import columns
+from tiercluster.memoize.hashing import columns, states
 from tiercluster.memoize.hashing.fingerprints import Description, Labels
 from tiercluster.values import digests
 
@@ -272,12 +272,22 @@ def test_neither_an_array_nor_its_cells_are_kept_alive(cache: Client) -> None:
         gc.enable()
 
 
+def test_replaced_cells_are_released_at_the_next_check() -> None:
+    cell = "".join(["a", "cell"])
+    references = sys.getrefcount(cell)
+    array = numpy.array([cell] * ROWS, object)
+    key(array)
+    array[:] = ""
+    key(array)
+    assert sys.getrefcount(cell) == references
+
+
 def test_windows_of_an_array_hold_a_limited_number_of_pointers() -> None:
     array = numpy.arange(200).astype(object)
     for start in range(100):
         key(array[start : start + 100])
-        held = columns._views[id(array)].digests.values()  # noqa: SLF001
-        assert sum(len(copy) for _, copy in held) <= (columns.MAX_COPIES + 1) * len(array)
+        held = columns._views[id(array)].known.values()  # noqa: SLF001
+        assert sum(len(cells.copy) for cells in held) <= (columns.MAX_COPIES + 1) * len(array)
 
 
 # --- columns --------------------------------------------------------------------------------------
@@ -346,6 +356,23 @@ def test_an_object_in_two_rows_matters_only_if_code_can_tell(
     apart = key(rows)
     rows[-1]["held"] = rows[0]["held"]
     assert (key(rows) != apart) is can_tell
+
+
+def test_values_that_recur_within_others_have_the_key_of_their_copies() -> None:
+    def inner() -> list[Frozen]:
+        return list(map(Frozen, range(columns.MIN_ROWS)))
+
+    shared = inner()
+    assert key([*shared, *map(Frozen, shared)]) == key([*inner(), *map(Frozen, inner())])
+
+
+def test_settings_that_rows_share_are_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    shared = Counter(range(columns.MAX_INNER_CELLS + 1))
+    text = "a" * (columns.SLICE_CHARS + 1)
+    read = counted(monkeypatch, states, "_attributes")
+    hashed = counted(monkeypatch, columns, "digest_of_text")
+    key([(shared, text)] * columns.BATCH_ROWS)
+    assert (len(read), len(hashed)) == (1, 1)
 
 
 def test_a_long_text_that_rows_share_is_not_hashed_for_each(

@@ -15,7 +15,7 @@ from decimal import Decimal
 from itertools import chain, compress, filterfalse, islice, repeat
 from operator import attrgetter, itemgetter, length_hint, methodcaller
 from types import EllipsisType, NoneType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import finalize
 
 from tiercluster.memoize.code.bytecode import digest_of
@@ -30,6 +30,7 @@ MIN_ROWS: Final = 32  # fewer values are quicker to describe one by one
 MAX_KINDS: Final = 16  # classes in one column; each takes a pass over it
 # A column repeats what its values share. Above these means, each is hashed once on its own instead.
 MAX_CELLS: Final = 256  # for each item of the outermost collection
+MAX_INNER_CELLS: Final = 24  # for each container within those items
 MAX_CELL_CHARS: Final = 2048
 MAX_ARRAY_BYTES: Final = 16 * 1024
 BATCH_ROWS: Final = 1024  # that are described at a time, so that they stay in the processor's cache
@@ -135,7 +136,10 @@ def digest_of_leaves(leaves: Column, kinds: set[type]) -> bytes:
         return digest_of(leaves)
     lengths = list(map(len if kinds == {str} else length_hint, leaves))
     if sum(lengths) > MAX_CELL_CHARS * len(leaves):
-        return digest(map(_digest_of_long, batches(leaves, BATCH_LARGE)))
+        texts = {id(leaf): leaf for leaf in leaves if length_hint(leaf) > SLICE_CHARS}
+        digests = {address: [digest_of_text(text)] for address, text in texts.items()}
+        shortened = list(map(digests.get, map(id, leaves), leaves))
+        return digest(map(_digest_of_long, batches(shortened, BATCH_LARGE)))
     return digest_of((lengths, "".join(leaves)) if kinds == {str} else leaves)
 
 
@@ -174,13 +178,19 @@ def batches(items: Collection[Any], size: int = BATCH_ROWS) -> Iterator[Column]:
 # --- arrays of objects ----------------------------------------------------------------------------
 
 
-class _Views:
-    """The hashes of the views of one array, by the checksum of their pointers.
+class _Cells(NamedTuple):
+    """A view as it was hashed. ``copy`` keeps other objects from getting one of its addresses."""
 
-    Each has a copy of those pointers, so that no other object can get one of the addresses."""
+    copy: Any
+    pointers: bytes  # their checksum
+    digest: bytes
+
+
+class _Views:
+    """The views of one array that were hashed, by their layout, and the number of their cells."""
 
     def __init__(self) -> None:
-        self.digests: dict[bytes, tuple[bytes, Any]] = {}
+        self.known: dict[tuple[Any, ...], _Cells] = {}
         self.cells = 0
 
 
@@ -192,24 +202,35 @@ def digest_of_cells(array: Any, describe: Callable[[Column], bytes]) -> bytes:
 
     If all are immutable, that is needed only once: the same pointers then mean the same values."""
     array = array.T if array.flags.fnc else array
+    if array.size < MIN_ROWS:
+        return describe(array.ravel().tolist())
+    views = _views_with(array)
+    layout = array.__array_interface__["data"][0], array.shape, array.strides
+    known = views.known.get(layout)
+    if known and known.pointers == checksum([array.ravel()]):
+        return known.digest
+    if views.known.pop(layout, None):
+        views.cells -= array.size
+    copy = array.flatten()
+    cells = copy.tolist()
+    found = describe(cells)
+    if _are_immutable(cells):
+        views.known[layout] = _Cells(copy, checksum([copy]), found)
+        views.cells += array.size
+    return found
+
+
+def _views_with(array: Any) -> _Views:
     owner = array
     while type(owner.base) is type(array):
         owner = owner.base
     views = _views.get(id(owner))
-    if views and (known := views.digests.get(checksum([array.ravel()]))):
-        return known[0]
-    copy = array.flatten()
-    cells = copy.tolist()
-    found = describe(cells)
-    if len(cells) >= MIN_ROWS and _are_immutable(cells):
-        if views is None:
-            finalize(owner, _views.pop, id(owner), None).atexit = False
-        if views is None or views.cells >= MAX_COPIES * owner.size:
-            views = _Views()
-            _views[id(owner)] = views
-        views.digests[checksum([copy])] = found, copy
-        views.cells += len(cells)
-    return found
+    if views is None:
+        finalize(owner, _views.pop, id(owner), None).atexit = False
+    if views is None or views.cells > MAX_COPIES * owner.size:
+        views = _Views()
+        _views[id(owner)] = views
+    return views
 
 
 def _are_immutable(cells: Column) -> bool:

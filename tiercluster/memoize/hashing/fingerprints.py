@@ -23,7 +23,7 @@ import logging
 import re
 import sys
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
 from enum import Enum, Flag, auto
@@ -208,11 +208,19 @@ class _Nesting(NamedTuple):
     most_cells: int
     groups: tuple[Column, ...] = ()
 
-    def has_cycle(self, group: Column) -> bool:
-        """Return whether one of these values is also in an enclosing group."""
+    def most_cells_of(self, group: Column) -> int:
+        """Return the limit for this group. Rows often share a larger container of settings."""
+        if not self.groups:
+            return self.most_cells
+        return min(self.most_cells, columns.MAX_INNER_CELLS * len(group))
+
+    def may_recur(self, group: Column) -> bool:
+        """Return whether these values may be in an enclosing group, too, as in a cycle."""
         alike = [outer for outer in self.groups if type(outer[0]) is type(group[0])]
         if not alike or isinstance(group[0], tuple):  # a cycle needs something mutable
             return False
+        if isinstance(group[0], Hashable):  # its key must not depend on whether it is shared
+            return True
         return not set(map(id, group)).isdisjoint(map(id, chain.from_iterable(alike)))
 
 
@@ -542,16 +550,16 @@ class Description:
         """Describe values of one class by their columns; None if they must go one by one."""
         kind: Any = type(group[0])
         outer = self._context
-        if levels <= 0 or nesting.has_cycle(group) or _is_disguised(group[0]):
+        if levels <= 0 or nesting.may_recur(group) or _is_disguised(group[0]):
             return None
         if kind not in _BUILT_IN and self._listed_class(group[0]):
             return None
         if kind is dict and outer is not _OUTSIDE and _has_any(group, "__builtins__"):
             return None
         if are_records := is_record(kind):
-            found = self._columns_of_records(group, nesting.most_cells)
+            found = self._columns_of_records(group, nesting.most_cells_of(group))
         else:
-            found = columns.columns_of(group, nesting.most_cells)
+            found = columns.columns_of(group, nesting.most_cells_of(group))
         if found is None:
             return None
         self._note_group(group)
