@@ -100,8 +100,10 @@ def test_a_cluster_that_has_not_formed_says_so(single: ServedCluster) -> None:
     ],
 )
 def test_a_timeout_says_why_the_node_did_not_answer(
-    single: ServedCluster, status: Status, text: str
+    single: ServedCluster, status: Status, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A busy host would look like a slow link, which lengthens the timeout.
+    monkeypatch.setattr("tiercluster.cluster.protocol.round_trip.LAN_S", 3600.0)
     single["n1"].script(Kind.GET, lambda _: (status, Refusal("lease handoff"), b""))
     assert text in what_get_raises(single.address)
 
