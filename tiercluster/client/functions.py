@@ -173,6 +173,17 @@ class _Cached(Tracked):
         name = getattr(self, "__qualname__", type(self.__wrapped__).__name__)
         return f"{name}({', '.join(names)})"
 
+    def __eq__(self, other: object) -> bool:
+        """Compare like bound methods: by the function, and by the identity of the instance."""
+        if type(other) is not type(self):
+            return NotImplemented
+        instances = [list(map(id, view._bound_args)) for view in (self, other)]
+        return vars(self) is vars(other) and instances[0] == instances[1]
+
+    def __hash__(self) -> int:
+        # Pickle may put it into a set before it has its state, so only this is sure to stay.
+        return id(vars(self))
+
     def __repr__(self) -> str:
         return f"<cached function {self._heading()}>"
 

@@ -143,3 +143,10 @@ def test_methods_of_every_kind_keep_their_signatures(
         assert model.method([number]) == model.method([number]) == [number]
         assert capsys.readouterr().out == "ran "
     assert inspect.iscoroutinefunction(decorate(doubled).__get__(model))
+
+
+def test_bound_methods_are_equal_if_function_and_instance_are_the_same(cache: Client) -> None:
+    model = type("Model", (list,), {"a": cache.cached(doubled), "b": cache.cached(doubled)})
+    first = model()
+    assert {first.a} == {first.a}
+    assert first.a not in (first.b, model().a, model.a, doubled)
