@@ -29,7 +29,7 @@ from tiercluster.calls.locks import LockState, wait_s
 from tiercluster.calls.pipelines import PipelineCalls
 from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
-from tiercluster.common.event_loops import in_thread
+from tiercluster.common.event_loops import in_thread, take_turn
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls.batches import batch_caching
 from tiercluster.memoize.calls.cached_calls import Caching, Freshness, function_and_ttl
@@ -45,6 +45,7 @@ from tiercluster.store.steps import (
     ChannelWork,
     Compute,
     FileWork,
+    OwnTurn,
     Pause,
     Procedure,
     Resume,
@@ -489,6 +490,8 @@ class AsyncClient(Handle[AsyncConnection]):
                     if not self._pending_invalidations:
                         return await connection.call(step, timeout)
                     return await run_async(self._api.unconfirmed.guarded(step, timeout), self._send)
+            case OwnTurn():
+                return await take_turn()
             case Pause(seconds):
                 await asyncio.sleep(seconds)
                 return None

@@ -862,7 +862,7 @@ class Client(Handle[Connection]):
     def _carry_out(self, step: Step) -> Any:
         if not isinstance(step, Operation):
             if isinstance(step, Pause):
-                return time.sleep(step.seconds)
+                return time.sleep(step.seconds) if step.seconds else None
             return step.function()
         if not step.patience:
             step.patience = self._patience

@@ -6,9 +6,14 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextvars import copy_context
-from typing import TypeVar
+from typing import Final, TypeVar
+from weakref import WeakValueDictionary, ref
 
 T = TypeVar("T")
+
+FREE_TURNS: Final = 10  # of a loop between two pieces of slow work; one request takes several
+
+_queues = WeakValueDictionary[object, asyncio.Lock]()  # by loop, while they are in use
 
 
 async def in_thread(threads: Executor, function: Callable[[], T]) -> T | None:
@@ -25,3 +30,17 @@ async def in_thread(threads: Executor, function: Callable[[], T]) -> T | None:
     finally:
         is_accepted.set_result(work is not None)
     return await asyncio.wrap_future(work)
+
+
+async def take_turn() -> None:
+    """Return once the loop has had `FREE_TURNS` since the previous caller; at once if it has."""
+    queue = _queues.setdefault(ref(asyncio.get_running_loop()), asyncio.Lock())
+    await queue.acquire()
+    _release_after(FREE_TURNS, queue)
+
+
+def _release_after(turns: int, queue: asyncio.Lock) -> None:
+    if turns:
+        asyncio.get_running_loop().call_soon(_release_after, turns - 1, queue)
+    else:
+        queue.release()

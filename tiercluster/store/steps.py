@@ -26,6 +26,10 @@ class Pause(NamedTuple):
     seconds: float
 
 
+class OwnTurn(Pause):
+    """Announces slow work in this thread. An event loop serves its other tasks between two such."""
+
+
 @dataclass(frozen=True, slots=True)
 class Compute:
     """Call the function and send its result to the procedure. AsyncClient awaits it if need be."""

@@ -4,11 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.memoize.calls.payoff import BACKOFF, CHECKS_OF_MISS, REGRET, Payoff, RunTime, State
+from tiercluster.memoize.calls.payoff import (
+    BACKOFF,
+    CHECKS_OF_MISS,
+    REGRET,
+    STREAK,
+    Check,
+    Payoff,
+    RunTime,
+    State,
+)
 
 QUICK = RunTime(1.0, has_waited=False)
 SLOW = RunTime(12.0, has_waited=False)
 WAITING = RunTime(1.5, has_waited=True)
+BRIEF_WAIT = RunTime(0.005, has_waited=True)
 CHECK_S = 2.0
 
 
@@ -25,8 +35,9 @@ def calls_until_aside(payoff: Payoff) -> int:
     ("runs", "state"),
     [
         ([QUICK, QUICK, QUICK], State.ASIDE),
-        ([QUICK, QUICK, WAITING], State.ASIDE),
-        ([QUICK, WAITING, WAITING], State.LOSING),
+        ([QUICK, QUICK, BRIEF_WAIT], State.ASIDE),
+        ([QUICK, QUICK, WAITING], State.LOSING),
+        ([BRIEF_WAIT] * 3, State.LOSING),
         ([QUICK, SLOW, QUICK], State.PAYING),
     ],
 )
@@ -73,3 +84,11 @@ def test_each_return_of_the_cache_lasts_longer() -> None:
         payoff.note_uncached(WAITING)
         payoff.note_uncached(WAITING)  # in another thread
         assert payoff.stake_s == WAITING.seconds * BACKOFF**returns
+
+
+@pytest.mark.parametrize(("began", "judged"), [(0.9, 0), (1.0, STREAK)])
+def test_only_the_checks_that_overlap_the_first_are_left_out(began: float, judged: int) -> None:
+    payoff = Payoff()
+    payoff.extend_streak(Check(0.03, 0.0, 1.0, QUICK, "key", 1))
+    later = Check(0.03, began, 2.0, QUICK, "key", 1)
+    assert sum(len(payoff.extend_streak(later)) for _ in range(STREAK)) == judged

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -18,11 +16,21 @@ from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tests.harness.small_parts import small_parts
 from tiercluster import AsyncClient, Client, cached_refresh, local
+from tiercluster.common import stopwatch
 from tiercluster.common.clock import monotonic
+from tiercluster.common.event_loops import FREE_TURNS
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.calls import batches, cached_calls, stepping_aside
-from tiercluster.memoize.calls.payoff import SLOW_S, STREAK
+from tiercluster.memoize.calls.payoff import (
+    NOTICED_S,
+    PATIENCE_S,
+    REAL_WAIT_S,
+    SLOW_S,
+    STREAK,
+    VERY_SLOW_S,
+)
 from tiercluster.memoize.keys import default_keys, trust
+from tiercluster.platforms.waits import Delays
 
 pytestmark = pytest.mark.usefixtures("lenient")
 
@@ -42,6 +50,10 @@ def of_argument(x, table):
     machine.run(0.005)
 async def later(x):
     return f(x)
+async def slowly(x):
+    return f(x, 1.0)
+def factory():
+    return lambda x: f(x)
 """
 
 
@@ -56,7 +68,6 @@ class Machine:
         self.load = 1
         self.check_s = 0.03
         self.is_waiting = False
-        self.barrier = threading.Barrier(1)
         self.app = project.load(APP)
         self.app.machine = self
         self.options: Any = {
@@ -70,7 +81,6 @@ class Machine:
         return 0
 
     def run(self, seconds: float) -> None:
-        self.barrier.wait(WAIT_TIMEOUT_S)
         self.runs += 1
         if self.is_waiting:
             self.waits += 1
@@ -92,11 +102,12 @@ class Machine:
 @pytest.fixture
 def machine(project: Project, monkeypatch: Patch) -> Machine:
     made = Machine(project)
-    for module in (default_keys, trust, stepping_aside):
+    for module in (default_keys, trust, stopwatch):
         monkeypatch.setattr(module, "cpu_time", lambda: made.cpu_s)
-    for module in (batches, cached_calls, stepping_aside):
+    for module in (batches, cached_calls, default_keys, stepping_aside):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
-    monkeypatch.setattr(stepping_aside, "wait_count", lambda: made.waits)
+    monkeypatch.setattr(stopwatch, "read_delays", lambda: Delays(0.0, {}, 0.0))
+    monkeypatch.setattr(stopwatch, "wait_count", lambda: made.waits)
     monkeypatch.setattr("tiercluster.memoize.caveats._logged", Recent(100))
     return made
 
@@ -152,20 +163,88 @@ def test_an_async_function_stays_cached(
 def test_checks_must_be_slow_in_a_row_and_by_themselves(machine: Machine, caplog: Log) -> None:
     machine.load = 10
     f = machine.cached()
-    for check_s in ([1.0] * STREAK + [0.9 * SLOW_S]) * 3:
+    for check_s in ([0.9 * VERY_SLOW_S] * STREAK + [0.9 * SLOW_S]) * 3:
         machine.check_s = check_s
         f(1)
     assert (machine.runs, caplog.messages) == (1, [])
 
 
-def test_the_first_checks_of_many_threads_count_once(machine: Machine, caplog: Log) -> None:
-    machine.barrier = threading.Barrier(JUDGED)
+def test_very_slow_checks_are_judged_sooner(machine: Machine) -> None:
+    machine.check_s = 1.1 * VERY_SLOW_S
+    assert machine.runs_in(JUDGED, machine.cached(), 1) == 2
+
+
+def test_quick_checks_that_add_up_get_the_warning(machine: Machine, caplog: Log) -> None:
+    machine.check_s = 0.9 * SLOW_S
     f = machine.cached()
-    with ThreadPoolExecutor(JUDGED) as pool, Patch.context() as patch:
-        patch.setattr(stepping_aside, "cpu_time", lambda: 0.0)  # the threads share our clock
-        list(pool.map(f, range(JUDGED)))
-    assert f.explain(1)
+    machine.runs_in(int(PATIENCE_S / machine.check_s), f, 1, 0.0001)
     assert not caplog.messages
+    assert machine.runs_in(JUDGED, f, 1, 0.0001) == 0
+    assert "takes 9 ms, and running it under 1 ms" in caplog.text
+
+
+def test_results_that_are_not_stored_are_judged_too(machine: Machine) -> None:
+    f = machine.cached(cache_none=False)
+    machine.runs_in(JUDGED, f, None)
+    assert f.explain(1).reason == "bypassed"
+
+
+@pytest.mark.parametrize(("remembered", "runs"), [(stepping_aside.MAX_INNER, 3), (0, 1)])
+def test_an_inner_function_is_judged_across_its_decorations(
+    machine: Machine, cache: Client, monkeypatch: Patch, remembered: int, runs: int
+) -> None:
+    monkeypatch.setattr(stepping_aside, "_inner_payoffs", Recent(remembered))
+    for _ in range(JUDGED + 2):
+        cache.cached(**machine.options)(machine.app.factory())(1)
+    assert machine.runs == runs
+
+
+@pytest.mark.parametrize(("before", "payments"), [(0, [1, 0, 0]), (3 * JUDGED, [1, 1, 0])])
+def test_one_real_wait_keeps_it_cached_in_all_processes(
+    machine: Machine, before: int, payments: list[int]
+) -> None:
+    def job() -> int:
+        f = machine.cached()
+        machine.runs_in(before, f, 1, 0.02)
+        machine.is_waiting = True
+        paid = machine.runs_in(1, f, 2, 1.1 * REAL_WAIT_S)
+        machine.is_waiting = False
+        machine.runs_in(3 * JUDGED, f, 1, 0.02)
+        assert f.explain(1, 0.02)
+        return paid
+
+    assert [job(), job(), job()] == payments
+
+
+@pytest.mark.parametrize("decorator", ["cached", "batched"])
+@pytest.mark.parametrize(("check_s", "warnings"), [(0.03, 1), (1.1 * NOTICED_S, 0)])
+def test_the_slow_checks_of_gathered_calls_take_turns(
+    machine: Machine, cache: Client, caplog: Log, decorator: str, check_s: float, warnings: int
+) -> None:
+    machine.check_s = check_s
+    turn = [0]
+    checks = {}
+
+    def check(table: object) -> int:
+        checks[turn[0], asyncio.current_task()] = turn[0]
+        return machine.compute(check_s)
+
+    async def main() -> None:
+        await slowly([0])
+        checks.clear()
+        calls = asyncio.gather(*(slowly([x]) for x in range(1, 9)))
+        while not calls.done():
+            turn[0] += 1
+            await asyncio.sleep(0)
+        await calls
+
+    machine.options["hash_by"] = {machine.app.Table: check}
+    slowly = getattr(cache, decorator)(**machine.options)(machine.app.slowly)
+    with Patch.context() as patch:
+        patch.setattr(default_keys.DefaultKeys, "slowest_input", lambda *_: "")
+        asyncio.run(main())
+    assert min(b - a for a, b in itertools.pairwise(checks.values())) >= FREE_TURNS
+    assert caplog.text.count("holds up the event loop") == warnings
 
 
 def test_strict_means_cached(machine: Machine, caplog: Log, monkeypatch: Patch) -> None:

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
+from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import SerializationError
 from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import nothing, shielded, unshielded
@@ -50,11 +51,11 @@ from .cached_calls import (
     objection,
     why_uncached,
 )
+from .payoff import NOTICED_S
 from .results import Computed, Load
 from .rows import Row, Unsplittable
-from .runs import Run, UnwatchedRun, run_of
+from .runs import Run, UnwatchedRun, own_turn, run_of
 from .single_flight import Fate, Outcome, Turn
-from .stepping_aside import Stopwatch
 
 MAX_BATCH_SIZE: Final = 10_000
 FIRST_READ: Final = 32  # items that are read within one timeout, while their sizes are unknown
@@ -207,7 +208,10 @@ class BatchedCalls(CachedCalls):
 
     def _derived(self, given: Given) -> Procedure[tuple[Call, list[Call]]]:
         """`_shared` and `_calls`, without blocking an event loop."""
+        if self._payoff.has_slow_keys:
+            yield from own_turn()
         shared = self._shared(given)
+        self._payoff.has_slow_keys = shared.check_s > NOTICED_S
         derive = partial(self._calls, given, shared, torch_mode())
         calls: list[Call] = (yield FileWork(derive)) if shared.group else derive()
         return shared, calls
@@ -384,7 +388,7 @@ class BatchedCalls(CachedCalls):
         # For default keys, `Run.after` finds that.
         is_unchanged = bool(whole.group) or all(map(self._keys.scheme.is_unchanged, calls))
         run = run_of(self._keys, whole)
-        stopwatch = Stopwatch()
+        stopwatch = Stopwatch(is_thorough=whole.check_s > NOTICED_S)
         began = monotonic()
         with run.watching():
             result = yield Compute(batch.applied_to(self._function))

@@ -25,6 +25,7 @@ from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
+from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import nothing, shielded, unshielded
@@ -60,9 +61,9 @@ from tiercluster.values.serialization import (
 from . import claims, variants
 from .claims import Claim
 from .explanations import Explainer
-from .payoff import SLOW_S
+from .payoff import NOTICED_S
 from .results import Computed, Load, Results
-from .runs import Run, UnwatchedRun, completed, run_of
+from .runs import Run, UnwatchedRun, completed, own_turn, run_of
 from .single_flight import (
     RENEWED_LOCK,
     Fate,
@@ -74,7 +75,7 @@ from .single_flight import (
     single_flight_lock,
     try_lock,
 )
-from .stepping_aside import Referee, Stopwatch, note_download
+from .stepping_aside import ASYNC, Referee, note_download, payoff_of
 
 T = TypeVar("T")
 
@@ -226,7 +227,10 @@ class CachedCalls:
         self._hits = hits or Hits()
         self._catalog = self._explainer.catalog
         self.caveats = self._keys.caveats
-        self._referee = Referee(api, self._keys, self._catalog, self._kept_for())
+        kept_for = self._kept_for()
+        options = self._catalog.start, kept_for, caching.key is None, *self.tracking.hash_by
+        self._payoff = payoff_of(innermost(function), *options)
+        self._referee = Referee(api, self._keys, self._catalog, self._payoff, kept_for)
         given = Metadata(
             keeps_cost=caching.fresh.early > 0, is_optional=True, persist=caching.persist
         )
@@ -247,7 +251,7 @@ class CachedCalls:
             "of persist=": self._api.options.persist if persist is None else persist,
             "of lock=": self._lock is not None,
             "of its TTL": self._ttl_s is not None,
-            "it is async, and may cost money": any(map(inspect.iscoroutinefunction, functions)),
+            ASYNC: any(map(inspect.iscoroutinefunction, functions)),
         }
         return next(filter(reasons.get, reasons), "")
 
@@ -272,22 +276,25 @@ class CachedCalls:
         return (yield Compute(partial(self._function, *args, **kwargs)))
 
     def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
-        referee = self._referee
-        if referee.is_alert and mode == switches.ON and referee.is_aside():
-            return (yield from referee.uncached(self._plain(args, kwargs)))
+        payoff = self._payoff
+        if payoff.is_alert and mode == switches.ON and self._referee.is_aside():
+            return (yield from self._referee.uncached(self._plain(args, kwargs)))
         if mode != switches.OFF:
+            if payoff.has_slow_keys:
+                yield from own_turn()
             began = monotonic()
             try:
                 call = self._keys.scheme.call(args, kwargs)
             except NoKey as error:
                 yield from self._go_without_key(error)
             else:
+                payoff.has_slow_keys = call.check_s > NOTICED_S
                 if call.key or (yield from self._can_complete(call)):
                     if mode == switches.REFRESH:  # an invalidation, which no gate may hold back
                         return (yield from self._recompute(call))
                     value = yield from self._api.gate.guarded(self._cached(call, began))
-                    if call.check_s > SLOW_S or referee.is_alert:
-                        yield from referee.review(call, began, call.key)
+                    if call.check_s > NOTICED_S or payoff.is_alert:
+                        yield from self._referee.review(call, began, call.key)
                     return value
         return (yield from self._plain(args, kwargs))
 
@@ -376,7 +383,7 @@ class CachedCalls:
 
     def _count_miss(self, call: Call) -> None:
         """Take a key that is slow again off the time saved. A quick one is not worth a report."""
-        if self._referee.is_alert:
+        if self._payoff.is_alert:
             self._hits.note(self._catalog.start, call.check_s)
 
     def _read_with_age(self, encoded_key: bytes, fetch: Fetch) -> Procedure[AgedResult | None]:
@@ -620,12 +627,13 @@ class CallLoader:
         is_unchanged = is_checked_later or decorated.keys.scheme.is_unchanged(call)
         run = run_of(decorated.keys, call)
         function = partial(decorated.function, *call.args, **call.kwargs)
-        stopwatch = Stopwatch()
+        stopwatch = Stopwatch(is_thorough=call.check_s > NOTICED_S)
         began = monotonic()
         with turn.running(), run.watching():
             value = yield Compute(function)
         cost_s = monotonic() - began
         busy_s = stopwatch.busy_s(cost_s)
+        call.run_times = cost_s, busy_s
         if metadata is None:
             return Outcome(value, Fate.UNPREPARED)
         if why := objection(decorated, value, is_unchanged):

@@ -13,9 +13,14 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from tiercluster.values.keys import Key
 from tiercluster.values.serialization import COSTLY_S
 
-SLOW_S: Final = 0.01  # a quicker check or download is not worth a word
+NOTICED_S: Final = 0.002  # a quicker check is never looked at
+SLOW_S: Final = 0.01  # a quicker check does not end caching
+VERY_SLOW_S: Final = 0.1  # with such checks, a streak is one call shorter
+PATIENCE_S: Final = 1.0  # the sum of noticed checks at which even quick ones are worth a warning
+REAL_WAIT_S: Final = 0.03  # one run that waits so long keeps its function cached for good
 STREAK: Final = 3  # calls in a row with slow checks, which are judged together
 CHECKS_OF_MISS: Final = 2  # an uncached run is slow if it takes longer than these
 BACKOFF: Final = 4  # multiplies the stake whenever the cache comes back
@@ -34,11 +39,29 @@ class RunTime(NamedTuple):
     seconds: float
     has_waited: bool
 
+    @property
+    def is_real_wait(self) -> bool:
+        return self.has_waited and self.seconds >= REAL_WAIT_S
+
+
+class Check(NamedTuple):
+    """The check of one call. If its ``run`` is None, that is ``items`` times the one of ``key``."""
+
+    seconds: float
+    began: float
+    ended: float
+    run: RunTime | None
+    key: Key
+    items: int
+
 
 class Payoff:
     """The balance of one function in one process.
 
     Attributes:
+        is_alert: The latest check was slow, so even a quick one has to be noted.
+        has_slow_keys: The latest key took over `NOTICED_S`. Its call may still be running.
+        is_pinned: A run has had a real wait, in whichever process.
         check_s: What checking its inputs took in the latest streak.
         run_s: The longest run in that streak.
         stake_s: What checks must have wasted before caching counts as losing.
@@ -46,16 +69,48 @@ class Payoff:
 
     def __init__(self) -> None:
         self.state = State.PAYING
+        self.is_alert = False
+        self.has_slow_keys = False
+        self.is_pinned = False
         self.check_s = 0.0
         self.run_s = 0.0
         self.stake_s = 0.0
         self._wasted_s = 0.0  # since the last slow run
         self._waited_s = 0.0
         self._computed_s = 0.0
+        self._patience_s = PATIENCE_S
+        self._streak: list[Check] = []
+        self._alert_since = 0.0
 
     @property
-    def mostly_waits(self) -> bool:
-        return self._waited_s > self._computed_s
+    def may_cost_money(self) -> bool:
+        return self.is_pinned or self._waited_s > self._computed_s
+
+    def extend_streak(self, check: Check) -> list[Check]:
+        """Return the streak if this check completes it."""
+        if self.state is State.ASIDE:
+            return []
+        if check.seconds <= SLOW_S or not self.is_alert:
+            # A first slow check may have fingerprinted a value once and for all. So may those of
+            # other threads that began before it ended.
+            self.is_alert = check.seconds > SLOW_S
+            self._alert_since = check.ended
+            self._streak = []
+        elif check.began >= self._alert_since:
+            self._streak.append(check)
+        streak = self._streak
+        is_plain = all(earlier.seconds > VERY_SLOW_S for earlier in streak)
+        if len(streak) < (STREAK - 1 if is_plain else STREAK):
+            return []
+        self._streak = []
+        return streak
+
+    def ends_patience(self, check_s: float) -> bool:
+        """Add up the checks that are too quick for a streak. Return True once, at `PATIENCE_S`."""
+        if not NOTICED_S < check_s <= SLOW_S or self._patience_s <= 0:
+            return False
+        self._patience_s -= check_s
+        return self._patience_s <= 0
 
     def note_streak(self, check_s: float, runs: Sequence[RunTime]) -> None:
         """Judge some calls, each of whose checks took at least ``check_s``."""
@@ -74,6 +129,7 @@ class Payoff:
         self._waited_s += sum(run.seconds for run in runs if run.has_waited)
         self._computed_s += sum(run.seconds for run in runs if not run.has_waited)
         for run in runs:
+            self.is_pinned |= run.is_real_wait
             self.raise_stake(run.seconds - self.check_s)
 
     def raise_stake(self, stake_s: float) -> None:
@@ -85,8 +141,15 @@ class Payoff:
 
     def step_aside(self) -> None:
         """Stop caching if it loses time, unless the function waits: that may cost money."""
-        if self.state is State.LOSING and not self.mostly_waits:
+        if self.state is State.LOSING and not self.may_cost_money:
             self.state = State.ASIDE
+            self.is_alert = True  # another thread may have had a quick check meanwhile
+
+    def pin(self) -> None:
+        """Cache from now on, whatever that costs."""
+        self.is_pinned = True
+        if self.state is State.ASIDE:
+            self.state = State.LOSING
 
     def note_uncached(self, run: RunTime) -> bool:
         """Go back to caching if this run was slow or has waited. Return whether it was costly."""

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
+from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.origins import globals_in, is_users
@@ -25,7 +26,9 @@ from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLat
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach.imports import Workers
 from tiercluster.memoize.reach.reach import OWN_CHANGE
-from tiercluster.store.steps import FileWork, Procedure
+from tiercluster.store.steps import FileWork, OwnTurn, Procedure
+
+from .payoff import NOTICED_S
 
 _FRESH_POSITION: Final = 623  # in the state of NumPy's generator, when it has just been imported
 _DRAWS = "uses the global generator of {}: the seed is not in the key, and a hit draws nothing"
@@ -91,6 +94,8 @@ class Run:
     def after(self) -> Procedure[Call]:
         """The call with the files as the function has left them. SerializationError if an argument
         or any other input has changed meanwhile."""
+        if self._call.check_s > NOTICED_S:
+            yield from own_turn()
         default = self._default
         default.check_arguments(self._call)
         after = yield from completed(self._keys, default.after(self._call))
@@ -185,6 +190,14 @@ def _leaves_out(default: DefaultKeys, ignored: tuple[str, ...], used: set[str], 
     if pattern := default.surroundings.untracked_by(thing):
         used.add(pattern)
     return bool(pattern) or f"{thing}/".startswith(ignored)
+
+
+def own_turn() -> Procedure[None]:
+    """Precede a slow check, so that those of many tasks do not stall an event loop together.
+
+    In a thread, a check would miss torch's modes, and other tasks could change what it reads."""
+    if not switches.is_strict():
+        yield OwnTurn(0.0)
 
 
 def completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from statistics import fmean
+from typing import Any, Final
 
 from tiercluster.calls.api import Api
-from tiercluster.common.clock import cpu_time, monotonic
+from tiercluster.common.clock import monotonic
+from tiercluster.common.recent import Recent
+from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
@@ -17,58 +20,48 @@ from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.inputs.watching import is_watched
 from tiercluster.memoize.keys.default_keys import Call, DefaultKeys
 from tiercluster.memoize.keys.function_keys import FunctionKeys
-from tiercluster.platforms.waits import wait_count
 from tiercluster.store.steps import Procedure, with_one_timeout
 from tiercluster.values.keys import Key
 
-from .payoff import SLOW_S, STREAK, Payoff, RunTime, State
+from .payoff import SLOW_S, Check, Payoff, RunTime, State
 
 MAX_RECALLED: Final = 1000  # records among which a costly result is sought
+MAX_INNER: Final = 256  # inner functions whose balance outlives their decoration
+ASYNC: Final = "it is async, and may cost money"
 
 _ASIDE = "runs without the cache until a run is slow: {}"
 _LOSES = "is slower with the cache: {}"
-_REMEDY = "Pass it only what it needs, say what identifies that with hash_by=, or cache its caller"
+_BLOCKS = "holds up the event loop at each call: {}"
+_REMEDY = (
+    "Pass it only what it needs, say what identifies that with hash_by=, or cache only its caller"
+)
 _DOWNLOAD = "is slower to download than to run: {}"
 
-
-class Stopwatch:
-    """Tells computing from waiting, in the thread that has created it."""
-
-    def __init__(self) -> None:
-        self._waits = wait_count()
-        self._cpu_s = cpu_time()
-
-    def busy_s(self, elapsed_s: float) -> float | None:
-        """Return the time without what a busy machine has added; None if it was mostly a wait."""
-        cpu_s = cpu_time() - self._cpu_s
-        if wait_count() == self._waits and cpu_s >= 0:
-            return cpu_s
-        return elapsed_s if cpu_s > elapsed_s / 2 else None
+_inner_payoffs = Recent[object, Payoff](MAX_INNER)
 
 
-class _SlowCheck(NamedTuple):
-    seconds: float
-    key: Key
-    items: int
+def payoff_of(function: object, *options: object) -> Payoff:
+    """Return a new balance. An inner function keeps its own, as each call may decorate it anew."""
+    code = getattr(function, "__code__", None)
+    if "<locals>" not in getattr(code, "co_qualname", ""):
+        return Payoff()
+    definition = code, id(code), options  # a cell that is run again has equal code
+    payoff = _inner_payoffs.get(definition) or Payoff()
+    _inner_payoffs.put(definition, payoff)
+    return payoff
 
 
 class Referee:
-    """Watches whether caching one function pays.
+    """Watches whether caching one function pays. ``kept_for``: why it must stay cached, if so."""
 
-    Attributes:
-        is_alert: The latest check was slow, so even a quick one has to be passed to `review`.
-    """
-
-    def __init__(self, api: Api, keys: FunctionKeys, catalog: Catalog, kept_for: str) -> None:
-        """Begin with caching. ``kept_for``: why the function must stay cached, if it must."""
-        self.is_alert = False
+    def __init__(
+        self, api: Api, keys: FunctionKeys, catalog: Catalog, payoff: Payoff, kept_for: str
+    ) -> None:
         self._api = api
         self._keys = keys
         self._catalog = catalog
+        self._payoff = payoff
         self._kept_for = kept_for
-        self._payoff = Payoff()
-        self._streak: list[_SlowCheck] = []
-        self._alert_since = 0.0
 
     def is_aside(self) -> bool:
         """Return whether a call is to run uncached. None does within another cached function, which
@@ -76,89 +69,106 @@ class Referee:
         return self._payoff.state is State.ASIDE and not is_watched()
 
     def times(self) -> str:
-        check = duration(self._payoff.check_s)
-        return f"checking its inputs takes {check}, and running it {duration(self._payoff.run_s)}"
+        return _times(self._payoff.check_s, self._payoff.run_s)
 
     def uncached(self, run: Procedure[Any]) -> Procedure[Any]:
         """Time a run without the cache. If it is costly, tell later processes."""
-        stopwatch = Stopwatch()
+        stopwatch = Stopwatch(is_thorough=True)
         began = monotonic()
         value = yield from run
         elapsed_s = monotonic() - began
         run_time = _run_time(elapsed_s, stopwatch.busy_s(elapsed_s))
         with fork_lock():
             is_costly = self._payoff.note_uncached(run_time)
+        yield from self._pin_if_waited(run_time)
         if is_costly:
             yield from self._api.gate.guarded(self._catalog.note_stake(self._payoff.stake_s))
         return value
+
+    def _pin_if_waited(self, run: RunTime) -> Procedure[None]:
+        if run.is_real_wait and not self._payoff.is_pinned:
+            with fork_lock():
+                self._payoff.pin()
+            yield from self._api.gate.guarded(self._catalog.pin())
 
     def review(self, call: Call, began: float, key: Key, items: int = 1) -> Procedure[None]:
         """Take note of a finished call, whose run took ``items`` times that of the result at
         ``key``. Under the strict switch, nothing depends on the speed of the machine."""
         if switches.is_strict():
             return
+        run = _run_time(*call.run_times) if call.run_times else None
+        check = Check(call.check_s, began, call.checked_at, run, key, items)
         with fork_lock():
-            streak = self._extend_streak(_SlowCheck(call.check_s, key, items), began)
-        if streak:
+            is_repeated = self._payoff.is_alert and call.check_s > SLOW_S
+            streak = self._payoff.extend_streak(check)
+            is_due = self._payoff.ends_patience(call.check_s)
+        if run and is_repeated:
+            yield from self._pin_if_waited(run)
+        if streak or is_due:
+            judgement = self._judge(call, streak) if streak else self._judge_quick(call, items)
             with suppress(TierclusterError):
-                yield from self._api.gate.guarded(with_one_timeout(self._judge(call, streak)))
+                yield from self._api.gate.guarded(with_one_timeout(judgement))
 
-    def _extend_streak(self, check: _SlowCheck, began: float) -> list[_SlowCheck]:
-        """Return the streak if this check completes it."""
-        if self._payoff.state is State.ASIDE:
-            return []
-        if check.seconds <= SLOW_S or not self.is_alert:
-            # A first slow check may have fingerprinted a value once and for all. So may those of
-            # other threads that began before it ended.
-            self.is_alert = check.seconds > SLOW_S
-            self._alert_since = monotonic()
-            self._streak = []
-        elif began >= self._alert_since:
-            self._streak.append(check)
-        if len(streak := self._streak) < STREAK:
-            return []
-        self._streak = []
-        return streak
-
-    def _judge(self, call: Call, streak: list[_SlowCheck]) -> Procedure[None]:
-        payoff = self._payoff
+    def _judge(self, call: Call, streak: list[Check]) -> Procedure[None]:
         runs = []
         for check in streak:
-            if (record := (yield from self._catalog.record(check.key))) is None:
+            if check.run:
+                runs.append(check.run)
+            elif record := (yield from self._catalog.record(check.key)):
+                runs.append(_recorded(record, check.items))
+            else:
                 return
-            runs.append(_recorded(record, check.items))
         with fork_lock():
-            payoff.note_streak(min(check.seconds for check in streak), runs)
-        if payoff.state is not State.LOSING:
-            return
-        if reason := self._reason_to_stay():
-            self._warn(_LOSES, call, f"It stays cached because {reason}. {_REMEDY}")
-            return
-        stake_s = yield from self._catalog.stake()
-        records = yield from self._catalog.records(MAX_RECALLED)
-        runs = [_recorded(record) for record in records if record.version == call.version]
+            self._payoff.note_streak(min(check.seconds for check in streak), runs)
+        if self._payoff.state is State.LOSING and not self._reason_to_stay():
+            yield from self._try_stepping_aside(call)
+        if self._payoff.state is State.LOSING and (reason := self._reason_to_stay()):
+            self._warn(_LOSES, call, self.times(), f"It stays cached because {reason}. {_REMEDY}")
+        elif self._kept_for == ASYNC:
+            self._warn(_BLOCKS, call, self.times())
+
+    def _try_stepping_aside(self, call: Call) -> Procedure[None]:
+        """Step aside, unless what other processes have seen speaks against it."""
+        payoff = self._payoff
+        stake_s, is_pinned = yield from self._catalog.stake_and_pin()
+        runs = yield from self._recalled(call)
         with fork_lock():
+            payoff.is_pinned |= is_pinned
             payoff.note_runs(runs)
             payoff.raise_stake(stake_s)
             payoff.step_aside()
-            self.is_alert = True  # another thread may have had a quick check meanwhile
         if self.is_aside():
-            self._warn(_ASIDE, call, _REMEDY)
+            self._warn(_ASIDE, call, self.times())
             yield from self._catalog.note_uncached(self.times())
+
+    def _judge_quick(self, call: Call, items: int) -> Procedure[None]:
+        """Warn if checks that are too quick for a streak take longer than the average run."""
+        runs = yield from self._recalled(call)
+        if runs and (run_s := items * fmean(run.seconds for run in runs)) < call.check_s:
+            self._warn(_LOSES, call, _times(call.check_s, run_s))
+
+    def _recalled(self, call: Call) -> Procedure[list[RunTime]]:
+        records = yield from self._catalog.records(MAX_RECALLED)
+        return [_recorded(record) for record in records if record.version == call.version]
 
     def _reason_to_stay(self) -> str:
         if self._kept_for:
             return self._kept_for
-        if self._payoff.mostly_waits:
-            return "it mostly waits, which may cost money"
-        return "a cached function calls it" if is_watched() else ""
+        if self._payoff.may_cost_money:
+            return "it has waited, which may cost money"
+        return "its cached caller must learn what it reads" if is_watched() else ""
 
-    def _warn(self, what: str, call: Call, remedy: str) -> None:
+    def _warn(self, what: str, call: Call, times: str, remedy: str = _REMEDY) -> None:
         scheme = self._keys.scheme
         assert isinstance(scheme, DefaultKeys)  # custom keys check nothing
         if self._keys.caveats.is_new(what):
-            subject = f"{self.times()}. Slowest to check: {scheme.slowest_input(call)}"
+            subject = f"{times}. Slowest to check: {scheme.slowest_input(call)}"
             self._keys.caveats.add(Caveat(what, subject, remedy))
+
+
+def _times(check_s: float, run_s: float) -> str:
+    run = duration(run_s) if round(run_s, 3) else "under 1 ms"
+    return f"checking its inputs takes {duration(check_s)}, and running it {run}"
 
 
 def _run_time(elapsed_s: float, busy_s: float | None) -> RunTime:

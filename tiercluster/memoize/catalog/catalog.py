@@ -9,6 +9,7 @@ its name:
     NAMESPACE:FUNCTION:iINPUTS                       the `Imports` of a call
     NAMESPACE:FUNCTION:u                             why a call has run `Uncached`
     NAMESPACE:FUNCTION:stake                         see `payoff`; in microseconds
+    NAMESPACE:FUNCTION:pinned                        1 if a run has waited; see `payoff`
     NAMESPACE:FUNCTION:hits, ...:saved               counters; the second is in microseconds
 
 Any writer can store any bytes here. So all entries are read by `read_entries`, and one counts as
@@ -195,9 +196,15 @@ class Catalog:
         """Tell later processes how much time to waste on checks before they run uncached."""
         return _note(_stake_key(self.start), b"%d" % (stake_s * 1e6))
 
-    def stake(self) -> Procedure[float]:
-        (stake_us,) = (yield from read_entries([_stake_key(self.start)], _count)).values()
-        return stake_us / 1e6
+    def pin(self) -> Procedure[None]:
+        """Tell later processes not to run uncached."""
+        return _note(_pin_key(self.start), b"1")
+
+    def stake_and_pin(self) -> Procedure[tuple[float, bool]]:
+        stake = _stake_key(self.start)
+        pin = _pin_key(self.start)
+        counts = yield from read_entries([stake, pin], _count)
+        return counts[stake] / 1e6, counts[pin] > 0
 
     def imports(self, call: str) -> Procedure[Sequence[str]]:
         with suppress(TierclusterError):
@@ -224,7 +231,7 @@ class Catalog:
             scan = scans.all_keys(self._own, f"{self.start}r", MAX_MARKED)
             found = yield from with_deadline(self._api.end_of_call(), scan)
         yield from scans.delete_prefix(self._own, f"{self.start}r", on_keys)
-        yield DeleteOp((_uncached_key(self.start), _stake_key(self.start)))
+        yield DeleteOp((_uncached_key(self.start), _stake_key(self.start), _pin_key(self.start)))
         yield from self._mark(found)
 
     def clear_results(self, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
@@ -407,6 +414,10 @@ def _record_key(start: str, key: Key) -> bytes:
 
 def _uncached_key(start: str) -> bytes:
     return _SPACE.encode_key(f"{start}u")
+
+
+def _pin_key(start: str) -> bytes:
+    return _SPACE.encode_key(f"{start}pinned")
 
 
 def _stake_key(start: str) -> bytes:

@@ -25,7 +25,7 @@ from types import MappingProxyType
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
-from tiercluster.common.clock import cpu_time
+from tiercluster.common.clock import cpu_time, monotonic
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.versions import version_of
@@ -126,6 +126,8 @@ class Call:
         variant: See `variants`.
         check_s: The processor time that its key and the check of its trace have taken.
         files_s: How much of that was for files.
+        checked_at: When its key was ready, or its files were checked.
+        run_times: If the function has run, the ``cost_s`` and ``busy_s`` for its record.
     """
 
     group = version = ""
@@ -133,6 +135,8 @@ class Call:
     variant = 0
     check_s = 0.0
     files_s = 0.0
+    checked_at = 0.0
+    run_times: tuple[float, float | None] | None = None
     arguments: Sequence[Argument] = ()
     hashed: Sequence[_Hashed] = ()
     reaches: Sequence[Reach] = ()
@@ -158,6 +162,7 @@ class Call:
     def add_file_time(self, seconds: float) -> None:
         self.check_s += seconds
         self.files_s += seconds
+        self.checked_at = monotonic()
 
     def including(self, items: Sequence[Call]) -> Call:
         """A copy that also has the arguments, code and files of these items of a batch."""
@@ -335,6 +340,7 @@ class DefaultKeys:
         if call.reaches_tensors:
             inputs[_TORCH_MODE] = digest_of(torch_mode())
         call.check_s = cpu_time() - began
+        call.checked_at = monotonic()
         if not call.looks_outside:
             return self._with_key(call)
         inputs |= self._probed(call)
