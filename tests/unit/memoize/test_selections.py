@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from tests.harness.projects import Project
-from tiercluster.memoize.reach.choices import MAX_CHOICES
+from tiercluster.memoize.reach.choices import MAX_CHOICES, MAX_SHARED_CELLS
+from tiercluster.memoize.reach.variables import Reading
 
 Log = pytest.LogCaptureFixture
 HEAD = """
@@ -24,6 +25,8 @@ class Box:
     def __init__(self, **held): vars(self).update(held)
 """
 PAIR = "G = {'a': 1, 'b': 2}"
+RECORD = "@dataclasses.dataclass\nclass R:\n x: object = None\n"
+TWINS = "A = Box(n=1)\nG = {'a': Box(n=1), 'b': A}"
 FIELDS = "\n a: int = 1\n b: int = 2\nG = C()"
 
 
@@ -66,15 +69,12 @@ def run(statement: str, app: Any) -> None:
             "G['b'] = 3",
             "G['a'] = 3",
         ),
-        ("A = B = 1\nG = {'a': lambda: A, 'b': lambda: B}", "G[k]()", "B = 2", "A = 2"),
-        ("G = {'a': lambda: G['b'], 'b': 1}", "G[k]()", "G['c'] = 2", "G['b'] = 2"),
         ("G = {'a': lambda: G['b'], 'b': 1}", "G['a']()", "G['c'] = 2", "G['b'] = 2"),
-        ("Box.n = 1\nG = {'a': Box(x=1)}", "G[k].n", "G['b'] = 2", "Box.n = 2"),
-        ("def h(): ...\nh.n = 1\nG = {'a': lambda g: g.n}", "G[k](h)", "G['b'] = 2", "h.n = 2"),
+        (f"{RECORD} n = 1\nG = {{'a': R()}}", "G[k].n", "G['b'] = Box()", "R.n = 2"),
+        (f"{RECORD}G = {{'a': R([1] * 999)}}", "repr(G[k])", "G['b'] = R()", "G['a'].x.pop()"),
+        ("import numpy\nG = {'a': numpy.ones(2)}", "G[k].sum()", "G['b'] = 2", "G['a'][0] = 2"),
         ("G = {'a': bytearray(1)}", "G[k][0]", "G['b'] = 2", "G['a'][0] = 2"),
-        ("G = Box(a=Box(n=1), b=Box(n=1))", "G.a is G.b", "G.c = 1", "G.a = G.b"),
-        ("G = dict(a=Box(n=1), b=Box(n=1))", "G[k] is G['b']", "G['c'] = 1", "G['a'] = G['b']"),
-        ("A = object()\nG = {'a': A}", "G[k] is A", "G['b'] = 1", "G['a'] = object()"),
+        ("Box.h = lambda box: box.n\nG = Box(a=Box(n=1))", "G.a.h()", "G.c = 1", "G.a.n = 2"),
     ],
 )
 def test_only_what_is_read_counts(
@@ -110,6 +110,8 @@ def test_only_what_is_read_counts(
         ("", "return G[k] + globals()['G']['b']"),
         ("", "return G[k] + sys._getframe().f_globals['G']['b']"),
         ("G['a'] = lambda: f('b')", "return G[k]() if k == 'a' else G[k]"),
+        ("def h(text): return eval(text)", "return G[k] + h('G')['b']"),
+        ("def h(): return '{G[b]}'.format(**globals())", "return G['a'], h()"),
         ("def h(k): return G[k]", "return G[k] + h('b')"),
         ("@cache.cached\ndef h(k): return G[k]", "return h('b')"),
         ("h = (lambda d: lambda: d['a'] + locals()['d']['b'])(G)", "return h()"),
@@ -125,6 +127,89 @@ def test_in_any_doubt_the_whole_counts(project: Project, above: str, body: str) 
     first = app.f()
     app.G["b"] = 7
     assert app.f() != first
+
+
+@pytest.mark.parametrize(
+    ("above", "read", "change"),
+    [
+        ("A = B = 1\nG = {'a': lambda: A, 'b': lambda: B}", "G[k]()", "A = 2"),
+        ("G = {'a': lambda: G['b'], 'b': 1}", "G[k]()", "G['b'] = 2"),
+        ("Box.n = 1\nG = {'a': Box(x=1)}", "G[k].n", "Box.n = 2"),
+        ("def h(): ...\nh.n = 1\nG = {'a': lambda g: g.n}", "G[k](h)", "h.n = 2"),
+        ("G = dict(a=Box(n=1), b=Box(n=1))", "G[k] is G['b']", "G['a'] = G['b']"),
+        ("A = object()\nG = {'a': A}", "G[k] is A", "G['a'] = object()"),
+        ("G = Box(a=Box(n=1), b=Box(n=1))", "G.a is G.b", "G.a = G.b"),
+        (TWINS, "G[k] is A", "G['a'] = A"),
+        (TWINS, "G['a'] is A", "G['a'] = A"),
+        (f"{TWINS}\nG['a'] = [G['a']]", "A in G[k]", "G['a'][0] = A"),
+    ],
+)
+def test_code_and_identities_in_a_part_count(
+    project: Project, caplog: Log, above: str, read: str, change: str
+) -> None:
+    source = program(above, f"return {read}")
+    first = project.load(source).f()
+    app = project.load(source)
+    assert (app.f(), app.RUNS) == (first, [])
+    run(change, app)
+    assert app.f() == app.f.__wrapped__() != first
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("value", "read"),
+    [
+        ("{'en': V}", "len(G[j]), H[k]"),
+        ("{'en': collections.deque(V)}", "G[j][k]"),
+        ("{'all': V, 'rows': [[n] for n in H]}", "len(G['all']), G['rows'][k]"),
+        ("[V for n in H]", "len(G[k])"),
+        ("[{'n': n, 'all': V} for n in H]", "len(G[k])"),
+        ("[R(V) for n in H]", "bool(G[k])"),
+        ("[Box(all=V) for n in H]", "bool(G[k])"),
+    ],
+)
+def test_what_calls_share_is_read_once(
+    project: Project, monkeypatch: pytest.MonkeyPatch, value: str, read: str
+) -> None:
+    above = f"{RECORD}H = [0, 1, 2]\nV = [0] * {MAX_SHARED_CELLS + 1}\nG = {value}"
+    app = project.load(f"{HEAD}{above}\n@cache.cached\ndef f(k, j='en'): return {read}")
+    sizes = []
+    fingerprint = Reading.fingerprint
+
+    def counted(reading: Reading, value: Any) -> Any:
+        found = fingerprint(reading, value)
+        sizes.append(max(reading.guards.position()))
+        return found
+
+    monkeypatch.setattr(Reading, "fingerprint", counted)
+    for key in app.H:
+        app.f.key_for(key)
+    assert len([size for size in sizes if size > MAX_SHARED_CELLS]) == 1
+
+
+@pytest.mark.parametrize("read", ["G[j].run(H[k])", "G[k].run(k)"])
+@pytest.mark.parametrize("loaded", ["[1]", "threading.Thread"])
+@pytest.mark.parametrize("is_record", [True, False])
+def test_a_part_that_loads_on_first_use_hits_in_the_second_run(
+    project: Project, caplog: Log, read: str, loaded: str, is_record: bool
+) -> None:
+    source = f"""{HEAD}import threading
+@dataclasses.dataclass(eq={is_record})
+class Model:
+    weights: object = None
+    def run(self, x):
+        self.weights = self.weights or {loaded}
+        return x
+G = [Model()] * 3
+H = [0, 1, 2]
+@cache.cached
+def f(k, j=0):
+    RUNS.append(k)
+    return {read}"""
+    for runs in (3, 0):
+        app = project.load(source)
+        assert (list(map(app.f, app.H)), len(app.RUNS)) == (app.H, runs)
+    assert f"changes the global app.{read[:4] if is_record else 'G'}, which" in caplog.text
 
 
 def test_a_wrapper_or_a_caller_may_pass_another_key(project: Project) -> None:
@@ -186,7 +271,7 @@ def test_what_an_argument_chooses_is_an_input_of_its_call(project: Project) -> N
     app = project.load(program("G = {'a': {'text': 1}, 'b': {'text': 2}}", "return G[k]['text']"))
     assert (app.f("a"), app.f("b")) == (1, 2)
     app.G["a"]["text"] = 3
-    assert app.f.explain("a").changed == ("global app.G[k]['text']",)
+    assert app.f.explain("a").changed == ("global app.G[k]",)
     assert app.f.explain("b").reason == "hit"
     assert app.f.key_for("a").split(":")[-2] == app.f.key_for("b").split(":")[-2]
     assert app.f.invalidate("a")
@@ -224,14 +309,15 @@ def test_a_chosen_string_may_name_code(project: Project, text: str) -> None:
 
 
 @pytest.mark.parametrize("key", ["k", "'a'"])
-def test_a_change_during_the_run_is_noticed(project: Project, key: str) -> None:
-    above = f"{PAIR}\ndef meanwhile(): G['a'] = 5"
+@pytest.mark.parametrize("old", [1, [1]])
+def test_a_change_during_the_run_is_noticed(project: Project, key: str, old: object) -> None:
+    above = f"G = dict(a={old})\ndef meanwhile(): G['a'] = 5"
     decorator = "@cache.cached(untracked=['meanwhile'])"
     app = project.load(program(above, f"meanwhile()\nreturn G[{key}]", decorator))
     assert app.f() == 5
-    run(f"{PAIR}\ndef meanwhile(): ...", app)
+    run(f"G = dict(a={old})\ndef meanwhile(): ...", app)
     assert "changed while it was running" in app.f.explain().detail
-    assert app.f() == 1
+    assert app.f() == old
 
 
 def test_its_own_change_of_a_chosen_value_warns_also_at_a_hit(

@@ -43,7 +43,7 @@ _STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_FAST", "STORE_NAME")
 _COLLECTORS = ("BUILD_LIST", "BUILD_TUPLE", "BUILD_MAP", "BUILD_CONST_KEY_MAP")
 _APPEND_MODES = ("a", "ab", "at")
 _DELETES = ("DELETE_FAST", "DELETE_DEREF")
-_FRAME_READERS = ("locals", "vars", "globals", "eval", "exec")
+_FRAME_READERS = ("locals", "vars")
 _LONGEST_SELECTOR = 4  # instructions, for ``.get(key, default)``
 
 

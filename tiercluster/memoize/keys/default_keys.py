@@ -329,8 +329,8 @@ class DefaultKeys:
         call.reaches = reaches = [reach]
         inputs, definitions = self._add_arguments(call, reach)
         if reach.choices:
-            reach, data, chosen = self._chosen(call, reach)
-            reaches[:] = reach, data
+            reaches[:], chosen = self._chosen(call, reach)
+            reach = reaches[0]
             inputs |= chosen
         if definitions:
             inputs |= self._add_definitions(definitions, reaches, {})
@@ -601,7 +601,8 @@ class DefaultKeys:
             chosen = choices.of(arguments)
         except UnknownVariable as error:
             raise self._refusal_of_variable(error) from error
-        self._caveats.add(*chosen.code.warnings, *chosen.data.warnings)
+        for found in chosen.reaches:
+            self._caveats.add(*found.warnings)
         return chosen
 
     def _refusal_of_variable(self, error: UnknownVariable) -> NoKey:
@@ -736,7 +737,7 @@ class DefaultKeys:
                 "result, list the name in untracked="
             )
         reach, _ = self.current()  # warns about what the function has changed
-        call.reaches_after = self._chosen(call, reach)[:2] if reach.choices else [reach]
+        call.reaches_after = self._chosen(call, reach).reaches if reach.choices else [reach]
         return self.probed_again(call)
 
     def probed_again(self, call: Call) -> Call:

@@ -1,36 +1,44 @@
 """What the arguments of a call choose in the function's variables, as in ``documents[number]``.
 
-The function's reach leaves that out, so it is an input of the call and not of the version. It is
-read into a small reach of its own. If it holds code, the function's reach is *widened* by that
-code, because what counts of one function can depend on what another reads or writes.
+The function's reach leaves that out, so it is an input of the call and not of the version. Each
+*part* that is plain data is read into a small reach of its own. For any other part, the function's
+reach is *widened* by the whole variable. It is also widened by the classes of records, because what
+counts of one function can depend on what another reads or writes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Hashable, Iterator, Mapping
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.bytecode import Route, digest_of
+from tiercluster.memoize.hashing.columns import LEAVES
+from tiercluster.memoize.hashing.states import is_record
+from tiercluster.values.classes import attributes, native_base
 
-from .reach import Reach
-from .selections import is_key
+from .reach import Choice, Reach
+from .selections import Selection, entry_of, has_identity, is_key, spelled
 from .texts import imports_in, uses_in
+from .variables import CONTAINERS, MISSING
 
-MAX_CHOICES: Final = 256  # whose fingerprints one function remembers, and as many widened reaches
+MAX_CHOICES: Final = 256  # parts that one entry remembers, and widened reaches of one function
+MAX_SHARED_CELLS: Final = 256  # items and attributes that may be read again for each part
+
+_COLLECTIONS = CONTAINERS | {tuple, frozenset}
 
 
 class Chosen(NamedTuple):
-    """What one set of keys has chosen.
+    """What one call has chosen.
 
     Attributes:
-        code: The function's reach, widened if necessary.
-        data: The reach that holds the chosen values.
-        inputs: What these add to the function's reach, by label.
+        reaches: The function's reach, widened if necessary, and those of the parts.
+        inputs: What these add to the function's own reach, by label.
     """
 
-    code: Reach
-    data: Reach
+    reaches: list[Reach]
     inputs: Mapping[str, bytes]
 
 
@@ -39,61 +47,185 @@ class Choices:
 
     def __init__(self, reach: Reach) -> None:
         self.reach = reach
-        routes = (route for choice in reach.choices.values() for route in choice.pending)
-        self._names = sorted({step.key for route in routes for step in route if step.is_variable})
-        self._chosen: dict[Hashable, Chosen] = {}
+        self._entries: list[_Entry] = []
+        for label, choice in reach.choices.items():
+            by_entry = defaultdict[Route, set[Route]](set)
+            for route in sorted(choice.pending, key=spelled):
+                by_entry[entry_of(route)].add(route)
+            self._entries += (_Entry(reach, label, *group) for group in by_entry.items())
         self._widened: Recent[Hashable, Reach] = Recent(MAX_CHOICES)
 
     def of(self, arguments: Mapping[str, Any]) -> Chosen:
         """Return what these arguments choose. `UnknownVariable` as in `reach_of`."""
-        keys = {name: arguments[name] for name in self._names if is_key(arguments[name])}
-        identity = *keys.items(), *map(type, keys.values())  # 1.0 equals 1, but is no index
-        chosen = self._chosen.get(identity)
-        if chosen is None or not (chosen.data.is_current() and self._is_current(chosen.code)):
-            chosen = self._read(keys)
-            self._remember(identity, chosen)
-        return chosen
+        parts = [(entry.label, entry.part(arguments)) for entry in self._entries]
+        code, inputs = self._code_for(parts)
+        reaches = [code]
+        for label, part in parts:
+            if part and label in code.choices:
+                reaches.append(part)
+                for name, symbol in part.symbols.items():  # two variables may have one name
+                    inputs[name] = digest_of([inputs[name], symbol]) if name in inputs else symbol
+        return Chosen(reaches, inputs)
 
-    def _remember(self, identity: Hashable, chosen: Chosen) -> None:
-        """Add a choice, and forget those that would keep deleted values alive.
+    def _code_for(self, parts: list[tuple[str, Reach | None]]) -> tuple[Reach, dict[str, bytes]]:
+        """Return the function's reach as these parts widen it, and the input that this adds."""
+        whole = set[str]()
+        definitions = {}
+        for label, part in parts:
+            reader = self.reach.choices[label].reader
+            if part is None:
+                whole.add(reader.label)
+                continue
+            for name, variable in part.variables.items():
+                for defined, definition in sorted(variable.definitions.items()):
+                    definitions[label, name, defined] = definition, reader.context
+        if not (whole or definitions):
+            return self.reach, {}
+        ids = [id(definition) for definition, _ in definitions.values()]
+        identity = frozenset(whole), *definitions, *ids
+        code = self._widened.get(identity)  # which keeps those definitions alive
+        if code is None or not code.widened_guards.hold():
+            code = self.reach.widened([*definitions.values()], frozenset(whole))
+            self._widened.put(identity, code)
+        added = sorted(code.counted.items() - self.reach.counted.items())
+        names = sorted(whole | {f"code of {name}" for _, name, _ in definitions})
+        return code, {" and ".join(names): digest_of([added, list(map(ids.index, ids))])}
+
+
+class _Part(NamedTuple):
+    """What some ``keys`` have chosen.
+
+    Attributes:
+        reach: The one that holds it; None if the whole variable counts instead.
+        addresses: The ids of the chosen values; None if keeping those alive costs nothing.
+    """
+
+    reach: Reach | None
+    keys: Mapping[str, Any]
+    addresses: list[int] | None
+
+
+class _Entry:
+    """One expression such as ``documents[number]``, and the parts that it has lately stood for.
+
+    Args:
+        label: That of its variable.
+        routes: All that begin with the ``entry``.
+    """
+
+    def __init__(self, reach: Reach, label: str, entry: Route, routes: Collection[Route]) -> None:
+        self.label = label
+        self._reach = reach
+        reader = reach.choices[label].reader
+        reader = reader._replace(label=reader.label + spelled(entry))
+        self._choice = Choice(reader, frozenset(routes), frozenset(routes))
+        self._identified = tuple(reader.context.tracking.hash_by)
+        self._names = [step.key for step in entry if step.is_variable]
+        self._parts: dict[Hashable, _Part] = {}
+        self._shares_much: bool | None = None  # unknown until a part is large
+
+    def part(self, arguments: Mapping[str, Any]) -> Reach | None:
+        """Return the reach of the part that the arguments choose; None if the whole must count."""
+        keys = {}
+        identity: tuple[Any, ...] = ()
+        for name in self._names:  # ``arrays[name][row]`` stops at the array, whatever the row
+            keys[name] = key = arguments[name] if is_key(arguments[name]) else MISSING
+            identity += ((key, type(key)),)  # 1.0 equals 1, but is no index
+            part = self._parts.get(identity)
+            if part and (part.reach.is_current() if part.reach else self._is_in_place(part)):
+                return part.reach
+        selection = self._choice.selection(keys)
+        reach = self._read(selection, keys)
+        addresses = None if reach and selection.is_light else list(map(id, selection.values))
+        self._remember(identity[: selection.keys_used], _Part(reach, keys, addresses))
+        return reach
+
+    def _read(self, selection: Selection, keys: Mapping[str, Any]) -> Reach | None:
+        """Read a part if it is data, or was before the function loaded something into it."""
+        is_data = selection.is_light or self._is_data(selection)
+        if not (is_data or self._choice.has_own_change(selection)):
+            return None
+        reach = self._reach.chosen_by(self._choice, keys)
+        if _name_something(reach.strings, self._reach):
+            return None
+        return reach if is_data or reach.changed_by_itself() else None
+
+    def _is_in_place(self, part: _Part) -> bool:
+        if part.addresses is None:
+            return True
+        return list(map(id, self._choice.selection(part.keys).values)) == part.addresses
+
+    def _remember(self, identity: Hashable, part: _Part) -> None:
+        """Add a part, and forget those that would keep deleted values alive.
 
         A program may load one large table after another, and delete each after its call. Checking
-        all choices is slow, so that happens only if the oldest or the latest is outdated."""
-        kept = self._chosen.copy()  # other threads may be reading it
+        all parts is slow, so that happens only if the oldest or the latest is outdated."""
+        kept = self._parts.copy()  # other threads may be reading it
         known = list(kept.values())
-        if not all(old.data.route_guards.hold() for old in known[:1] + known[-1:]):
-            kept = {key: old for key, old in kept.items() if old.data.route_guards.hold()}
-        kept[identity] = chosen
+        if not all(map(self._is_in_place, known[:1] + known[-1:])):
+            kept = {key: old for key, old in kept.items() if self._is_in_place(old)}
+        kept[identity] = part
         if len(kept) > MAX_CHOICES:
             del kept[next(iter(kept))]
-        self._chosen = kept
+        self._parts = kept
 
-    def _is_current(self, code: Reach) -> bool:
-        return code is self.reach or code.widened_guards.hold()
+    def _is_data(self, selection: Selection) -> bool:
+        """Return whether a part is plain data, of which little belongs to other parts too."""
+        size = 0
+        for value, cells in self._contents(selection.values, []):
+            if callable(value) or has_identity(value):
+                return False
+            size += cells
+            if size > MAX_SHARED_CELLS and self._is_entangled(selection.container):
+                return False
+        return True
 
-    def _read(self, keys: Mapping[str, Any]) -> Chosen:
-        data = self.reach.chosen_by(keys)
-        code = self._widened_by(data, frozenset()) if data.unfollowed else self.reach
-        if texts := frozenset(text for text in data.strings if _names_something(text, code)):
-            code = self._widened_by(data, texts)
-        if code is self.reach:
-            return Chosen(code, data, data.symbols)
-        added = digest_of(sorted(code.counted.items() - self.reach.counted.items()))
-        label = f"code of {' and '.join(data.symbols)}"
-        data = code.chosen_by(keys)  # with the labels that the added code has given to sentinels
-        return Chosen(code, data, {**data.symbols, label: added})
+    def _is_entangled(self, container: Any) -> bool:
+        """Return whether the parts share much, as through links to their parents.
 
-    def _widened_by(self, data: Reach, texts: frozenset[str]) -> Reach:
-        identity = texts, *(id(definition) for definition, _ in data.unfollowed)
-        code = self._widened.get(identity)  # which keeps those definitions alive
-        if code is None or not self._is_current(code):
-            code = self.reach.widened(data, texts)
-            self._widened.put(identity, code)
-        return code
+        This looks at all parts, so that a key does not depend on which calls came before it."""
+        if self._shares_much is None:
+            shared: list[Any] = []
+            for _ in self._contents([container], shared):
+                pass
+            size = sum(cells for _, cells in self._contents(shared, []))
+            self._shares_much = size > MAX_SHARED_CELLS
+        return self._shares_much
+
+    def _contents(self, values: list[Any], repeated: list[Any]) -> Iterator[tuple[Any, int]]:
+        """Yield each container and object in the values once, with the number of its cells.
+
+        Those that are met again are added to ``repeated``."""
+        found = [value for value in values if type(value) not in LEAVES]
+        seen = set[int]()
+        for value in found:  # it grows
+            kind = type(value)
+            if id(value) in seen:
+                repeated.append(value)
+            elif not (issubclass(kind, self._identified) or hasattr(kind, "__cache_key__")):
+                seen.add(id(value))
+                views = _views_of(value)
+                yield value, sum(map(len, views))
+                found += [cell for cell in [*chain(*views)] if type(cell) not in LEAVES]
 
 
-def _names_something(text: str, reach: Reach) -> bool:
-    """Return whether a library may look up a global or a definition by this string."""
+def _views_of(value: Any) -> list[Collection[Any]]:
+    """Return the keys, items and attributes of a container or a record."""
+    kind: type = type(value)
+    if kind in _COLLECTIONS:
+        return [value, value.values()] if isinstance(value, dict) else [value]
+    views: list[Collection[Any]] = [attributes(value).values()] if is_record(kind) else []
+    base: Any = native_base(kind)
+    if base in _COLLECTIONS:
+        views.append(list(base.__iter__(value)))
+    if issubclass(kind, dict):
+        views.append(dict.values(value))
+    return views
+
+
+def _name_something(texts: Collection[str], reach: Reach) -> bool:
+    """Return whether a library may look up a global or a definition by one of these strings."""
+    if not texts:
+        return False
     known = reach.origin.root.__globals__
-    uses = uses_in([text], reach.spoken)
-    return any(use.name in known for use in uses) or any(imports_in([text]))
+    return any(use.name in known for use in uses_in(texts, reach.spoken)) or any(imports_in(texts))

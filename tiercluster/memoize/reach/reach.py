@@ -79,7 +79,7 @@ from .members import (
     member_content,
 )
 from .packages import WORK_OF_VARIABLE, Budget, Sources, TooLarge, package_with, sources_of
-from .selections import WHOLE, Selection, is_plain, spelled
+from .selections import WHOLE, Selection, is_plain
 from .summaries import Binding, Summary, guard_of, imported_by, named_in, summary_of
 from .texts import (
     Language,
@@ -97,6 +97,7 @@ from .uses import (
     may_change,
     only_records,
     options_in,
+    reads_frames,
     static_attribute,
     written_parts,
 )
@@ -114,7 +115,6 @@ INTROSPECTED: Final = {
 }
 _UNNOTICED = "will not notice changes of {}"
 _ROOT = "the callable"
-_FRAME_ATTRIBUTES = frozenset(("f_locals", "f_globals", "__globals__", "__closure__"))
 _MODULE_NOTES = ("__name__", "__file__", "__package__", "__spec__", "__builtins__")
 
 _Place = tuple[Hashable, str]  # of a variable: its owner's id, with any routes; and its name
@@ -166,11 +166,16 @@ class UnknownVariable(TypeError):
 
 
 class _Widening(NamedTuple):
-    """The definitions and strings that a call adds to a reach with these ``symbols``."""
+    """What a call adds to a reach with these ``symbols``.
+
+    Attributes:
+        definitions: Those in the chosen parts, such as the classes of records.
+        whole: The labels of the variables that count as a whole after all.
+    """
 
     symbols: Mapping[str, bytes]
     definitions: Sequence[tuple[Any, _Context]]
-    texts: frozenset[str]
+    whole: frozenset[str]
 
 
 class _Origin(NamedTuple):
@@ -186,7 +191,7 @@ class _Origin(NamedTuple):
     large: frozenset[str]
     choosers: frozenset[str] = frozenset()  # the root's parameters that may be keys in routes
     widening: _Widening | None = None
-    chosen_in: Reach | None = None  # instead of walking, read what the keys choose in that reach
+    chosen: tuple[Reach, Choice] | None = None  # instead of walking, read what the keys choose
     keys: Mapping[str, Any] | None = None
 
 
@@ -223,12 +228,22 @@ class _Reader(NamedTuple):
     is_log: bool
 
 
-class _Choice(NamedTuple):
+class Choice(NamedTuple):
     """A variable with all its ``routes``, of which the ``pending`` ones have arguments as keys."""
 
     reader: _Reader
     routes: frozenset[Route]
     pending: frozenset[Route]
+
+    def selection(self, keys: Mapping[str, Any]) -> Selection:
+        """Follow the routes with these keys."""
+        reader = self.reader
+        return Selection(reader.getter, self.routes, reader.context.tracking.hash_by, keys)
+
+    def has_own_change(self, selection: Selection) -> bool:
+        """Return whether a cached function has ever changed what is selected."""
+        place = (id(self.reader.owner), selection.place), self.reader.name
+        return _own_changes.get(place) is not None
 
 
 class _Texts(NamedTuple):
@@ -335,8 +350,6 @@ class Reach:
         askers: The globals and the words of each function that runs queries.
         spoken: The words of all functions, by which a `Language` is known.
         choices: The variables in which the root's arguments choose what is read, by label.
-        unfollowed: The definitions in what they have chosen.
-        route_guards: Those of the ``guards`` that lead from variables to what is read of them.
         widened_guards: Those that the reach did not have before it was widened.
         summarized: The labels of the variables of large packages, also in the reach beside it.
     """
@@ -369,23 +382,21 @@ class Reach:
     memo_options: dict[Any, Tracking] = field(default_factory=dict)
     askers: list[tuple[dict[str, Any], AbstractSet[str]]] = field(default_factory=list)
     spoken: set[str] = field(default_factory=set)
-    choices: dict[str, _Choice] = field(default_factory=dict)
-    unfollowed: Sequence[tuple[Any, _Context]] = ()
+    choices: dict[str, Choice] = field(default_factory=dict)
     summarized: set[str] = field(default_factory=set)
     guards: Guards = field(default_factory=Guards)
-    route_guards: Guards = field(default_factory=Guards)
     widened_guards: Guards = field(default_factory=Guards)
 
     def is_current(self) -> bool:
         return self.guards.hold()
 
-    def chosen_by(self, keys: Mapping[str, Any]) -> Reach:
+    def chosen_by(self, choice: Choice, keys: Mapping[str, Any]) -> Reach:
         """Read what these arguments choose, without following the definitions in it."""
-        return _reach_from(self.origin._replace(chosen_in=self, keys=keys))
+        return _reach_from(self.origin._replace(chosen=(self, choice), keys=keys))
 
-    def widened(self, chosen: Reach, texts: frozenset[str]) -> Reach:
-        """Walk again, as if the root also held the ``chosen`` definitions and these strings."""
-        widening = _Widening(self.symbols, chosen.unfollowed, texts)
+    def widened(self, definitions: Sequence[tuple[Any, _Context]], whole: frozenset[str]) -> Reach:
+        """Walk again, with the additions that `_Widening` describes."""
+        widening = _Widening(self.symbols, definitions, whole)
         return _reach_from(self.origin._replace(widening=widening))
 
     @cached_property
@@ -466,7 +477,7 @@ class Reach:
 
     def _writers(self, label: str, now: Reach) -> frozenset[str]:
         """A method can change its object, but only an assignment puts another in its place."""
-        if (before := self.variables.get(label)) is None:
+        if (before := self.variables.get(label)) is None or label not in now.variables:
             return frozenset()
         is_replaced = before.address != now.variables[label].address
         return frozenset((self.assigned if is_replaced else self.written)[before.place[1]])
@@ -475,16 +486,33 @@ class Reach:
 def _derive(origin: _Origin, reverted: frozenset[_Place]) -> Reach:
     """The variables at the ``reverted`` places count as they were before a cached function changed
     them; see `Reach.adopt_changes`."""
-    outer = origin.chosen_in
-    walk = _Walk(origin, reverted, outer.labels.copy() if outer else Labels())
+    chosen = origin.chosen
+    if chosen and (light := _light_reach(origin, *chosen)):
+        return light
+    walk = _Walk(origin, reverted, chosen[0].labels.copy() if chosen else Labels())
     try:
-        reach = walk.read_choices(outer) if outer else walk.run()
+        reach = walk.read_choice(*chosen) if chosen else walk.run()
     except TooLarge as error:
         return _derive(origin._replace(large=origin.large | {error.package}), reverted)
     merged = _merged_symbols(origin, reverted) if walk.has_met_copies else None
     reach.counted = merged or reach.symbols
     reach.digest = digest_of(sorted(reach.counted.items()))
     return reach
+
+
+def _light_reach(origin: _Origin, outer: Reach, choice: Choice) -> Reach | None:
+    """Return the reach of chosen numbers and short strings, which need no walk; otherwise None."""
+    reader = choice.reader
+    if outer.written.get(reader.name) or reader.context.tracking.hash_by:
+        return None
+    selection = choice.selection(origin.keys or {})
+    texts = [value for value in selection.values if type(value) is str]
+    if not selection.is_light or any(portable(text, origin.checkout) != text for text in texts):
+        return None
+    digest = digest_of(selection.content())
+    symbols = {reader.label: digest}
+    strings = set(strings_in(texts) if texts else ())
+    return Reach(origin, symbols, symbols, digest, strings=strings, guards=selection.guards)
 
 
 def _merged_symbols(origin: _Origin, reverted: frozenset[_Place]) -> dict[str, bytes] | None:
@@ -533,6 +561,7 @@ class _Walk:
         self._incremented = set[str]()  # the attributes that the code changes as with ``+=``
         self._doubtful: list[tuple[str, bool, Callable[[], object]]] = []  # see `_if_read`
         self._choosers = origin.choosers
+        self._reads_frames = False  # some code can get to any variable, as with `eval`
         self._uses = defaultdict[str, set[Use]](set)  # by label; the copies of a global share them
         self._altered = set[int]()  # the ids of the variables' values that the code writes into
         self._readers: list[tuple[_Reader, Route, frozenset[Route]]] = []  # see `_settle_readers`
@@ -774,7 +803,6 @@ class _Walk:
         else:
             if selection:
                 self._guards.add(selection.guards)
-                self._found.route_guards.add(selection.guards)
             else:
                 self._guards.expect(getter, value)
             self._guards.add(reading.guards)
@@ -889,22 +917,22 @@ class _Walk:
             if own in pending:
                 known = self._found.choices.get(label)
                 if known is None or known.reader.is_log:
-                    self._found.choices[label] = _Choice(reader, routes, pending)
+                    self._found.choices[label] = Choice(reader, routes, pending)
             if routes != settled:
                 self._readers[at] = reader, own, routes
                 self._variable(*reader[:-1], is_log=reader.is_log, routes=routes)
 
-    def _choice_in(self, reader: _Reader, choosers: frozenset[str]) -> _Choice:
+    def _choice_in(self, reader: _Reader, choosers: frozenset[str]) -> Choice:
         routes = frozenset(use.knowing(choosers).route for use in self._uses[reader.label])
         selection = Selection(reader.getter, routes, reader.context.tracking.hash_by, None)
         if selection.is_whole or self._is_in_doubt(reader):
-            return _Choice(reader, WHOLE, frozenset())
-        return _Choice(reader, routes, frozenset(selection.pending))
+            return Choice(reader, WHOLE, frozenset())
+        return Choice(reader, routes, frozenset(selection.pending))
 
     def _is_in_doubt(self, reader: _Reader) -> bool:
         """Return whether code may change a variable, or get to it by a way that has no route."""
         found = self._found
-        if id(reader.getter()) in self._altered or _FRAME_ATTRIBUTES & found.words:
+        if id(reader.getter()) in self._altered or self._reads_frames:
             return True
         if package_with(self._called) in self._origin.large:  # its other code is not followed
             return True
@@ -920,37 +948,24 @@ class _Walk:
             return self._read(place, label, getter, context)
         keys = self._origin.keys
         select = partial(Selection, getter, routes, context.tracking.hash_by, keys)
-        place = (place[0], routes, *(keys or {}).items()), place[1]
-        variable = self._read(place, label, lambda: select().content(), context, select())
+        selection = select()
+        place = (place[0], selection.place), place[1]
+        variable = self._read(place, label, lambda: select().content(), context, selection)
         return variable._replace(address=id(getter()), is_mutable=True)
 
-    def read_choices(self, outer: Reach) -> Reach:
-        """Read what the origin's keys choose in the variables of ``outer``."""
-        found = self._found
-        found.written = outer.written
-        found.assigned = outer.assigned
-        for reader, routes, pending in outer.choices.values():
-            owner, name, label, getter, context, is_log = reader
-            label += ", ".join(sorted(map(spelled, pending)))
-            counted = pending
-            if routes != pending:
-                chosen = Selection(getter, pending, context.tracking.hash_by, self._origin.keys)
-                if not LEAVES.issuperset(map(type, chosen.values)):
-                    counted = routes  # the code may ask whether ``nodes[name] is nodes["root"]``
-            self._variable(owner, name, label, getter, context, is_log=is_log, routes=counted)
-        found.unfollowed = [(definition, context) for _, definition, context in self._queue]
-        return found
+    def read_choice(self, outer: Reach, choice: Choice) -> Reach:
+        """Read what the origin's keys choose in one variable of ``outer``."""
+        self._found.written = outer.written
+        self._found.assigned = outer.assigned
+        self._variable(*choice.reader[:-1], is_log=choice.reader.is_log, routes=choice.routes)
+        return self._found
 
     def _widen(self, widening: _Widening) -> None:
-        """Go on with the definitions and the strings that a call has chosen."""
         for definition, context in widening.definitions:
             self._variable(definition, "", "the chosen code", _constant(definition), context)
-        if widening.texts:
-            _, root, texts, context, _ = self._texts[0]
-            texts.update(widening.texts)
-            for named in imports_in(widening.texts):
-                list(self._imported(root, named, analyze(root.__code__), context))
-            self._settle()
+        for label in widening.whole:
+            self._uses[label].add(Use("", is_global=True))  # which has no route
+        self._settle()
         self._walk()
 
     # --- functions ------------------------------------------------------------------------------
@@ -973,6 +988,7 @@ class _Walk:
         self._found.mentioned.update(
             name for name, by in INTROSPECTED.items() if words.intersection(by)
         )
+        self._reads_frames |= reads_frames(code)
         self._note_writes(label, code)
         imports = *code.imports, *imports_in(self._note_texts(function, words, context))
         self._defaults(label, function, context)

@@ -11,13 +11,15 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from functools import partial
-from types import MemberDescriptorType, NoneType, SimpleNamespace
+from operator import length_hint
+from types import FunctionType, MemberDescriptorType, NoneType, SimpleNamespace
 from typing import Any, Final
 
 from tiercluster.memoize.code.bytecode import Lookup, Route, Selector, digest_of
 from tiercluster.memoize.code.origins import is_users
-from tiercluster.memoize.hashing.columns import SCALARS
+from tiercluster.memoize.hashing.columns import LEAVES, SCALARS, SLICE_CHARS
 from tiercluster.memoize.hashing.fingerprints import HashBy
+from tiercluster.memoize.hashing.states import is_compared_by_identity
 from tiercluster.values.classes import derives_from, package_of
 from tiercluster.values.shapes import registered_shape
 
@@ -26,6 +28,7 @@ from .variables import MISSING, Guards
 WHOLE: Final[frozenset[Route]] = frozenset([()])  # the routes of a variable of which all counts
 
 _KEYS = SCALARS | {str, int, bool, float, bytes, NoneType}
+_BUILT_IN = _KEYS | {dict, list, tuple, object}
 _KEY_BASES = ("numpy:number", "numpy:str_", "uuid:UUID", "pathlib:PurePath")
 _KEY_METHODS = ("__hash__", "__eq__", "__index__")
 _PLAIN_BASES = (object, tuple, SimpleNamespace)
@@ -40,18 +43,23 @@ class Selection:
     """What some routes select in one variable.
 
     Args:
-        keys: The arguments of a call that are keys, by parameter; None before there is a call.
+        keys: The arguments of a call, with `MISSING` for those that are no keys. The routes must
+            then have one `entry_of`. None before there is a call.
 
     Attributes:
         values: What the routes have reached.
         pending: The routes that can go on only with the ``keys``.
+        is_whole: A route has got nowhere, or ends where code can ask ``models["a"] is default``.
+        container: The value in which the first of the ``keys`` was looked up.
+        keys_used: How many of them a route has got to.
+        place: The routes, and where the keys have led. All keys of one record give the same.
         guards: While these hold, the routes reach the same objects. They keep only those alive.
     """
 
     def __init__(
         self,
         getter: Callable[[], Any],
-        routes: Iterable[Route],
+        routes: frozenset[Route],
         hash_by: HashBy,
         keys: Mapping[str, Any] | None,
     ) -> None:
@@ -60,13 +68,21 @@ class Selection:
         self.values: list[Any] = []
         self._stops: list[int | list[str] | None] = []  # how far each route has got
         self.pending: list[Route] = []
+        self.is_whole = False
+        self.container: Any = None
+        self.keys_used = 0
+        self._trail: tuple[Any, ...] = ()
         self.guards = Guards()
-        for route in sorted(routes, key=spelled):
+        ordered = sorted(routes, key=spelled) if len(routes) > 1 else routes
+        for route in ordered:
             self._follow(getter, route)
+        self.place = routes, self._trail
 
     @property
-    def is_whole(self) -> bool:
-        return 0 in self._stops
+    def is_light(self) -> bool:
+        """Whether the values are only numbers, short strings and the like."""
+        are_leaves = LEAVES.issuperset(map(type, self.values))
+        return are_leaves and sum(map(length_hint, self.values)) <= SLICE_CHARS
 
     def content(self) -> tuple[Any, ...]:
         """Return what counts in place of the variable's value."""
@@ -75,6 +91,8 @@ class Selection:
     def _follow(self, getter: Callable[[], Any], route: Route) -> None:
         value = getter()
         steps: list[_Step] = []
+        self.keys_used = 0
+        self._trail = ()
         for selector in route:
             kind: type = type(value)
             if not is_plain(value, selector) or self._is_identified(value):
@@ -86,18 +104,27 @@ class Selection:
                     self._stops.append(None)
                     self.guards.expect(lambda: type(_reached(getter, steps)), kind)
                     return
-                key = self._keys.get(key, MISSING)
+                key = self._keys[key]
+                if not self.keys_used:
+                    self.container = value
+                self.keys_used += 1
             if key is MISSING or (kind in (list, tuple) and not hasattr(key, "__index__")):
                 break
             take = self._taker(kind, selector.lookup, key)
             steps.append((kind, take, key))
             value = take(value, key, MISSING)
+            if selector.is_variable:
+                is_object = type(value) not in _BUILT_IN and is_users(type(value))
+                self._trail = (id(value),) if is_object else (*self._trail, key)
         self.guards.expect(partial(_reached, getter, steps), value)
         if value is MISSING:  # each class has its own exception for that
             self._stops.append([kind.__name__ for kind, _, _ in steps])
         else:
             self._stops.append(len(steps))
             self.values.append(value)
+            is_named = issubclass(type(value), FunctionType | type)
+            is_compared = len(steps) == len(route) and has_identity(value) and not is_named
+            self.is_whole |= is_compared or not steps
 
     def _is_identified(self, value: Any) -> bool:
         """Return whether ``hash_by`` says what counts of the value."""
@@ -139,6 +166,17 @@ def is_key(value: Any) -> bool:
         return bool(value) and all(map(is_key, value))  # an empty one stands for a batch's items
     is_known = issubclass(kind, Enum) or any(derives_from(kind, base) for base in _KEY_BASES)
     return is_known and not _user_defines(kind, _KEY_METHODS)
+
+
+def has_identity(value: Any) -> bool:
+    """Return whether code tells the value from a copy, although their fingerprints are equal."""
+    kind: type = type(value)
+    return is_compared_by_identity(kind) and kind not in LEAVES and not issubclass(kind, Enum)
+
+
+def entry_of(route: Route) -> Route:
+    """Return the route up to its last key that is an argument."""
+    return route if route[-1].is_variable else entry_of(route[:-1])
 
 
 def spelled(route: Route) -> str:

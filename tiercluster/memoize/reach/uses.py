@@ -23,7 +23,9 @@ _READERS = ("get", "items", "keys", "values", "copy", "index", "count")
 _NAMES = ("__name__", "__qualname__", "__module__", "__doc__", "__class__")  # read for messages
 _POOLS = ("multiprocessing.pool:Pool", "concurrent.futures._base:Executor")
 _WORKER_CONTEXT = "_create_worker_context"  # since Python 3.14, a closure holds the initializer
-_LOOKUPS = ("globals", "eval", "exec", "__import__")
+_EVALUATORS = ("globals", "eval", "exec")
+_LOOKUPS = (*_EVALUATORS, "__import__")
+_FRAME_ATTRIBUTES = frozenset(("f_locals", "f_globals", "__globals__", "__closure__"))
 _LOADERS = frozenset(
     (
         *("import_module", "run_path", "run_module", "reload", "spec_from_file_location"),
@@ -56,6 +58,12 @@ def is_lookup(value: Any, use: Use) -> bool:
         names = value.__name__, type(value) is FunctionType and value.__module__, *use.path
         return not _LOADERS.isdisjoint(names) and not is_users(value)
     return value is MISSING and use.name in _LOOKUPS
+
+
+def reads_frames(code: Code) -> bool:
+    """Return whether code can get to variables that only other functions name."""
+    evaluates = any(use.is_global and use.name in _EVALUATORS for use in code.uses)
+    return evaluates or not _FRAME_ATTRIBUTES.isdisjoint(code.words)
 
 
 def static_attribute(value: Any, path: Sequence[str]) -> Any:
