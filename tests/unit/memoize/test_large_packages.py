@@ -100,6 +100,12 @@ def test_its_settings_count_and_its_caches_do_not(project: Project, change: str)
     assert app.f() == app.big.near() != 101
 
 
+def test_a_patch_that_takes_the_name_of_its_function_is_followed(project: Project) -> None:
+    patch = "import big, functools\nbig.core.far = functools.wraps(big.far)(lambda: N)\nN = %d"
+    sources = [program(patch % number, "return big.near() + big.far()") for number in (1, 2)]
+    assert [project.load(source, FILES).f() for source in sources] == [102, 103]
+
+
 def test_what_differs_among_processes_without_a_meaning_does_not_count(project: Project) -> None:
     more = (
         "for name in %r: setattr(Options, name, make(ord(name)))\n"

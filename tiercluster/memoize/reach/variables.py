@@ -28,7 +28,7 @@ from types import (
 from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.bytecode import digest_of
-from tiercluster.memoize.code.origins import globals_in, is_users, portable
+from tiercluster.memoize.code.origins import globals_in, is_users, module_name, portable
 from tiercluster.memoize.hashing.cache_attributes import Role
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.columns import LEAVES, plain_memory
@@ -44,7 +44,7 @@ from tiercluster.memoize.hashing.fingerprints import (
     singleton_name,
 )
 from tiercluster.memoize.hashing.states import State, is_proxy, is_record, is_standard
-from tiercluster.values.classes import module_of, native_base
+from tiercluster.values.classes import module_of, native_base, package_of
 from tiercluster.values.shapes import library_name
 
 MISSING: Final = object()  # the value of a variable that is not assigned
@@ -85,6 +85,10 @@ def home_of(value: Any) -> Global | None:
     """Return the variable that a function or class was defined as, if that still holds it."""
     if not callable(value) or issubclass(type(value), StandsFor):
         return None
+    if type(value) is FunctionType and is_users(value):
+        written_in = module_name(value.__globals__).partition(".")[0]
+        if written_in != package_of(value):  # `functools.wraps` has given a patch another's name
+            return None
     if issubclass(type(value), FunctionType | type):
         module = module_of(value)
         name = value.__qualname__
