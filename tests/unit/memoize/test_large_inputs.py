@@ -135,6 +135,9 @@ SUBJECTS = {
         "same(x)[at]",
         ["x[at]['a'] = new"],
     ),
+    "empty ordered dict": Subject(
+        "import collections; return [collections.OrderedDict()]", "x", ["x[0][new] = 0"]
+    ),
     "namespaces": Subject(
         "import types; return [types.SimpleNamespace() for _ in range(N)]",
         "same(x)[at]",

@@ -237,16 +237,25 @@ def _is_reset(code: CodeType, name: str) -> bool:
     return all(source in _EMPTY_SOURCES for source in _sources(code, name))
 
 
-def _sources(code: CodeType, name: str) -> Iterator[str]:
+def _sources(code: CodeType, name: str) -> list[str]:
     """For each ``x.name = value``, the name of the instruction that leaves the value. It is empty
     if that is unknown, or a true constant."""
-    steps = [one for one in dis.get_instructions(code) if one.opname != "EXTENDED_ARG"]
-    for at, step in enumerate(steps):
-        if step.opname == "STORE_ATTR" and step.argval == name:
-            value, owner = steps[at - 2 : at]
-            if type(owner.argval) is tuple:  # Python 3.13 merges two loads
-                yield owner.opname
-            elif owner.opname == "LOAD_ATTR" or (value.opname == "LOAD_CONST" and value.argval):
-                yield ""
-            else:
-                yield value.opname
+    return [source for assigned, source in _assignments(code) if assigned == name]
+
+
+@lru_cache(MAX_CLASSES)
+def _assignments(code: CodeType) -> Sequence[tuple[str, str]]:
+    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    return [
+        (step.argval, _source(*steps[at - 2 : at]))
+        for at, step in enumerate(steps)
+        if step.opname == "STORE_ATTR"
+    ]
+
+
+def _source(value: dis.Instruction, owner: dis.Instruction) -> str:
+    if type(owner.argval) is tuple:  # Python 3.13 merges two loads
+        return owner.opname
+    if owner.opname == "LOAD_ATTR" or (value.opname == "LOAD_CONST" and value.argval):
+        return ""
+    return value.opname

@@ -213,8 +213,12 @@ def digest_of_cells(array: Any, describe: Callable[[Column], bytes]) -> bytes:
         views.cells -= array.size
     copy = array.flatten()
     cells = copy.tolist()
-    found = describe(cells)
-    if _are_immutable(cells):
+    kinds = set(map(type, cells))
+    if kinds <= LEAVES:
+        found = digest(digest_of_leaves(batch, kinds) for batch in batches(cells))
+    else:
+        found = describe(cells)
+    if _are_immutable(cells, kinds):
         views.known[layout] = _Cells(copy, checksum([copy]), found)
         views.cells += array.size
     return found
@@ -233,8 +237,7 @@ def _views_with(array: Any) -> _Views:
     return views
 
 
-def _are_immutable(cells: Column) -> bool:
-    kinds = set(map(type, cells))
+def _are_immutable(cells: Column, kinds: set[type]) -> bool:
     if not kinds.isdisjoint((datetime, time)):  # a zone may be any object
         zones = map(getattr, cells, repeat("tzinfo"), repeat(None))
         if not {NoneType, timezone}.issuperset(map(type, zones)):

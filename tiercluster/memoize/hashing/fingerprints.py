@@ -92,7 +92,7 @@ MAX_INLINE: Final = 16  # primitive items of a container that is described anew 
 OUTLINE_DEPTH: Final = 3  # to which the members of a set are compared, to put them in order
 MEMO: Final[type] = type(cache(len))  # also what `functools.lru_cache` returns
 _BUILT_IN = LEAVES | {tuple, list, dict, set, frozenset}
-_INLINE = frozenset((tuple, list, dict, set, OrderedDict))
+_INLINE = frozenset((tuple, list, dict, set))
 _MEMOS = (dict, OrderedDict, defaultdict)
 _DESCRIPTORS = (MethodDescriptorType, WrapperDescriptorType, ClassMethodDescriptorType)
 _WRAPPED = ("__wrapped__", "py_func", "pyfunc")  # where a decorator's object keeps the function
@@ -364,6 +364,9 @@ class Description:
             return value
         if kind.__hash__ is None and self._context is _OUTSIDE:
             self._graph.mutables.append(value)
+        if kind is OrderedDict and not (value or vars(value) or self._hash_by):
+            self._note_empty(value)  # each module of PyTorch has a dozen
+            return ["empty OrderedDict"]
         if kind in SCALARS or (kind in _INLINE and _is_small(value)):
             return self._tolerantly(value, levels)
         graph = self._graph
@@ -426,6 +429,9 @@ class Description:
         """Whether to go on without a part that has no fingerprint."""
         return self._context.holder is Holder.WRAPPER
 
+    def _note_empty(self, container: Any) -> None:
+        """Called for an empty container that is not described further."""
+
     def _note_volatile(self) -> None:
         """Called for a part that can change although it holds the same objects."""
 
@@ -445,7 +451,7 @@ class Description:
         if self._hash_by and (listed := self._listed_class(value)):
             others = {one: how for one, how in self._hash_by.items() if one is not listed}
             return self._identified(value, self._hash_by[listed](value), others)
-        if kind is OrderedDict and not vars(value):  # each module of PyTorch has a dozen
+        if kind is OrderedDict and not vars(value):
             return ["OrderedDict", self._each(value, levels), self._each(value.values(), levels)]
         if kind in SCALARS:
             return [kind.__name__, *self._each(value.__reduce_ex__(4)[1], levels)]
@@ -895,9 +901,7 @@ def _has_any(dicts: Iterable[Mapping[Any, Any]], key: str) -> bool:
 def _is_small(container: Any) -> bool:
     if len(container) > MAX_INLINE or not LEAVES.issuperset(map(type, container)):
         return False
-    if type(container) is OrderedDict and vars(container):
-        return False
-    return not isinstance(container, dict) or LEAVES.issuperset(map(type, container.values()))
+    return type(container) is not dict or LEAVES.issuperset(map(type, container.values()))
 
 
 def _in_order(members: Collection[Any]) -> Collection[Any]:

@@ -271,6 +271,10 @@ class Reading(Description):
         self.unseen = self.unseen or str(error).partition("\n")[0] or type(error).__name__
         return not self._is_strict
 
+    def _note_empty(self, container: Any) -> None:
+        if not self.is_volatile:
+            self._guard_container(container)
+
     def _note_volatile(self) -> None:
         self.is_volatile = True
 
