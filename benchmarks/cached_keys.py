@@ -70,7 +70,7 @@ def large_globals() -> None:
         "dict of 100,000 words": {f"word{n}": n for n in range(10**5)},
         "read-only array of 100 MB": frozen,
         "Arrow table of 100 MB": pyarrow.table({"a": frozen}),
-        "writable array of 100 MB": array,
+        "writable array of 100 MB": array + 1,  # equal content would be recognized
         "DataFrame of 100 MB": pandas.DataFrame({"a": array}),
     }
     print(f"\n{'global':28} first key, ms   each further key, ms (CPU)")
