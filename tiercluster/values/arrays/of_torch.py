@@ -75,7 +75,7 @@ def _order(tensor: Any) -> list[int]:
 def _key(tensor: Any) -> list[Any]:
     """Mostly primitive values, which are quickest to hash: a model has hundreds of tensors."""
     dtype, shape, order, data, *rest = _state(tensor)
-    layout = f"{dtype} {tensor.device} {list(shape)} {order}"
+    layout = f"{dtype} {tensor.device} {_integers(shape)} {order}"
     return [layout, *array_key(data), *rest, vars(tensor) or None]
 
 
