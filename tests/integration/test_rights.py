@@ -35,7 +35,7 @@ from tiercluster.cluster.protocol.messages import KINDS, Reply, Request, Status
 from tiercluster.errors import AccessDenied
 from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.node.cold.parts import PIECE_S
-from tiercluster.node.store.entries.key_hashes import KeyHashes
+from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.node.workers.saved_map import examine
 from tiercluster.tiermap import LimitNamespace, decode_map
 from tiercluster.values.keys import CATALOG, Space

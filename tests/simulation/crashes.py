@@ -7,7 +7,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from tiercluster.node.common.cold_messages import ColdKill
-from tiercluster.node.store.ledger import batches
+from tiercluster.node.store.tables import batches
 from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS, FaultPlan
 from tiercluster.store.operations import DeleteOp
 from tiercluster.tiermap import TIERS, Tier

@@ -21,8 +21,9 @@ from tiercluster.cluster import store as cluster_store
 from tiercluster.cluster.large import download, transfer, upload
 from tiercluster.cluster.protocol.messages import MovePart
 from tiercluster.errors import TierclusterError
-from tiercluster.node.store.parts import collector, table
+from tiercluster.node.store.parts import collector
 from tiercluster.node.store.parts import files as part_files
+from tiercluster.node.store.tables import part_table
 from tiercluster.store.parts import Part, read_part
 from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Space
@@ -76,7 +77,7 @@ def scaled_down(loop: Loop) -> AbstractContextManager[None]:
         (cluster_store, "MAX_PAUSE_S", 0.5),
         (part_files, "ABANDONED_S", 2.0),
         (part_files, "LISTING_AGAIN_S", 0.3),
-        (table, "WRITER_S", 1.0),
+        (part_table, "WRITER_S", 1.0),
         (collector, "BUSY_PAUSE_S", 0.2),
         (collector, "READER_S", 0.1),
         (collector, "ROUND_VALUES", 8),

@@ -13,7 +13,7 @@ import cbor2
 from tiercluster.node.cold.ledger import _IS_UNCHECKED, LedgerTables
 from tiercluster.node.common.wall_clock import Stamp, WallClock
 from tiercluster.node.maintenance.restart import Holding, holding_in
-from tiercluster.node.store.ledger.batches import ROW_BITS, Commit, Committed, FoundLedger, Put
+from tiercluster.node.store.tables.batches import ROW_BITS, Commit, Committed, FoundLedger, Put
 
 PAGE_BYTES = 512  # the least, as the worlds' disks are tiny
 SLACK_S = 0.01  # by which two clocks of a node may drift apart

@@ -9,7 +9,7 @@ from unittest.mock import patch
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.peers.replication.intake import Intake
 from tiercluster.node.peers.replication.reconciler import Reconciler
-from tiercluster.node.store.ledger.table import LedgerTable
+from tiercluster.node.store.tables.ledger_table import LedgerTable
 from tiercluster.values.serialization import COST
 
 from . import world

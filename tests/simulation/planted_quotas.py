@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tiercluster.node.store.entries.key_hashes import ALL_WORDS
-from tiercluster.node.store.entries.packed_index import PackedIndex
+from tiercluster.node.store.tables.key_hashes import ALL_WORDS
+from tiercluster.node.store.tables.packed_index import PackedIndex
 
 from .misses import LOST
 from .planting import Bug, only, set_to

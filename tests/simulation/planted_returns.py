@@ -7,9 +7,9 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
-from tiercluster.node.store.entries.key_hashes import ALL_WORDS
-from tiercluster.node.store.entries.packed_index import PackedIndex
 from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.tables.key_hashes import ALL_WORDS
+from tiercluster.node.store.tables.packed_index import PackedIndex
 from tiercluster.node.store.tiers.entry import NEVER, UNCHECKED
 
 from .copies import LEFT_OVER, OLDER

@@ -19,7 +19,7 @@ from tiercluster.node.cold import ledger
 from tiercluster.node.common.cold_messages import ColdKill
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.peers.replication import backfill
-from tiercluster.node.store.ledger import table
+from tiercluster.node.store.tables import ledger_table
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.store.steps import Procedure
@@ -51,7 +51,7 @@ class Cluster(World):
         stack.enter_context(small_ring(6))
         stack.enter_context(self._caps())
         stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
-        for module in table, ledger:
+        for module in ledger_table, ledger:
             stack.enter_context(patch.object(module, "CHECKED_BYTES", SMALL))
         self._join()
         options = cluster_options("", None, "cbor", 1.0, "raise", 0)

@@ -69,7 +69,7 @@ ELSEWHERE |= {
     "Replicas or voters share a host or zone": ELSEWHERE["Spread replicas across hosts and zones"],
     "Run with Docker Compose": ["chaos/test_containers.py::test_a_cluster_in_containers_survives"],
     "The index does not fit in memory": [
-        "unit/node/store/entries/test_packed_index.py::test_the_index_takes_its_room_from_the_tiers"
+        "unit/node/store/tables/test_packed_index.py::test_the_index_takes_its_room_from_the_tiers"
     ],
 }
 GUIDES = "".join(

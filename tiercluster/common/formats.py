@@ -22,7 +22,7 @@ FORMATS: Final[Mapping[str, int]] = {
     "blocks": 1,  # node/cold/log.py, node/common/blocks.py
     "copies": 1,  # cluster/large/disk_cache.py
     "embedded": 1,  # embedded/rows.py, embedded/value_files.py
-    "hashes": 1,  # node/store/entries/key_hashes.py, and their secret in the map
+    "hashes": 1,  # node/store/tables/key_hashes.py, and their secret in the map
     "index": 3,  # node/cold/directory.py, node/cold/marker.py, node/maintenance/restart.py
     "ledger": 2,  # node/cold/ledger.py, node/store/ledger/; its header has the format of the index
     "map": 1,  # tiermap/*encoding.py, node/workers/saved_map.py

@@ -28,8 +28,8 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.failures import FailureKind
-from tiercluster.node.store.entries.key_hashes import ALL_WORDS
 from tiercluster.node.store.entries.tiering import LENT_WHILE_OUT_BYTES, MAX_LENT_BYTES
+from tiercluster.node.store.tables.key_hashes import ALL_WORDS
 from tiercluster.node.store.tiers.entry import COLD, WARM
 from tiercluster.tiermap import TIERS, AdminState, Health, MapState, Tier
 

@@ -18,7 +18,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY, Batch
-from tiercluster.node.store.entries.key_hashes import WORD_BITS, KeyHashes
+from tiercluster.node.store.tables.key_hashes import WORD_BITS, KeyHashes
 
 ME, OTHER = "n1", "n2"
 PAGE = 50  # keys

@@ -985,7 +985,7 @@ def _check_worths(keys: tuple[bytes, ...], worths: tuple[int, ...]) -> None:
 @message
 class NoteReads(Fields):
     """From the owner ``node``: clients have read these keys. ``worths``: of their rows in its
-    ledger (`node/store/ledger/worths.py`); only the hits, for a key without a row."""
+    ledger (`node/store/tables/worths.py`); only the hits, for a key without a row."""
 
     node: str
     keys: OfferedKeys

@@ -69,13 +69,13 @@ from tiercluster.node.store.entries.cold_queue import (
     ColdResult,
 )
 from tiercluster.node.store.entries.packed import PackedEntries
-from tiercluster.node.store.entries.packed_index import Leaf
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
 from tiercluster.node.store.entries.sweep import ExpirySweep
 from tiercluster.node.store.entries.tiering import Tiering
-from tiercluster.node.store.ledger.batches import FoundLedger
 from tiercluster.node.store.ledger.writer import LedgerWriter
-from tiercluster.node.store.parts.table import PartTable
+from tiercluster.node.store.tables.batches import FoundLedger
+from tiercluster.node.store.tables.packed_index import Leaf
+from tiercluster.node.store.tables.part_table import PartTable
 from tiercluster.node.store.tiers.cold import ColdTier
 from tiercluster.node.store.tiers.entry import COLD, HOT
 from tiercluster.tiermap import Member, Tier, TierMap, decode_map, encode_map, process_of

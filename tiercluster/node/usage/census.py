@@ -28,15 +28,14 @@ from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.peers.locks import LockTable
-from tiercluster.node.store.entries.accounts import SHARED
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
-from tiercluster.node.store.entries.key_hashes import TAG_BITS
-from tiercluster.node.store.entries.packed_index import SIZES, Leaf, PackedIndex
 from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch
-from tiercluster.node.store.ledger.batches import ROW_BITS
-from tiercluster.node.store.ledger.table import address_of
-from tiercluster.node.store.parts.table import LargeValue
+from tiercluster.node.store.tables.batches import ROW_BITS
+from tiercluster.node.store.tables.key_hashes import SHARED, TAG_BITS
+from tiercluster.node.store.tables.ledger_table import address_of
+from tiercluster.node.store.tables.packed_index import SIZES, Leaf, PackedIndex
+from tiercluster.node.store.tables.part_table import LargeValue
 from tiercluster.node.store.tiers.entry import COLD, GONE
 from tiercluster.values.keys import is_internal, namespace_of
 

@@ -28,7 +28,7 @@ from tiercluster.node.access.audit import MAX_LINES, WINDOW_S, AuditLog, Denials
 from tiercluster.node.access.check import AccessCheck, Credential, bind
 from tiercluster.node.access.rights import MAX_PATTERNS, MAX_REMEMBERED, Right, Rights, parse_rights
 from tiercluster.node.access.security import load_node_keys
-from tiercluster.node.store.entries import key_hashes
+from tiercluster.node.store.tables import key_hashes
 from tiercluster.store.parts import PREFIX, Part, lease_key, value_id
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import CATALOG, UPLOADS, Space, scope_prefix

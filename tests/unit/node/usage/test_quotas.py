@@ -17,8 +17,9 @@ from tiercluster.cluster.protocol.messages import Mode, MovePart, Peek, Status, 
 from tiercluster.node.common.cold_messages import ColdCommit
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import accounts
-from tiercluster.node.store.entries.accounts import ENTRY_BYTES, SHARED
+from tiercluster.node.store.entries.accounts import ENTRY_BYTES
 from tiercluster.node.store.parts.replicator import Replicator
+from tiercluster.node.store.tables.key_hashes import SHARED
 from tiercluster.node.usage import quotas
 from tiercluster.store.parts import Part
 from tiercluster.tiermap import DiskUnplaced, Drain, LimitNamespace, Tier

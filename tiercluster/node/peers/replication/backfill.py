@@ -29,7 +29,6 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.stand_in_rate import StandInRate
 from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
-from tiercluster.node.store.entries.key_hashes import WORD_BITS
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.store import (
     LATER,
@@ -42,6 +41,7 @@ from tiercluster.node.store.entries.store import (
 )
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.walk import END, Listing, Walk
+from tiercluster.node.store.tables.key_hashes import WORD_BITS
 from tiercluster.node.store.tiers.entry import GONE, HOT, REMOTE
 from tiercluster.values.serialization import PERSISTENT
 

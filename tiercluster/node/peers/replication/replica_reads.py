@@ -39,12 +39,12 @@ from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
-from tiercluster.node.store.entries.key_hashes import WORD_BITS, KeyHashes
 from tiercluster.node.store.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query
 from tiercluster.node.store.entries.store import FAILED, LATER, Completeness, Found, Keys
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import Gathering
 from tiercluster.node.store.entries.walk import END, PAGE, Listing, Walk
+from tiercluster.node.store.tables.key_hashes import WORD_BITS, KeyHashes
 from tiercluster.node.store.tiers.entry import DIVERGENT, NEVER, PARTIAL, REMOTE
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import head_of

@@ -9,17 +9,15 @@ from dataclasses import dataclass, field
 from math import inf
 
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.store.tables.key_hashes import SHARED
 from tiercluster.store.ranking import NEWCOMERS_SHARE
-from tiercluster.values.keys import CATALOG, UPLOADS, namespaced_key, scope_of
+from tiercluster.values.keys import scope_of
 
 ENTRY_BYTES = 64  # charged beside key and value: an entry's rows in the index and on the disk
 MAX_SHARED_KEYS = 50_000  # of one account; then the oldest entry is evicted
 SLACK_SHARE = 16  # entries vary by 1 / SLACK_SHARE of a share, so that they go in batches
 MIN_SLACK_BYTES = 2**18
 SPARED_SHARE = 1 - 1 / NEWCOMERS_SHARE  # of the room for entries is kept for valuable rows
-
-# All namespaces have entries in these, which the index cannot tell apart.
-SHARED = namespaced_key(CATALOG, b""), namespaced_key(UPLOADS, b"")
 
 
 @dataclass(slots=True, eq=False)

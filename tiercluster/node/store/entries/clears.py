@@ -12,9 +12,8 @@ from dataclasses import dataclass, field
 
 from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.node.access.shares import may_take
-from tiercluster.node.store.ledger.table import Cut
-
-from .packed_index import Leaf
+from tiercluster.node.store.tables.ledger_table import Cut
+from tiercluster.node.store.tables.packed_index import Leaf
 
 MAX_MARKS = 1024  # further prefix deletes wait until some have gone
 

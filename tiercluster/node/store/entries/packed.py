@@ -16,13 +16,12 @@ from collections.abc import Iterable
 from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.store.ledger.table import LedgerTable, address_of
+from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
+from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
+from tiercluster.node.store.tables.packed_index import Leaf, PackedIndex
 from tiercluster.node.store.tiers.cold import ColdTier
 from tiercluster.node.store.tiers.entry import COLD, GONE, WARM
 from tiercluster.node.store.tiers.warm import BLOCK_BYTES, Blocks, Numbers, WarmTier
-
-from .key_hashes import ALL_WORDS, KeyHashes
-from .packed_index import Leaf, PackedIndex
 
 NO_BLOCK = 1 << 62
 

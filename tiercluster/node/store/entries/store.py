@@ -20,8 +20,8 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.changes import Batch, Invalidation
-from tiercluster.node.store.ledger.table import LedgerTable, address_of
-from tiercluster.node.store.parts.table import PartTable
+from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
+from tiercluster.node.store.tables.part_table import PartTable
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
 from tiercluster.node.store.tiers.eviction import MAX_FREQ
 from tiercluster.node.store.tiers.hot import HotTier

@@ -54,6 +54,7 @@ from tiercluster.node.store.changes import (
     Replication,
     idempotency_key_of,
 )
+from tiercluster.node.store.tables.key_hashes import TAG_BITS, WORD_BITS
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.store.key_slots import slots_with
 from tiercluster.values.limits import CLAIM_S
@@ -70,7 +71,6 @@ from tiercluster.values.serialization import (
 
 from .block_reads import PORTION_BYTES
 from .clears import MAX_MARKS, Mark
-from .key_hashes import TAG_BITS, WORD_BITS
 from .lookup import MAX_ROUNDS, NOT_NOW, Lookup, Outcome, Query, until_of
 from .reads import ReadCounts
 from .store import LATER, EntryStore, Found, Keys, Unknown

@@ -14,11 +14,11 @@ from itertools import islice
 from tiercluster.node.common.blocks import MAX_ENTRIES, record_of
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.failover.tier_health import NOT_LIVE
-from tiercluster.node.store.ledger.table import id_at
+from tiercluster.node.store.tables.key_hashes import ALL_WORDS, WORD_BITS
+from tiercluster.node.store.tables.ledger_table import id_at
 from tiercluster.node.store.tiers.entry import COLD
 
 from .cold_queue import BATCH_BYTES, SHED, TIMEOUT_S, ColdQueue, Excerpts
-from .key_hashes import ALL_WORDS, WORD_BITS
 from .store import EntryStore
 from .walk import PAGE
 

@@ -14,12 +14,12 @@ from operator import itemgetter
 
 from tiercluster.node.common.blocks import Record, read_bytes
 from tiercluster.node.failover.tier_health import NOT_LIVE
+from tiercluster.node.store.tables.key_hashes import WORD_BITS
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, Entry
 from tiercluster.node.store.tiers.hot import bucket_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
 from .cold_queue import TIMEOUT_S
-from .key_hashes import WORD_BITS
 from .lookup import MAX_ROUNDS, Listed, Replicas
 from .store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
 

@@ -1,1 +1,1 @@
-"""Persistent entries: what the shard knows of its ledger, and when changes reach the disk."""
+"""Persistent entries: when their changes reach the disk, and the removal of orphans."""

@@ -25,17 +25,16 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
-from tiercluster.node.store.entries.key_hashes import ALL_WORDS
 from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.store.parts.collector import BUSY_PAUSE_S, BUSY_S, QUIET_PAUSE_S, Collector
 from tiercluster.node.store.parts.tasks import Steps, Task, ask
+from tiercluster.node.store.tables.key_hashes import ALL_WORDS
+from tiercluster.node.store.tables.ledger_table import is_manifest_at
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.store.parts import Part, manifest_in
 from tiercluster.values.keys import CATALOG, namespaced_key, scope_of
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import PERSISTENT
-
-from .table import is_manifest_at
 
 PAGE_ROWS, PAGE_BYTES = 64, 256 * 2**10  # that are read in one round
 PAGE_CHECKS = 4096  # rows of the index that are looked at in one round

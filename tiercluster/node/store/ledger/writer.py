@@ -47,13 +47,19 @@ from tiercluster.node.store.entries.cold_queue import (
 )
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.store import GRACE_S, EntryStore, Found, Keys, Unknown
+from tiercluster.node.store.tables.batches import (
+    ROW_BITS,
+    ROW_MASK,
+    Commit,
+    Committed,
+    FoundLedger,
+    SlotRows,
+)
+from tiercluster.node.store.tables.ledger_table import MAX_LAG_BYTES, MAX_PENDING_BYTES
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT
 from tiercluster.store.ranking import LAST, Rank, kept_tokens
 from tiercluster.tiermap import TierMap
 from tiercluster.values.serialization import PERSISTENT
-
-from .batches import ROW_BITS, ROW_MASK, Commit, Committed, FoundLedger, SlotRows
-from .table import MAX_LAG_BYTES, MAX_PENDING_BYTES
 
 BATCH_S = 0.2  # between two commits for which nobody waits
 MAX_LAG_S = 0.6  # writers of new keys wait while a commit has been under way for longer

@@ -32,6 +32,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.errors import SerializationError
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.store.tables.part_table import LargeValue, PartTable
 from tiercluster.store.parts import Manifest, Part, lease_key, read_manifest
 from tiercluster.tiermap import NodeState
 from tiercluster.values.keys import Space
@@ -39,7 +40,6 @@ from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal
 
 from .files import PartFiles
 from .replicator import Replicator
-from .table import LargeValue, PartTable
 from .tasks import Steps, Task, ask
 
 ROUND_VALUES = 128  # checked in one round

@@ -30,10 +30,10 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.tables.part_table import HeldPart
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.store.parts import Part
 
-from .table import HeldPart
 from .tasks import Done
 
 # The cold process itself notices a read or write that hangs, and a peer that is idle. These are

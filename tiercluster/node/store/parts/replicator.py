@@ -45,11 +45,11 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.stand_in_rate import STAND_IN_PART_BYTES_PER_S, StandInRate
 from tiercluster.node.store.second_copies import SecondCopies
+from tiercluster.node.store.tables.part_table import HeldPart, LargeValue, PartTable, room_for
 from tiercluster.store.parts import Part, bytes_of
 from tiercluster.store.ranking import Amount
 
 from .files import PartFiles
-from .table import HeldPart, LargeValue, PartTable, room_for
 from .tasks import Steps, Task, ask
 
 ROUND_PARTS = 64

@@ -32,12 +32,12 @@ from tiercluster.node.common.effects import Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
+from tiercluster.node.store.tables.part_table import LargeValue, room_for
 from tiercluster.store.parts import Part
 from tiercluster.store.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank, highest_lesser
 
 from .collector import Collector
 from .replicator import Replicator
-from .table import LargeValue, room_for
 
 COLLECTOR_S = 0.5  # the longest that a writer waits for the collector
 LOADING_S = 5.0  # and before that, for the ledger to be read back

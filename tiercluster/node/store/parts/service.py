@@ -44,13 +44,13 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.second_copies import SecondCopies
+from tiercluster.node.store.tables.part_table import HeldPart, LargeValue
 from tiercluster.store.parts import PART_PIECES, RELAYED_PIECES, Part, bytes_of, read_part
 
 from .collector import Collector
 from .files import PartFiles
 from .replicator import WRITER_S, Replicator, UsualHolders
 from .room import Room
-from .table import HeldPart, LargeValue
 
 TICKET_S = 6.0  # within which its connection must arrive; a far client needs seven round trips
 COUNTERS = (

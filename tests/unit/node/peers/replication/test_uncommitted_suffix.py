@@ -27,7 +27,7 @@ from tiercluster.node.peers.replication import sender, stream
 from tiercluster.node.peers.replication.replica_state import CopyEvent
 from tiercluster.node.redis import owner
 from tiercluster.node.redis.changes import pack_words
-from tiercluster.node.store.entries.key_hashes import KeyHashes
+from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import MapState, NodeState, Tier
 

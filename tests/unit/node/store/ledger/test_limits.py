@@ -20,7 +20,8 @@ from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad, ColdSpac
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.common.messages import StopServing, StoreClosed, TierTripped
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.ledger import table, writer
+from tiercluster.node.store.ledger import writer
+from tiercluster.node.store.tables import ledger_table
 from tiercluster.tiermap import NodeStopping, Tier
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import PERSISTENT, cost_flags
@@ -174,7 +175,7 @@ def test_a_commit_on_a_full_file_system_has_few_rows_however_small_they_are() ->
         Store(int(Mode.SET), keys, (1,) * 64, bytes([PERSISTENT] * 64), (None,), ()), bytes(64)
     )
     node.wait(0.5)
-    assert node.count("ledger_commits") - commits >= 64 // table.MIN_ROWS
+    assert node.count("ledger_commits") - commits >= 64 // ledger_table.MIN_ROWS
     assert node.count("persistent_entries_waiting") == 0
 
 
@@ -220,8 +221,8 @@ def test_a_disk_on_which_only_syncs_hang_is_taken_out() -> None:
 def test_entries_beyond_the_pending_ones_follow_later_or_are_counted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(table, "MAX_PENDING_BYTES", 1)
-    monkeypatch.setattr(table, "MAX_DISPLACED", 2)
+    monkeypatch.setattr(ledger_table, "MAX_PENDING_BYTES", 1)
+    monkeypatch.setattr(ledger_table, "MAX_DISPLACED", 2)
     node = filled(1)
     node.hangs = (ColdCommit,)
     for name in "abcd":
@@ -261,7 +262,7 @@ def test_a_set_whose_answer_could_not_wait_is_not_stored_again_by_its_retry(
 
 @pytest.mark.slow
 def test_too_many_deferred_changes_cost_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(table, "MAX_DEFERRED", 1)
+    monkeypatch.setattr(ledger_table, "MAX_DEFERRED", 1)
     node = filled(3)
     node.start(hangs=(ColdLoad,))
     node.fail(Tier.COLD)
@@ -299,7 +300,7 @@ def test_many_expired_rows_leave_in_several_commits(
 
 
 def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(table, "MAX_READ", 2)
+    monkeypatch.setattr(ledger_table, "MAX_READ", 2)
     node = filled(4)
     node.start()
     assert all(map(node.get, range(4)))
@@ -310,7 +311,7 @@ def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
 def test_only_so_many_keys_that_are_too_large_wait_to_be_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(table, "MAX_TOO_LARGE", 2)
+    monkeypatch.setattr(ledger_table, "MAX_TOO_LARGE", 2)
     node = Node(cold=MiB)
     rows = node.core.engine.store.ledger
     for number in range(3):
@@ -379,7 +380,7 @@ def test_the_log_makes_way_for_the_last_commit_of_a_stop() -> None:
 def test_clients_wait_before_their_deferred_changes_cost_a_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(table, "MAX_DEFERRED", 1)
+    monkeypatch.setattr(ledger_table, "MAX_DEFERRED", 1)
     node = filled(3)
     node.start(hangs=(ColdLoad,))
     sent = node.send(*store(0, b"")), node.send(*store(1, b"")), node.send(Delete((key(2),)))

@@ -11,7 +11,7 @@ from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS, Evicts, PartS
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.parts import room
 from tiercluster.node.store.parts.room import COLLECTOR_S, Room
-from tiercluster.node.store.parts.table import (
+from tiercluster.node.store.tables.part_table import (
     MAX_TOMBSTONES,
     WRITER_S,
     PartTable,

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.node.store.entries.accounts import SHARED
-from tiercluster.node.store.entries.key_hashes import MAX_NAMESPACES, TAG_BITS, KeyHashes
+from tiercluster.node.store.tables.key_hashes import MAX_NAMESPACES, SHARED, TAG_BITS, KeyHashes
 from tiercluster.values.keys import namespaced_key
 
 KEYS = b"\0k", b"\2cik", *(prefix + b"6369:k" for prefix in SHARED)

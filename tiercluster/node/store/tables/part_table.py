@@ -22,12 +22,13 @@ from typing import Any
 from xxhash import xxh32_intdigest
 
 from tiercluster.cluster.protocol.messages import TRUSTED
-from tiercluster.node.store.ledger.batches import PartRow
 from tiercluster.node.store.tiers.cold import ColdTier
 from tiercluster.store.part_files import file_bytes
 from tiercluster.store.parts import Part, bytes_of, read_part
 from tiercluster.store.ranking import LAST, Rank, Tally, band_of, gain_of, is_valuable
 from tiercluster.values.keys import scope_of
+
+from .batches import PartRow
 
 ROW_BYTES = 1200  # of memory for a part and its value
 # A part counts as at least this share of a piece, so that the disk's size limits the table's.

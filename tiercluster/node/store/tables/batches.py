@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 ROW_BITS = 40
 ROW_MASK = (1 << ROW_BITS) - 1
-MANIFEST_BIT = 8  # of a row's number, above the bits for its size (`table.py`)
+MANIFEST_BIT = 8  # of a row's number, above the bits for its size (`ledger_table.py`)
 WORTH_BITS = 17  # below a row's number, in `worths.py`
 CHECKED_BYTES = 8192  # the version of a value this large is in memory, for `replication/check.py`
 

@@ -4,11 +4,11 @@
 
 The ledger is the home of a persistent entry, and part of the cold tier. Hot may have a *copy*,
 which is dropped instead of being demoted. While the ledger takes nothing, persistent entries move
-through the tiers like others, and their keys are *displaced* until `writer.py` brings them home.
+through the tiers like others, and their keys are *displaced* until `LedgerWriter` brings them home.
 
 Invariant I8: no answer shows a change while a valid ledger still has the value before it. So a row
 leaves the index only after the disk has removed it, or by a change that makes its key *dirty*
-until the next commit. Answers about dirty keys are held (`writer.py`).
+until the next commit. Answers about dirty keys are held (`ledger/writer.py`).
 
 A new process reads the index back a few slots at a time. Changes to the other slots are *deferred*.
 """
@@ -22,8 +22,6 @@ from math import ceil
 
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record
-from tiercluster.node.store.entries.key_hashes import ALL_WORDS, KeyHashes
-from tiercluster.node.store.entries.packed_index import Leaf, PackedIndex, size_of
 from tiercluster.node.store.tiers.cold import ColdTier
 from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
 from tiercluster.node.store.tiers.warm import Numbers
@@ -32,6 +30,8 @@ from tiercluster.values.keys import is_token
 from tiercluster.values.serialization import is_manifest
 
 from .batches import CHECKED_BYTES, MANIFEST_BIT, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
+from .key_hashes import ALL_WORDS, KeyHashes
+from .packed_index import Leaf, PackedIndex, size_of
 from .worths import ROW_BYTES, RowWorths, gain_in, hits_in, with_hits, worth_of
 
 MAX_PENDING_BYTES = 16 * 2**20  # further entries are displaced

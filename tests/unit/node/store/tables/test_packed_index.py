@@ -14,10 +14,10 @@ from tiercluster.cluster.protocol.messages import Delete, Store
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import MAX_ENTRIES
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.entries import packed_index
-from tiercluster.node.store.entries.key_hashes import ALL_WORDS, KeyHashes
-from tiercluster.node.store.entries.packed_index import ADDRESS_BITS, ROW_BYTES, PackedIndex
 from tiercluster.node.store.entries.tiering import FREE_INDEX_BYTES
+from tiercluster.node.store.tables import packed_index
+from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
+from tiercluster.node.store.tables.packed_index import ADDRESS_BITS, ROW_BYTES, PackedIndex
 from tiercluster.node.store.tiers.cold import ColdTier
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.node.store.tiers.warm import Block, Numbers
