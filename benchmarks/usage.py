@@ -61,7 +61,7 @@ def filled(entries: int, others: int) -> tuple[ShardEngine, Counter[bytes], Coun
         shard.store.put_hot(Batch.of(Record(key, 1, 1, b""), slot_of(key), NEVER))
     names, weights = [*SHARES, b""], [*SHARES.values(), 1 - sum(SHARES.values())]
     for first in range(0, entries, MAX_ENTRIES):
-        packed.disk.add(number := packed.numbers.next(), packed.disk.reserve(1), block)
+        shard.store.log.add(number := packed.numbers.next(), shard.store.log.reserve(1), block)
         for at, name in enumerate(rng.choices(names, weights, k=MAX_ENTRIES)):
             key = namespaced_key(name or b"%d" % rng.randrange(others), b"%d" % (first + at))
             size, is_alive = min(20 + int(rng.lognormvariate(6, 1.5)), 2**23), at % 10 > 0

@@ -54,7 +54,7 @@ def is_copying_parts(node: SimNode) -> bool:
 
 def cold_capacity(node: SimNode) -> int:
     """The limit in force, which sinks for a while when the disk was full."""
-    return int(_engine(node).store.packed.disk.capacity)
+    return int(_engine(node).store.budget.capacity)
 
 
 def uses_all_tiers(node: SimNode) -> bool:

@@ -43,7 +43,7 @@ def _empties_slots(original: Any) -> Any:
 def _disk_goes_unnoticed(original: Any) -> Any:
     def abandon(self: EntryStore, place: int) -> None:
         if place == COLD:
-            self.packed.disk.clear()
+            self.log.clear()
         original(self, place)
 
     return abandon

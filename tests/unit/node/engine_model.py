@@ -266,8 +266,8 @@ class ShardAgainstHistories(KeyHistories):
         assert len(rows) == packed.index.count
         places = [packed.locate(address)[0] for _, address, _ in rows]
         assert [places.count(WARM), places.count(COLD)] == [store.count(WARM), store.count(COLD)]
-        disk = packed.disk
-        assert disk.ahead_bytes == sum(disk.stored[disk.hand - disk.first :])
+        log = store.log
+        assert log.ahead_bytes == sum(log.stored[log.hand - log.first :])
 
     # --- stop and start -------------------------------------------------------------------------
 

@@ -68,7 +68,6 @@ from tiercluster.node.store.entries.cold_queue import (
     ColdQueue,
     ColdResult,
 )
-from tiercluster.node.store.entries.packed import PackedEntries
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
 from tiercluster.node.store.entries.sweep import ExpirySweep
 from tiercluster.node.store.entries.tiering import Tiering
@@ -76,7 +75,7 @@ from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.tables.batches import FoundLedger
 from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.node.store.tables.part_table import PartTable
-from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, HOT
 from tiercluster.tiermap import Member, Tier, TierMap, decode_map, encode_map, process_of
 
@@ -285,9 +284,10 @@ class Shutdown:
     def _trim_or_close(self, now: float) -> None:
         """The ledger's last commits may have taken room that the log still occupies. The log must
         shrink before its index is saved, or the disk would stay above its size until the start."""
-        packed, disk = self._store.packed, self._store.packed.disk
-        is_over = disk.is_shared and disk.used_bytes > disk.capacity
-        if not (is_over and disk.size_bytes > disk.target_bytes):
+        packed = self._store.packed
+        budget = self._store.budget
+        is_over = budget.is_shared and budget.used_bytes > budget.capacity
+        if not (is_over and budget.log_bytes > budget.log_target):
             self._close(now)
         elif not packed.unreleased:  # else live entries could go in place of dead ones
             self._writer.make_way_for_files(now)
@@ -298,14 +298,14 @@ class Shutdown:
         self._ledger.stop()
         store = self._store
         marker, index = self._to_save(now)
-        on_disk = self._startup.entries or store.packed.disk.count + self._in_ledger
+        on_disk = self._startup.entries or store.log.count + self._in_ledger
         entries = on_disk if marker or self._startup.has_crashed else 0
         held = store.held + store.left.total() - self._left_before + self._startup.entries
 
         def closed(outcome: ColdResult, now: float) -> None:
             saved = 0 if isinstance(outcome, Failure) else entries
             if isinstance(outcome, ColdWritten):
-                saved -= store.packed.disk.evict(min(outcome.oldest, store.packed.disk.end))
+                saved -= store.log.evict(min(outcome.oldest, store.log.end))
             lost = max(0, held - saved)
             is_whole = marker is not None and not (lost or isinstance(outcome, Failure))
             complete_in = holding_in(index).complete_in if is_whole else 0
@@ -345,7 +345,7 @@ class Shutdown:
             return found.marker, _with_locks(found.index, locks)
         if not cold.is_readable:
             return None, b""
-        on_disk = store.packed.disk.count + self._in_ledger
+        on_disk = store.log.count + self._in_ledger
         lacking = (
             holding.slots
             if store.held > on_disk
@@ -813,11 +813,12 @@ class Startup:
         if has_ledger:
             self._take_ledger(found["rows"], found["ledger_shift"] + shift_s)
         self._reject_ledger()
-        disk = self._store.packed.disk
-        if disk.oldest < opened.oldest <= disk.end:  # blocks evicted to make room for the marker
-            disk.evict(opened.oldest)
-            disk.size_bytes = opened.size_bytes
-        elif disk.size_bytes and not opened.size_bytes:  # see `found_empty`
+        log = self._store.log
+        budget = self._store.budget
+        if log.oldest < opened.oldest <= log.end:  # blocks evicted to make room for the marker
+            log.evict(opened.oldest)
+            budget.log_bytes = opened.size_bytes
+        elif budget.log_bytes and not opened.size_bytes:  # see `found_empty`
             self._store.abandon_log()
         return True
 
@@ -841,14 +842,14 @@ class Startup:
 
     def _keep_parts(self, now: float) -> None:
         """Discard the entries, and take over the parts that the ledger lists."""
-        parts = PartTable(ColdTier(0))
+        parts = PartTable(DiskBudget(0))
         parts.restore(list(self._found.parts) if self._found else None)
         if not parts:
             self.wipe(now)
             return
         self._forget_disk()
         self._store.parts.take_over(parts)
-        self._store.packed.disk.restored()
+        self._store.budget.restored()
         # The marker is gone by now, so this empties the log. The ledger keeps the files, also
         # through another crash, until a new ledger takes its place.
         reopen = partial(ColdOpen, wipe=False, process=self._token)
@@ -887,8 +888,6 @@ def _first_in(nodes: Sequence[str], among: Container[str]) -> str:
 
 _ROWS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", "versions"
 _COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"
-_SIZES = "size_bytes", "live_bytes", "ahead_bytes", "longest", "segments"
-_FIGURES = *_SIZES, "count", "first", "oldest", "hand"
 
 
 def saved(
@@ -909,9 +908,11 @@ def saved(
         locks: The serialized locks, which `locks_in` reads back.
         commits: The range in which the ledger's last commit lies.
     """
-    packed, disk, index = store.packed, store.packed.disk, store.packed.index
+    packed = store.packed
+    log = store.log
+    index = store.packed.index
     dead = [*packed.unreleased, *(leaf for mark in store.clears for leaf in mark.cut)]
-    table = [getattr(disk, name) for name in _COLUMNS]
+    table = [getattr(log, name) for name in _COLUMNS]
     columns = table + [
         column for its in (*index.leaves.values(), dead) for leaf in its for column in leaf.columns
     ]
@@ -921,7 +922,7 @@ def saved(
             "commits": commits,
             "shift": index.shift_s,
             "last": packed.numbers.last,
-            "figures": [getattr(disk, name) for name in _FIGURES],
+            "figures": log.saved_figures(),
             "columns": list(map(len, table)),
             "leaves": {
                 slot: list(map(_leaf_header, leaves)) for slot, leaves in index.leaves.items()
@@ -1006,7 +1007,7 @@ def unpacked(store: EntryStore, data: bytes, ledger: FoundLedger | None = None) 
     stream = BytesIO(data)
     found: Unpacked = cbor2.CBORDecoder(stream).decode()
     rows = found.get("parts", ledger and ledger.parts)
-    found["parts"] = PartTable(ColdTier(0))
+    found["parts"] = PartTable(DiskBudget(0))
     found["parts"].restore(rows)
     if "columns" not in found:  # the header of the ledger
         return found
@@ -1015,7 +1016,7 @@ def unpacked(store: EntryStore, data: bytes, ledger: FoundLedger | None = None) 
     def fill(column: array[Any], rows: int) -> None:
         column.frombytes(stream.read(rows * column.itemsize))
 
-    table = [array(getattr(store.packed.disk, name).typecode) for name in _COLUMNS]
+    table = [array(getattr(store.log, name).typecode) for name in _COLUMNS]
     for column, rows in zip(table, found["columns"], strict=True):
         fill(column, rows)
     found["columns"] = table
@@ -1044,9 +1045,9 @@ def restore(
     if not (has_entries or found["parts"]) or store.packed.numbers.last:
         return False
     if "columns" in found:
-        _restore_log(store.packed, found, shift_s)
+        _restore_log(store, found, shift_s)
     store.parts.take_over(found["parts"])
-    store.packed.disk.restored()
+    store.budget.restored()
     for prefix, covered, version in found["marks"]:
         store.clears.add(Mark(prefix, bytearray(covered), version))
     others = [slot for slot in range(SLOTS) if slot not in slots]
@@ -1055,13 +1056,14 @@ def restore(
     return True
 
 
-def _restore_log(packed: PackedEntries, found: Unpacked, shift_s: float) -> None:
-    disk, index = packed.disk, packed.index
+def _restore_log(store: EntryStore, found: Unpacked, shift_s: float) -> None:
+    packed = store.packed
+    log = store.log
+    index = packed.index
     packed.numbers.last, packed.dropped_from = found["last"], 1  # some blocks were left in memory
-    for name, figure in zip(_FIGURES, found["figures"], strict=True):
-        setattr(disk, name, figure)
+    log.restore_figures(found["figures"])
     for name, column in zip(_COLUMNS, found["columns"], strict=True):
-        setattr(disk, name, column)
+        setattr(log, name, column)
     index.shift_s = found["shift"] + shift_s
     index.leaves = found["leaves"]
     index.count = sum(len(leaf.words) for leaves in index.leaves.values() for leaf in leaves)

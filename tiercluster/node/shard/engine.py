@@ -117,7 +117,7 @@ class ShardEngine:
         self.sender = sender = ReplicationSender(settings.id, outbox)
         self.writer = writer = BlockWriter(store, queue)
         self.tiering = tiering = Tiering(store, writer, recovery, sender)
-        self._sized: tuple[Sized, ...] = store.hot, store.packed.warm, WholeDisk(store.packed.disk)
+        self._sized: tuple[Sized, ...] = store.hot, store.packed.warm, WholeDisk(store.budget)
         recovery.watch(self._sized, tiering.evict)
         self._reads = BlockReads(store, queue)
         self._second_chance = SecondChance(store, tiering, queue, writer)
@@ -508,7 +508,7 @@ class ShardEngine:
             ("values_at_risk", rows.at_risk + parts.at_risk.values if is_read else 0),
             ("last_copies", sum(one.values for one in last)),
             ("last_copy_bytes", sum(one.size_bytes for one in last)),
-            ("spare_bytes", self.store.packed.disk.spare_bytes),
+            ("spare_bytes", self.store.budget.spare_bytes),
         )
 
     def counters(self) -> tuple[tuple[str, int], ...]:

@@ -107,16 +107,17 @@ class Probes:
                     self._recovery.write_succeeded(COLD)
                 self._end(COLD, token, failure, took_s, now, is_emptied)
             case Failure():
-                disk = self._store.packed.disk
-                if outcome.kind is FailureKind.NO_SPACE and disk.has_leftovers:
-                    trim(self._store, self._queue, disk.size_bytes, now)
+                log = self._store.log
+                budget = self._store.budget
+                if outcome.kind is FailureKind.NO_SPACE and log.has_leftovers:
+                    trim(self._store, self._queue, budget.log_bytes, now)
                 self._end(COLD, token, outcome, self._deadline_s, now)
             case _:
                 self._end(COLD, token, _BUSY, 0.0, now)
 
     def _note_losses(self, is_empty: bool, has_ledger: bool) -> bool:
         """Give up what another disk, or another cold process, lacks; True if that is everything."""
-        has_lost_log = is_empty and self._store.packed.disk.size_bytes > 0
+        has_lost_log = is_empty and self._store.budget.log_bytes > 0
         had_ledger = any(self._ledger.commits_on_disk)
         has_lost_index = is_empty and self._found_empty(has_ledger)
         if has_ledger:
@@ -235,7 +236,7 @@ class RoutineProbes:
         if failure.kind in _HAVE_STRATEGY:
             strategy = self._recovery.failed(place, failure, now, FailedOperation(is_write=True))
             if place == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
-                trim(self._store, self._queue, self._store.packed.disk.room, now)
+                trim(self._store, self._queue, self._store.budget.log_room, now)
         is_degraded = self._tier_health.tiers[place].is_read_only
         return failure.counts and not (failure.kind is FailureKind.READ_ONLY and is_degraded)
 

@@ -96,11 +96,12 @@ class Reclaimer:
         self._ended = number
 
     def _compact_log(self) -> Steps[None]:
-        disk = self._store.packed.disk
-        if DEAD_SHARE * (disk.size_bytes - disk.live_bytes) <= disk.size_bytes:
+        log = self._store.log
+        budget = self._store.budget
+        if DEAD_SHARE * (budget.log_bytes - budget.live_log_bytes) <= budget.log_bytes:
             return
         yield from self._drop_dead_files()  # so the entries that are moved begin a new file
-        self._hand.compact(disk.end)
+        self._hand.compact(log.end)
         yield from self._until(lambda: not self._hand.is_compacting)
         yield from self._drop_dead_files()
 

@@ -333,7 +333,7 @@ class _Entries:
 
     def choose_spared(self) -> Generator[float, None, float]:
         """Find the merit above which rows are spared. Returns its work."""
-        if not self._store.packed.disk.ranking.rows.valuable:
+        if not self._store.budget.ranking.rows.valuable:
             self._account.valuable_bytes = 0.0
             return 0.0
         valuable = _Ranking(self._valuable)

@@ -170,7 +170,7 @@ def test_a_rotation_cuts_no_channel_of_the_new_key(disk: Disk) -> None:
 @pytest.mark.parametrize("shape", ["many values", "one value"])
 def test_the_uploads_of_the_largest_writer_give_way(disk: Disk, shape: str) -> None:
     disk.fill(GUEST, map(part_of if shape == "many values" else partial(part_of, 1), count(1)))
-    room = disk.shard.store.packed.disk.capacity // room_for(part_of(0))
+    room = disk.shard.store.budget.capacity // room_for(part_of(0))
     assert len(disk.fill(TEAM, (part_of(0, number) for number in range(room // 3)))) == room // 3
 
 

@@ -12,7 +12,7 @@ import pytest
 from tiercluster.node.cold import log as log_module
 from tiercluster.node.cold.disk import Damaged
 from tiercluster.node.cold.log import HEADER, MIN_SEGMENT_BYTES, Block, BlockLog, Segment, path_of
-from tiercluster.node.store.tiers.cold import HEADER_BYTES
+from tiercluster.node.store.tables.log_table import HEADER_BYTES
 from tiercluster.node.store.tiers.injected_faults import Faults
 
 MiB = 2**20

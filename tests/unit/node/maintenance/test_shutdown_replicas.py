@@ -252,7 +252,7 @@ def test_a_node_that_has_handed_over_saves_the_slots_that_it_owned_and_replicate
     assert holding.map == held_under
     assert holding.slots >= {slot_of(own), slot_of(copy)}
     assert holding.incomplete & {slot_of(own), slot_of(copy)} == {slot_of(copy)}
-    assert world.core.engine.store.packed.disk.count == 2
+    assert world.core.engine.store.log.count == 2
 
 
 def test_a_drained_node_that_is_restored_after_its_signal_takes_copies_and_maps_again() -> None:
@@ -377,7 +377,7 @@ def test_a_disk_does_not_count_if_its_node_was_backfilling_in_a_map_that_it_skip
     world.core = ShardCore(settings(), "again", world.now)
     for event in Started(), world.disk.opened(), UseMap(committed.state):
         world.step(event)
-    assert world.core.engine.store.packed.disk.count == 0
+    assert world.core.engine.store.log.count == 0
 
 
 @pytest.mark.parametrize("is_displaced", [False, True])

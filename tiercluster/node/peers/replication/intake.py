@@ -50,7 +50,8 @@ class Intake:
         self._store = store
         self._tiering = tiering
         self._rule = rule
-        self._disk = store.packed.disk
+        self._log = store.log
+        self._budget = store.budget
         self._wishes = OrderedDict[bytes, _Wish]()
         self._unasked: list[bytes] = []
         self._postponed: set[int] = set()  # slots that wait for the end of a short outage
@@ -61,7 +62,7 @@ class Intake:
 
     def takes_all(self, flags: bytes) -> bool:
         """Whether copies with these flags need no `take`, and may be stored like writes."""
-        return max(flags) < PERSISTENT and not self._disk.is_crowded
+        return max(flags) < PERSISTENT and not self._log.is_crowded
 
     def take(self, record: Record, slot: int, expires: float, now: float) -> None:
         """Store a copy that a backfill has brought, or decline it."""
@@ -101,16 +102,16 @@ class Intake:
             return True
         if record.flags & PERSISTENT:
             worth = worth_of(record, hits)
-            return self._disk.admits(bytes_in(worth), band_in(worth), evicts)
+            return self._budget.admits(bytes_in(worth), band_in(worth), evicts)
         # The log evicts its oldest entries, which are worth much less only than a costly one.
-        return not self._disk.is_crowded or (evicts == Evicts.LESSER and record.flags & COST > 0)
+        return not self._log.is_crowded or (evicts == Evicts.LESSER and record.flags & COST > 0)
 
     # --- offers -----------------------------------------------------------------------------------
 
     def without_need(self, key: bytes, slot: int, worth: int, now: float) -> RowState | None:
         """Why there is nothing to fetch of this row; None if this node should have it."""
         store = self._store
-        if bytes_in(worth) > self._disk.largest:
+        if bytes_in(worth) > self._budget.largest:
             return RowState.HELD if store.ledger.worth(key, slot) else RowState.TOO_LARGE
         is_here = store.place_of(key, slot, now) != GONE
         return RowState.HELD if is_here or self._is_beyond_quota(key, worth) else None
@@ -142,7 +143,7 @@ class Intake:
         if not store.ledger.is_open or store.is_loading or not is_valuable(band_in(worth)):
             return RowState.LACKING
         evicts = Evicts.ALWAYS if is_last else self._rule.evicts(self._view.node, slot, now)
-        if not self._disk.admits(bytes_in(worth), band_in(worth), evicts):
+        if not self._budget.admits(bytes_in(worth), band_in(worth), evicts):
             if store.directory.owned[slot]:
                 store.completeness.thin((slot,))
             return RowState.FULL

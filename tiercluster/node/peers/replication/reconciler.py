@@ -74,7 +74,7 @@ YOUNG_S = 0.5  # for which a row may be newer than the one that another holder h
 MAX_UNDECIDED = 8192  # young rows; further ones stay, and count as lacking a copy
 
 _LACKING = bytes((RowState.LACKING,))
-_NOT_TO_FOLLOW = 0, True  # in place of `ColdTier.standing`
+_NOT_TO_FOLLOW = 0, True  # in place of `DiskBudget.standing`
 _ACK = OK, Ack(), b""
 _Steps = Generator[None, None, T]  # each `yield` waits for the next tick
 _Disk = tuple[str, str, int]  # a member, its incarnation, and the generation of its cold tier
@@ -155,7 +155,7 @@ class Reconciler:
         """The valuable rows that no other member is known to have."""
         offers = self._offers
         rows = self._rows(offers.sole_slots, offers.copies is not _Copies.COMPLETE)
-        return Amount(rows.values, self._store.packed.disk.room_of_rows(rows.size_bytes))
+        return Amount(rows.values, self._store.budget.room_of_rows(rows.size_bytes))
 
     def _rows(self, slots: set[int], with_lacking: bool) -> Amount:
         """All valuable rows of these slots; ``with_lacking``: and others that may lack a copy."""
@@ -260,17 +260,18 @@ class Reconciler:
 
     def note_evicted(self, keys: Keys) -> None:
         """This node's ledger has evicted these entries."""
-        disk, owned = self._store.packed.disk, self._store.directory.owned
+        budget = self._store.budget
+        owned = self._store.directory.owned
         if not self._view.map.is_replicating or self._store.is_sealed:
             return
         alone = Keys()
         for key, slot in keys:
-            if owned[slot] and not disk.is_short:
+            if owned[slot] and not budget.is_short:
                 self._sender.drop(slot, key)
             else:
                 alone.append((key, slot))
         for node, its in self._by_other_holder(alone).items():
-            self._say_evicted(node, its, disk.standing)
+            self._say_evicted(node, its, budget.standing)
 
     def _say_too_large(self) -> None:
         keys, self._ledger.too_large = [*self._ledger.too_large.items()], {}
@@ -285,7 +286,8 @@ class Reconciler:
 
     def _follow(self, evicted: RowsEvicted, now: float) -> None:
         """Evict what another holder has, or else remember that it lacks a copy."""
-        ledger, disk = self._ledger, self._store.packed.disk
+        ledger = self._ledger
+        budget = self._store.budget
         for key, slot in zip(evicted.keys, slots_of(evicted.keys), strict=True):
             id, expires = ledger.find(key, slot) or (0, now)
             if expires <= now:
@@ -294,7 +296,7 @@ class Reconciler:
             is_old = id & ROW_MASK <= self._young_after and ledger.is_open
             # A disk evicts a token only when it is unused, and so worth the least.
             lowest = 0 if is_token(key) else band
-            follows = disk.follows(lowest, evicted.limit_bytes, evicted.is_short)
+            follows = budget.follows(lowest, evicted.limit_bytes, evicted.is_short)
             if is_old and follows:
                 self._evict(key, slot)
             elif not self._offers.is_leaving:

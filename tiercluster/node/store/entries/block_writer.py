@@ -12,7 +12,8 @@ from itertools import chain
 
 from tiercluster.node.common.cold_messages import ColdTrim, ColdWritten
 from tiercluster.node.common.failures import Failure, FailureKind
-from tiercluster.node.store.tiers.cold import DUE_SHARE, HEADER_BYTES
+from tiercluster.node.store.tables.log_table import HEADER_BYTES
+from tiercluster.node.store.tiers.cold import DUE_SHARE
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.node.store.tiers.warm import Blocks
 
@@ -31,6 +32,8 @@ class BlockWriter:
     def __init__(self, store: EntryStore, queue: ColdQueue) -> None:
         self._store = store
         self._packed = store.packed
+        self._log = store.log
+        self._budget = store.budget
         self._queue = queue
         self.blocks_under_way = 0
         self._pause_until = 0.0
@@ -44,54 +47,65 @@ class BlockWriter:
     def is_idle(self) -> bool:
         return not (self.blocks_under_way or self._packed.leaving.size_bytes)
 
+    @property
+    def _is_too_large(self) -> bool:
+        """Whether the log is above its target, or consists only of leftovers."""
+        if not self._budget.log_bytes:
+            return self._log.has_leftovers
+        return self._budget.log_bytes > self._budget.log_target
+
     def write(self, excess_bytes: int, now: float) -> None:
         """Start writing the blocks that bypass warm, plus ``excess_bytes`` of warm's oldest blocks.
         Does nothing while another message is in flight."""
-        disk, is_open = self._packed.disk, COLD in self._store.tier_health.writable
-        disk.fit(is_calm=False)
-        if self.blocks_under_way or now < self._pause_until or not is_open or disk.waits_for_hand:
+        is_open = COLD in self._store.tier_health.writable
+        self._budget.borrow()
+        is_busy = self.blocks_under_way or now < self._pause_until
+        if is_busy or not is_open or self._log.waits_for_hand:
             return
         chosen: _Chosen = []
-        size, most = 0, min(MESSAGE_BYTES, disk.room // DUE_SHARE)
+        size = 0
+        most = min(MESSAGE_BYTES, self._budget.log_room // DUE_SHARE)
         for one in chain(self._leaving(), self._of_warm(excess_bytes)):
             chosen.append(one)
             size += len(one[1])
             if size >= most:
                 break
-        disk.longest, disk.next_bytes = max(disk.longest, size), size
-        if chosen and not disk.waits_for_hand:
-            self.blocks_under_way, first = len(chosen), disk.reserve(len(chosen))
+        self._budget.longest_write_bytes = max(self._budget.longest_write_bytes, size)
+        self._budget.next_write_bytes = size
+        if chosen and not self._log.waits_for_hand:
+            self.blocks_under_way = len(chosen)
+            first = self._log.reserve(len(chosen))
             blocks = tuple(enumerate([data for _, data, _ in chosen], first))
             # The limit may be less than this one write: a disk that held one small block was full,
             # so its limit sank to less than that block. If the write were refused for it, no write
             # would ever succeed, and only one that does lets the limit rise again. So the write
             # takes the place of all else, and the disk itself says whether it has the room.
-            capacity = max(disk.room, size + HEADER_BYTES * len(blocks))
+            capacity = max(self._budget.log_room, size + HEADER_BYTES * len(blocks))
             self._queue.write(blocks, capacity, partial(self._finish, chosen, first, capacity), now)
 
     def make_way_for_files(self, now: float) -> None:
         """Shrink a log that has room which files need. No write may come to do it. As with a write,
         only the oldest segment goes, and only once its live entries have been moved."""
-        store, disk = self._store, self._packed.disk
-        is_due = disk.size_bytes > disk.target_bytes if disk.size_bytes else disk.has_leftovers
-        if not is_due or disk.waits_for_hand or self._is_trimming:
+        if not self._is_too_large or self._log.waits_for_hand or self._is_trimming:
             return
-        if COLD in store.tier_health.writable and now >= self._pause_until:
-            self._trim(max(disk.size_bytes - 1, 0), now)
+        if COLD in self._store.tier_health.writable and now >= self._pause_until:
+            self._trim(max(self._budget.log_bytes - 1, 0), now)
 
     def give_way(self, now: float) -> None:
         """Shrink the log of a tier that is too large for its file system, in service or not. That
         must not wait for live entries to be moved: there may be no space for them."""
-        disk = self._packed.disk
-        is_due = disk.size_bytes > disk.target_bytes if disk.size_bytes else disk.has_leftovers
-        if is_due and not self._is_trimming and now >= self._pause_until:
-            self._trim(max(disk.target_bytes, disk.size_bytes - disk.excess_bytes), now)
+        if self._is_too_large and not self._is_trimming and now >= self._pause_until:
+            self._trim(
+                max(self._budget.log_target, self._budget.log_bytes - self._budget.excess_bytes),
+                now,
+            )
 
     def drop_dead_files(self, done: Finish, now: float) -> bool:
         """Have the oldest files of the log deleted, up to the first live entry."""
-        disk = self._packed.disk
-        written = range(disk.oldest, disk.end - self.blocks_under_way)
-        before = next((one for one in written if disk.live[one - disk.first]), written.stop)
+        written = range(self._log.oldest, self._log.end - self.blocks_under_way)
+        before = next(
+            (one for one in written if self._log.live[one - self._log.first]), written.stop
+        )
         trim(self._store, self._queue, sys.maxsize, now, done, before)
         return True
 
@@ -102,7 +116,7 @@ class BlockWriter:
                 self._pause_until = now + PAUSE_S
 
         self._is_trimming = True
-        trim(self._store, self._queue, min(max_bytes, self._packed.disk.size_bytes), now, finish)
+        trim(self._store, self._queue, min(max_bytes, self._budget.log_bytes), now, finish)
 
     def _leaving(self) -> Iterator[tuple[int, bytes, Blocks]]:
         leaving = self._packed.leaving
@@ -124,11 +138,12 @@ class BlockWriter:
     def _finish(
         self, chosen: _Chosen, first: int, capacity: int, answer: ColdResult, now: float
     ) -> None:
-        store, disk, self.blocks_under_way = self._store, self._packed.disk, 0
-        disk.next_bytes = 0
+        store = self._store
+        self.blocks_under_way = 0
+        self._budget.next_write_bytes = 0
         if not isinstance(answer, ColdWritten):
             self._pause_until = now + PAUSE_S
-        if first < disk.oldest:
+        if first < self._log.oldest:
             return  # the store has been emptied since
         # A write that is too late takes its room all the same:
         # 1. The host is busy. A write misses its deadline, is carried out, and is sent again.
@@ -137,16 +152,18 @@ class BlockWriter:
         is_late = isinstance(answer, Failure) and answer.kind is FailureKind.TIMEOUT
         if is_late or isinstance(answer, ColdWritten):
             for serial, (_, data, _) in enumerate(chosen, first):
-                disk.occupy(serial, len(data))
+                self._log.occupy(serial, len(data))
         if not isinstance(answer, ColdWritten):
             return
         for serial, (number, data, blocks) in enumerate(chosen, first):
             self.bytes_written += len(data)
             if number in blocks.by_number:
-                disk.add(number, serial, block := blocks.remove(number))
+                self._log.add(number, serial, block := blocks.remove(number))
                 self.written += block.live.bit_count()
-        gone, disk.size_bytes = disk.evict(answer.oldest), answer.size_bytes
-        if answer.size_bytes < min(capacity, disk.room) // 2:  # there was room: another disk
+        gone = self._log.evict(answer.oldest)
+        self._budget.log_bytes = answer.size_bytes
+        # If there was room, this must be another disk.
+        if answer.size_bytes < min(capacity, self._budget.log_room) // 2:
             store.lose(None, "tier_lost", gone)
         else:
             store.note_evicted(gone, now)
@@ -162,14 +179,17 @@ def trim(
 ) -> None:
     """Have the cold store evict down to this size without a write, in service or not.
     ``before``: see `ColdTrim`."""
-    disk, end = store.packed.disk, store.packed.disk.end
+    log = store.log
+    budget = store.budget
+    end = log.end
 
     def finish(answer: ColdResult, now: float) -> None:
-        if isinstance(answer, ColdWritten) and disk.size_bytes:  # else it was emptied since
-            gone, disk.size_bytes = disk.evict(answer.oldest or end), answer.size_bytes
+        if isinstance(answer, ColdWritten) and budget.log_bytes:  # else it was emptied since
+            gone = log.evict(answer.oldest or end)
+            budget.log_bytes = answer.size_bytes
             store.note_evicted(gone, now)
         elif isinstance(answer, ColdWritten):
-            disk.has_leftovers = bool(answer.oldest)
+            log.has_leftovers = bool(answer.oldest)
         if then is not None:
             then(answer, now)
 

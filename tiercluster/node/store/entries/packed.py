@@ -18,8 +18,9 @@ from tiercluster.node.common.failures import Failure
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
 from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
+from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.packed_index import Leaf, PackedIndex
-from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, GONE, WARM
 from tiercluster.node.store.tiers.warm import BLOCK_BYTES, Blocks, Numbers, WarmTier
 
@@ -32,16 +33,16 @@ class PackedEntries:
     ``unchecked``: the slots whose entries from before a gap wait for a check; in any other slot
     the sweep removes them."""
 
-    def __init__(self, settings: NodeSettings) -> None:
+    def __init__(self, settings: NodeSettings, log: LogTable, budget: DiskBudget) -> None:
         self.packer = Packer()
         self.numbers = Numbers()
         block_bytes = min(BLOCK_BYTES, settings.warm.capacity_bytes // 16)
         self.warm = WarmTier(settings.warm, Blocks(self.packer, self.numbers, block_bytes))
         block_bytes = min(BLOCK_BYTES, settings.cold.capacity_bytes // 32)
         self.leaving = Blocks(self.packer, self.numbers, block_bytes)
-        self.disk = ColdTier(settings.cold.capacity_bytes)
+        self._log = log
         self.hashes = KeyHashes()
-        self.ledger = LedgerTable(self.disk, self.hashes)
+        self.ledger = LedgerTable(budget, self.hashes)
         self.index = PackedIndex(self.numbers, self.hashes)
         self.unreleased: deque[Leaf] = deque()
         self.dropped_from = NO_BLOCK
@@ -57,11 +58,11 @@ class PackedEntries:
             return WARM if block.live & bit else GONE, 0, block.raw_bytes
         if block := self.leaving.by_number.get(number):
             return COLD if block.live & bit else GONE, 0, block.raw_bytes
-        disk = self.disk
-        row = disk.row_of(number)
-        if row < 0 or not disk.live[row] & bit:
+        log = self._log
+        row = log.row_of(number)
+        if row < 0 or not log.live[row] & bit:
             return GONE, 0, 0
-        return COLD, disk.first + row, disk.raw_kib[row] * 1024
+        return COLD, log.first + row, log.raw_kib[row] * 1024
 
     def is_at(self, key: bytes, slot: int, address: int) -> bool:
         """Whether that is still the address of the key's entry."""
@@ -102,8 +103,8 @@ class PackedEntries:
         for blocks in (self.warm.blocks, self.leaving):
             if number in blocks.by_number:
                 return blocks.release(address)
-        row = self.disk.row_of(number)
-        return row >= 0 and self.disk.release(row, 1 << address % MAX_ENTRIES) > 0
+        row = self._log.row_of(number)
+        return row >= 0 and self._log.release(row, 1 << address % MAX_ENTRIES) > 0
 
     def mark(self, address: int) -> bool:
         """Note a read of the entry; True if it was read before, or may have been."""
@@ -112,9 +113,9 @@ class PackedEntries:
         number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number) or self.leaving.by_number.get(number):
             before, block.read = block.read, block.read | bit
-        elif (row := self.disk.row_of(number)) >= 0:
-            before = self.disk.read[row]
-            self.disk.read[row] = before | bit
+        elif (row := self._log.row_of(number)) >= 0:
+            before = self._log.read[row]
+            self._log.read[row] = before | bit
         else:
             return False
         return before & bit != 0
@@ -129,4 +130,4 @@ class PackedEntries:
         """How many entries warm or cold has."""
         if place == WARM:
             return self.warm.blocks.live
-        return self.leaving.live + self.disk.count + self.ledger.count
+        return self.leaving.live + self._log.count + self.ledger.count

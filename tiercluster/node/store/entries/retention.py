@@ -61,12 +61,14 @@ class Retention:
         return self.admission.history.size_bytes if self.admission else 0
 
     def tick(self) -> None:
-        disk, is_open = self._packed.disk, COLD in self._store.tier_health.writable
-        if disk.live_bytes <= disk.room * ROOMY_SHARE or not is_open:
+        log = self._store.log
+        budget = self._store.budget
+        is_open = COLD in self._store.tier_health.writable
+        if budget.live_log_bytes <= budget.log_room * ROOMY_SHARE or not is_open:
             self.admission = None
-        elif disk.is_crowded and disk.is_full:
-            room_bytes = disk.room + self._packed.warm.capacity
-            entries = room_bytes * disk.count // disk.live_bytes + 1
+        elif log.is_crowded and log.is_full:
+            room_bytes = budget.log_room + self._packed.warm.capacity
+            entries = room_bytes * log.count // budget.live_log_bytes + 1
             before = self.admission.entries if self.admission else 0
             if not before / RESIZE_FACTOR < entries < before * RESIZE_FACTOR:
                 self.admission = AdmissionFilter(entries)
@@ -98,7 +100,7 @@ class Retention:
         if self.admission is None:
             return was_read
         self.admission.note_read(key, is_miss=False)
-        if 0 < self._packed.locate(found.address)[1] < self._packed.disk.hand:
+        if 0 < self._packed.locate(found.address)[1] < self._store.log.hand:
             return True  # the hand has passed its block, which is about to be evicted
         if not was_read or found.place != COLD or self._reread.pop(key):
             return was_read

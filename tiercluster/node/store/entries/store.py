@@ -21,7 +21,9 @@ from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.changes import Batch, Invalidation
 from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
+from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.part_table import PartTable
+from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
 from tiercluster.node.store.tiers.eviction import MAX_FREQ
 from tiercluster.node.store.tiers.hot import HotTier
@@ -107,10 +109,12 @@ class EntryStore:
         self._hot_breaker = tier_health.tiers[HOT].breaker
         self.invalidation = invalidation  # notified of every write before its value can be read
         self.hot = HotTier(settings.hot)
-        self.packed = PackedEntries(settings)
+        self.budget = DiskBudget(settings.cold.capacity_bytes)
+        self.log = LogTable(self.budget)
+        self.packed = PackedEntries(settings, self.log, self.budget)
         self.ledger, self.hashes = self.packed.ledger, self.packed.hashes
         self.directory = Directory(self.hot, self.ledger)
-        self.parts = PartTable(self.packed.disk)
+        self.parts = PartTable(self.budget)
         # The rows of a cleared namespace are found by 39 bits of its hash, unless a restricted
         # client could clear names until one has the hash of another: then their keys are compared.
         self.trusts_hashes = True
@@ -477,23 +481,24 @@ class EntryStore:
         if not count:
             return
         slots = self.directory.kept if slots is None else slots
-        if self.packed.disk.is_shrunk or not self.tier_health.tiers[COLD].is_readable:
+        if self.budget.is_shrunk or not self.tier_health.tiers[COLD].is_readable:
             self.left["tier_lost"] += count
             self.completeness.postpone(slots, now + SHRUNK_S)
             return
         self.left["evicted"] += count
-        if self.packed.disk.is_short:
+        if self.budget.is_short:
             self.completeness.thin(slots)
 
     def note_space(self, size_bytes: int) -> None:
-        """See `ColdTier.note_space`."""
-        self.packed.disk.note_space(size_bytes)
+        """See `DiskBudget.note_space`."""
+        self.budget.note_space(size_bytes)
         self._watch_room()
 
     def _watch_room(self) -> None:
         """A disk that has all its room again gets back what it has evicted. That may be later than
         the return of the space, because a tier that has shrunk grows by itself."""
-        was_short, self._is_short = self._is_short, self.packed.disk.is_short
+        was_short = self._is_short
+        self._is_short = self.budget.is_short
         if was_short and not self._is_short and self.completeness.thinned:
             self.completeness.lose(self.completeness.thinned.keys() & self.directory.kept)
 
@@ -542,8 +547,8 @@ class EntryStore:
 
     def abandon_log(self) -> None:
         """Give up the blocks on the disk, because the cold process that knew them has died."""
-        self.lose(None, "tier_lost", self.packed.disk.count)
-        self.packed.disk.clear()
+        self.lose(None, "tier_lost", self.log.count)
+        self.log.clear()
 
     def abandon(self, place: int) -> None:
         """Give up all that a tier holds, because it is drained or was found empty."""
@@ -567,7 +572,7 @@ class EntryStore:
             blocks = self.packed.warm.blocks if place == WARM else self.packed.leaving
             self.packed.drop(blocks, blocks.by_number)
         if place == COLD:
-            self.packed.disk.clear()
+            self.log.clear()
             self.ledger.abandon()
 
 

@@ -88,15 +88,18 @@ class ExpirySweep:
         row are read, or all if blocks have gone since the last round began."""
         packed, index, oldest = self._store.packed, self._store.packed.index, 0
         while True:
-            disk, dropped_from, packed.dropped_from = packed.disk, packed.dropped_from, NO_BLOCK
-            has_lost, oldest = dropped_from != NO_BLOCK or disk.oldest != oldest, disk.oldest
+            log = self._store.log
+            dropped_from = packed.dropped_from
+            packed.dropped_from = NO_BLOCK
+            has_lost = dropped_from != NO_BLOCK or log.oldest != oldest
+            oldest = log.oldest
             for slot in list(index.leaves):
                 for leaf in index.leaves.get(slot, [])[:]:
                     before, rows = self._store.expired_before(slot, self._now), 0
                     is_due = has_lost or leaf.earliest + index.shift_s <= before
                     if is_due and leaf in index.leaves.get(slot, ()):
                         end = min(dropped_from, packed.numbers.last + 1)
-                        sure = range(disk.lowest or packed.warm.blocks.first, end)
+                        sure = range(log.lowest or packed.warm.blocks.first, end)
                         spares = slot in packed.unchecked
                         gone = index.prune(slot, leaf, before, sure, packed.is_dead, spares)
                         self.swept += sum(map(packed.release, gone))

@@ -100,8 +100,10 @@ class Tiering:
 
     @property
     def _index_bytes(self) -> int:
-        packed, others = self._packed, self.retention.size_bytes + self._store.parts.size_bytes
-        return packed.index.size_bytes + packed.disk.table_bytes + packed.ledger.size_bytes + others
+        store = self._store
+        log_bytes = self._packed.index.size_bytes + store.log.table_bytes
+        ranked_bytes = store.ledger.size_bytes + store.parts.size_bytes
+        return log_bytes + ranked_bytes + self.retention.size_bytes
 
     @property
     def room_bytes(self) -> tuple[int, int]:
@@ -165,7 +167,7 @@ class Tiering:
         """`place` for a client's write. While the disk is out, replicas alone may keep it."""
         store, size = self._store, len(record.value)
         needs_disk = size > max(store.hot.largest, self._packed.warm.largest)
-        if needs_disk and size > store.packed.disk.largest:
+        if needs_disk and size > store.budget.largest:
             self._forget(record.key, slot)
             return GONE
         place = self.place(record, slot, expires, now)
@@ -190,8 +192,10 @@ class Tiering:
 
     def _fits_disk(self, record: Record) -> bool:
         """An entry above the disk's `largest` must not displace others."""
-        disk, size = self._packed.disk, len(record.value)
-        return size <= disk.largest or disk.has_room(self._packed.leaving.size_bytes + size)
+        log = self._store.log
+        budget = self._store.budget
+        size = len(record.value)
+        return size <= budget.largest or log.has_room(self._packed.leaving.size_bytes + size)
 
     # --- down -------------------------------------------------------------------------------------
 
@@ -265,7 +269,8 @@ class Tiering:
     def _leave_out(self, entry: Entry, slot: int, now: float) -> None:
         """Evict an entry that was not admitted. Only the owner sees reads, so only it decides,
         unless its disk is short of space: that is no reason to take it from healthy replicas."""
-        store, is_sick = self._store, self._replicas.is_on and self._packed.disk.is_short
+        store = self._store
+        is_sick = self._replicas.is_on and store.budget.is_short
         may_leave = store.directory.owned[slot] and not (is_sick or entry.flags & PERSISTENT)
         if not (may_leave and store.is_visible(entry.key, slot, now)):
             self.demote(entry, slot, now)
@@ -425,7 +430,8 @@ class SecondChance:
         self, store: EntryStore, tiering: Tiering, queue: ColdQueue, writer: BlockWriter
     ) -> None:
         self._store = store
-        self._disk = store.packed.disk
+        self._log = store.log
+        self._budget = store.budget
         self._tiering = tiering
         self._queue = queue
         self._writer = writer
@@ -436,41 +442,44 @@ class SecondChance:
 
     @property
     def is_needed(self) -> bool:
-        return self._disk.waits_for_hand and COLD in self._store.tier_health.writable
+        return self._log.waits_for_hand and COLD in self._store.tier_health.writable
 
     def compact(self, until: int) -> None:
         """Repack the live entries before this serial although their room is not needed; 0: stop."""
         self._compacts_until = until
         if until and not self._is_reading:
-            self._disk.rewind()
+            self._log.rewind()
 
     @property
     def is_compacting(self) -> bool:
-        return self._disk.hand < self._compacts_until and not self._disk.is_crowded
+        return self._log.hand < self._compacts_until and not self._log.is_crowded
 
     @property
     def _due_bytes(self) -> int:
         """A compaction goes on only when its last step is on the disk, so it needs no memory."""
         is_ready = self.is_compacting and self._writer.is_idle
-        return max(self._disk.due_bytes, COMPACTED_BYTES if is_ready else 0)
+        return max(self._log.due_bytes, COMPACTED_BYTES if is_ready else 0)
 
     def tick(self, now: float) -> None:
-        disk = self._disk
+        log = self._log
+        budget = self._budget
         is_calm = self._writer.is_idle and not (self._is_reading or self._store.packed.unreleased)
-        disk.fit(is_calm)
-        if disk.excess_bytes > 0 and not self._store.is_sealed:
+        budget.borrow()
+        if budget.is_in_debt and is_calm and log.due_bytes <= 0:
+            budget.repay()
+        if budget.excess_bytes > 0 and not self._store.is_sealed:
             self._writer.give_way(now)
-        if is_calm and disk.is_shared and not self._store.is_sealed:
+        if is_calm and budget.is_shared and not self._store.is_sealed:
             self._writer.make_way_for_files(now)
         if self._due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
             return
         written, self._credited = self._writer.written - self._credited, self._writer.written
         self._credit = min(self._credit + MAX_KEPT_SHARE * written, MAX_CREDIT)
-        if disk.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
+        if log.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
             return
         wanted, end, size_bytes = self._due()
         if not wanted:
-            disk.pass_to(end)
+            log.pass_to(end)
             return
         deliver = partial(self._arrived, wanted, end)
         serials, ordinals = zip(*wanted, strict=True)
@@ -480,34 +489,41 @@ class SecondChance:
 
     def _due(self) -> tuple[_Wanted, int, int]:
         """The entries to keep in the next blocks, the serial after these, and their size."""
-        disk, wanted, size_bytes = self._disk, _Wanted(), 0
-        serial, left, is_crowded = disk.hand, self._due_bytes, disk.is_crowded
-        end = min(disk.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)
+        log = self._log
+        wanted = _Wanted()
+        size_bytes = 0
+        serial = log.hand
+        left = self._due_bytes
+        is_crowded = log.is_crowded
+        end = min(log.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)
         while serial < end and left > 0 and len(wanted) < STEP_ENTRIES and size_bytes < BATCH_BYTES:
-            row = serial - disk.first
-            if bits := disk.live[row] & (disk.read[row] if is_crowded else -1):
+            row = serial - log.first
+            if bits := log.live[row] & (log.read[row] if is_crowded else -1):
                 wanted += [(serial, at) for at in range(bits.bit_length()) if bits >> at & 1]
-                size_bytes += disk.raw_kib[row] * 1024
-            serial, left = serial + 1, left - disk.stored[row]
+                size_bytes += log.raw_kib[row] * 1024
+            serial += 1
+            left -= log.stored[row]
         return wanted, serial, size_bytes
 
     def _arrived(self, wanted: _Wanted, end: int, read: Excerpts | Failure, now: float) -> None:
-        store, disk, self._is_reading = self._store, self._disk, False
+        store = self._store
+        log = self._log
+        self._is_reading = False
         if isinstance(read, Failure) or COLD not in store.tier_health.writable:
             return
-        is_crowded = disk.is_crowded
+        is_crowded = log.is_crowded
         for (serial, ordinal), record in zip(wanted, map(record_of, read), strict=True):
             # 1. The hand reaches the block of x = 1, and the block is read.
             # 2. Meanwhile a client deletes x, or writes x = 2. That clears the entry's live bit.
             # 3. The block arrives. Repacked regardless, x = 1 would be found again. So the bit is
             #    checked here, and the index in `_keep`.
-            if serial >= disk.oldest and disk.live[serial - disk.first] >> ordinal & 1:
+            if serial >= log.oldest and log.live[serial - log.first] >> ordinal & 1:
                 if record is None:
                     store.lose(None, "unreadable")
                 else:
                     self._keep(record, serial, ordinal, is_crowded, now)
-                disk.release(serial - disk.first, 1 << ordinal)
-        disk.pass_to(end)
+                log.release(serial - log.first, 1 << ordinal)
+        log.pass_to(end)
         self._tiering.make_room(now)
 
     def _keep(

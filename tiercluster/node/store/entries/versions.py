@@ -45,7 +45,7 @@ class Versions:
 
     def tick(self, now: float) -> None:
         if now >= self._forget_at:
-            self._packed.disk.forget_versions()
+            self._store.log.forget_versions()
 
     def read(
         self,
@@ -70,7 +70,9 @@ class Versions:
 
     def _choose(self, slots: list[int], first: int, until: int) -> tuple[int, dict[int, int], int]:
         """The end of the page, the blocks to read with their numbers of entries, and their size."""
-        packed, disk, counts = self._packed, self._packed.disk, dict[int, int]()
+        packed = self._packed
+        log = self._store.log
+        counts = dict[int, int]()
         rows = heads = size_bytes = 0
         for slot, words in spans(slots if self._is_readable else (), first, until):
             if rows >= PAGE:
@@ -81,8 +83,8 @@ class Versions:
                     return slot << WORD_BITS | word, counts, size_bytes
                 rows, last = rows + 1, word
                 _, serial, block_bytes = packed.locate(address)
-                if serial and serial not in counts and not disk.knows_versions(serial):
-                    counts[serial] = disk.counts[serial - disk.first]
+                if serial and serial not in counts and not log.knows_versions(serial):
+                    counts[serial] = log.counts[serial - log.first]
                     heads, size_bytes = heads + counts[serial], size_bytes + block_bytes
             if packed.ledger.versions:
                 rows += sum([len(leaf.words) for leaf in packed.ledger.index.leaves.get(slot, ())])
@@ -99,7 +101,7 @@ class Versions:
         for serial, count in counts.items():
             versions = [head.version for head in islice(heads, count) if head]
             if len(versions) == count:
-                self._packed.disk.learn_versions(serial, versions)
+                self._store.log.learn_versions(serial, versions)
         then(now)
 
     @property
@@ -109,7 +111,7 @@ class Versions:
     def _at(self, address: int) -> int:
         """The version of a live entry on disk; 0 for any other, or if it is not known."""
         serial = self._packed.locate(address)[1]
-        return serial and self._packed.disk.version_of(serial, address % MAX_ENTRIES)
+        return serial and self._store.log.version_of(serial, address % MAX_ENTRIES)
 
     def rows(self, slot: int, words: range) -> Iterator[tuple[int, int, float, int]]:
         """Word, address, expiry and version of the entries whose versions are known. They may be

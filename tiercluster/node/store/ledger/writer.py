@@ -153,7 +153,7 @@ class LedgerWriter:
         self._outbox = outbox
         self._token = token
         self._table = store.ledger
-        self._disk = store.packed.disk
+        self._budget = store.budget
         self._deadline_s = deadline_s + SYNC_S
         self._header = header
         self._is_starting = is_starting
@@ -203,7 +203,7 @@ class LedgerWriter:
             ("persistent_entries", table.row_count),
             ("persistent_entries_waiting", len(table.pending) + len(table.displaced)),
             ("not_persisted", table.counts["not_persisted"]),
-            ("ledger_bytes", self._disk.ledger_bytes),
+            ("ledger_bytes", self._budget.ledger_bytes),
             ("ledger_commits", self.commits),
             ("ledger_void", int(table.is_used and not self._rules.is_trusted)),
         )
@@ -328,7 +328,7 @@ class LedgerWriter:
         rules = self._rules
         waiting, self._held = self._held, []
         # The commits of a disk that is short of space are small, so one does not end the lag.
-        is_lagging = self._disk.is_short and self._table.pending_bytes > MAX_LAG_BYTES
+        is_lagging = self._budget.is_short and self._table.pending_bytes > MAX_LAG_BYTES
         for held in waiting:
             may_wait = rules.is_trusted if held.is_needed else rules.takes_rows
             is_due = held.commit <= self._durable and (held.is_needed or not is_lagging)
@@ -369,7 +369,7 @@ class LedgerWriter:
             return
         # No commit leaves while a change is deferred, as its header would vouch for the old row.
         # A disk that is out because it is full must evict in order to return.
-        must_evict = self._disk.excess_bytes > 0 and self._is_too_large(now)
+        must_evict = self._budget.excess_bytes > 0 and self._is_too_large(now)
         may_commit = (COLD in health.writable or must_evict) and not table.deferred
         may_load = bool(table.unloaded) and health.tiers[COLD].is_readable
         if may_commit and not (may_load and table.wanted) and self._is_commit_due(now):
@@ -424,17 +424,21 @@ class LedgerWriter:
 
     def _max_bytes(self, is_growing: bool) -> int:
         """What the parts leave of the room for rows and parts."""
-        disk = self._disk
-        if is_growing or disk.wanted_bytes:
-            room_bytes = disk.ranked_room() - disk.wanted_bytes
+        budget = self._budget
+        if is_growing or budget.wanted_bytes:
+            room_bytes = budget.ranked_room() - budget.wanted_bytes
         else:
-            room_bytes = disk.kept_room()
-        return max(room_bytes - disk.file_bytes, disk.least_bytes)
+            room_bytes = budget.kept_room()
+        return max(room_bytes - budget.file_bytes, budget.least_bytes)
 
     def _is_too_large(self, now: float) -> bool:
         """Whether something has to go, and that is a row."""
-        lowest = self._disk.ranking.lowest_row
-        if not self._exists or lowest == LAST or self._disk.ledger_bytes <= self._max_bytes(False):
+        lowest = self._budget.ranking.lowest_row
+        if (
+            not self._exists
+            or lowest == LAST
+            or self._budget.ledger_bytes <= self._max_bytes(False)
+        ):
             return False
         return lowest <= self._store.parts.lowest(now)
 
@@ -443,14 +447,15 @@ class LedgerWriter:
         """A commit evicts only older rows. So its own must be few, or they would displace rows of
         any worth. On a disk that is short of space, SQLite's log also needs room for the whole
         commit, beside the database."""
-        share = COMMIT_SHARE if self._disk.is_short else MAX_COMMIT_SHARE
-        return min(self._disk.limit // share + 1, 2 * MAX_PENDING_BYTES)
+        share = COMMIT_SHARE if self._budget.is_short else MAX_COMMIT_SHARE
+        return min(self._budget.limit // share + 1, 2 * MAX_PENDING_BYTES)
 
     def _commit(self, now: float) -> None:
         table, parts = self._table, self._store.parts
         if not self._exists:
             parts.begin_records(())
-        ranking, puts = self._disk.ranking, table.next_puts(self._max_put_bytes, table.max_rows)
+        ranking = self._budget.ranking
+        puts = table.next_puts(self._max_put_bytes, table.max_rows)
         commit = Commit(
             number=table.commit,
             is_new=not self._exists,
@@ -465,16 +470,16 @@ class LedgerWriter:
             expired_before=now - GRACE_S - table.index.shift_s,
             max_bytes=self._max_bytes(is_growing=bool(puts)),
             evicts_below=parts.lowest(now),
-            oldest_newcomer=ranking.oldest_newcomer(self._disk.limit, self._disk.wanted_bytes),
+            oldest_newcomer=ranking.oldest_newcomer(self._budget.limit, self._budget.wanted_bytes),
             ranking=(ranking.clock, ranking.written, ranking.newest),
-            kept_tokens=kept_tokens(self._disk.limit),
+            kept_tokens=kept_tokens(self._budget.limit),
             max_rows=table.max_rows,
             is_retry=table.commit > self._durable + 1,
             shrinks=self.is_shrinking,
         )
         table.commit += 1
         table.read = dict(islice(table.read.items(), len(commit.read), None))
-        table.is_evicting = self._disk.ledger_bytes + table.pending_bytes > commit.max_bytes
+        table.is_evicting = self._budget.ledger_bytes + table.pending_bytes > commit.max_bytes
         self._sent_at = now
         self._offset_s = self._wall.offset_s
         rows, data = len(puts) + len(commit.expiries) + len(commit.read), cbor2.dumps(commit)
@@ -539,12 +544,12 @@ class LedgerWriter:
         self.commits += 1
         self._failures = 0
         self._result = result._replace(evicted=(), swept=())
-        self._disk.ledger_bytes = result.size_bytes
+        self._budget.ledger_bytes = result.size_bytes
         self._recovery.succeeded(COLD, True, now)
         table.committed(number)
         store.parts.recorded(number)
-        self._disk.ranking.age(result.clock)
-        self._disk.ranking.lowest_row = Rank(*result.lowest)
+        self._budget.ranking.age(result.clock)
+        self._budget.ranking.lowest_row = Rank(*result.lowest)
         self.on_evicted([key for row in result.evicted for key in self._evicted(*row, now)])
         for id, word, _ in result.swept:
             if table.removed(id, word)[0] > now:  # a check has confirmed it meanwhile
@@ -557,7 +562,7 @@ class LedgerWriter:
         store, policy, slot = self._store, self._store.hot.policy, id >> ROW_BITS
         expires, copied = self._table.removed(id, word)
         row = store.directory.rows[slot].get(copied, 0)
-        if row and self._disk.is_short:
+        if row and self._budget.is_short:
             self._table.counts["not_persisted"] += 1
         elif row and policy.freq[row]:
             policy.freq[row] = 0

@@ -1,9 +1,9 @@
 """Makes room on the disk for a part. What is worth least goes first, and values go whole.
 
 1. values that have ended: those known as such, then those that the collector finds at once
-2. the log's dead bytes, and what it has beyond its share (`ColdTier.log_share`)
+2. the log's dead bytes, and what it has beyond its share (`DiskBudget.log_share`)
 3. live values and rows of the ledger, by their ranks. The other members are told of the values, and
-   drop them too, unless they have better to give up (`ColdTier.follows`).
+   drop them too, unless they have better to give up (`DiskBudget.follows`).
 
 A value that is being written is spared, unless there is no other way and its writer has reserved
 more than the one that asks (`node/access/shares.py`).
@@ -60,7 +60,9 @@ class Room:
         are_moving: Callable[[], bool],
     ) -> None:
         self._view, self._collector, self._outbox = view, collector, outbox
-        self._table, self._disk, self._full_bytes = store.parts, store.packed.disk, full_bytes
+        self._table = store.parts
+        self._budget = store.budget
+        self._full_bytes = full_bytes
         self._store, self._are_moving = store, are_moving
         # The times of the first and the last request for room; None stands for the log.
         self._waiting = OrderedDict[Part | None, tuple[float, float]]()
@@ -72,80 +74,83 @@ class Room:
     def is_idle(self) -> bool:
         """False while a part waits for the log or the ledger, or those for parts to go. Also
         once the disk has outgrown its limit, so that the wait for the collector begins at once."""
-        disk = self._disk
-        if self._table.values and disk.used_bytes > max(self._seen_bytes, disk.limit):
+        budget = self._budget
+        if self._table.values and budget.used_bytes > max(self._seen_bytes, budget.limit):
             return False
-        return not disk.wanted_bytes and None not in self._waiting
+        return not budget.wanted_bytes and None not in self._waiting
 
     def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
         """READY if the part fits now; otherwise why not."""
-        disk, needed = self._disk, room_for(part)
-        disk.fit(is_calm=False, more_bytes=needed)
-        room_bytes = disk.ranked_room(value.size_bytes + needed) - needed
-        if value.size_bytes > room_bytes - min(disk.ledger_bytes, disk.least_bytes):
+        budget = self._budget
+        needed = room_for(part)
+        budget.borrow(more_bytes=needed)
+        room_bytes = budget.ranked_room(value.size_bytes + needed) - needed
+        if value.size_bytes > room_bytes - min(budget.ledger_bytes, budget.least_bytes):
             return PartState.NO_ROOM
         account = self._store.accounts.get(value.namespace)
         if account and (refusal := self._make_in_share(account, value, part, evicts, now)):
             return refusal
-        max_bytes = room_bytes - disk.ledger_bytes
+        max_bytes = room_bytes - budget.ledger_bytes
         if not self._remove_ended(max_bytes):
             if not self._has_waited(part, now):
                 return PartState.BUSY
             if refusal := self._evict_for(value, needed, max_bytes, evicts, now):
                 return refusal
-        if disk.file_bytes > max_bytes or disk.used_bytes + needed > disk.limit:
-            disk.want(needed, value.size_bytes + needed)  # the ledger or the log must shrink first
+        if budget.file_bytes > max_bytes or budget.used_bytes + needed > budget.limit:
+            budget.want(
+                needed, value.size_bytes + needed
+            )  # the ledger or the log must shrink first
             self._wanted_until = now + POLL_S
             return PartState.BUSY
         self._waiting.pop(part, None)
-        disk.want(0, 0)
+        budget.want(0, 0)
         return PartState.READY
 
     def tick(self, now: float) -> None:
         """Give way to a log that has grown within its share, to rows that rank higher, or to a
         limit that has sunk."""
-        disk = self._disk
-        self._seen_bytes = disk.used_bytes
+        budget = self._budget
+        self._seen_bytes = budget.used_bytes
         if now >= self._wanted_until:
-            disk.want(0, 0)
-        max_bytes = disk.kept_room() - disk.ledger_bytes
-        is_urgent = disk.is_short or self._store.is_sealed
+            budget.want(0, 0)
+        max_bytes = budget.kept_room() - budget.ledger_bytes
+        is_urgent = budget.is_short or self._store.is_sealed
         if self._remove_ended(max_bytes) or not self._table.values:
             self._waiting.pop(None, None)
         elif is_urgent or self._has_waited(None, now):
-            victims = self._table.victims(disk.file_bytes - max_bytes, now)
+            victims = self._table.victims(budget.file_bytes - max_bytes, now)
             self._evict_ranked(self._below(self._lowest_row, victims))
 
     @property
     def _lowest_row(self) -> Rank:
         """A disk that is out evicts rows only for lack of space."""
-        may_evict = self._store.ledger.is_open or self._disk.excess_bytes > 0
-        return self._disk.lowest_row if may_evict else LAST
+        may_evict = self._store.ledger.is_open or self._budget.excess_bytes > 0
+        return self._budget.lowest_row if may_evict else LAST
 
     @staticmethod
     def _below(rank: Rank, values: list[LargeValue]) -> list[LargeValue]:
         return [*takewhile(lambda value: value.rank < rank, values)]
 
     def lend(self, max_bytes: int) -> None:
-        """`ColdTier.lend`, but a loan that parts still need ends only when they have moved. The
+        """`DiskBudget.lend`, but a loan that parts still need ends only when they have moved. The
         supervisor goes by the map, which changes as soon as the entries have."""
-        disk = self._disk
-        is_needed = disk.ranked_bytes + disk.log_share() > self._full_bytes
+        budget = self._budget
+        is_needed = budget.ranked_bytes + budget.log_share() > self._full_bytes
         self._is_loan_ending = not max_bytes and bool(self._table) and is_needed
         if not self._is_loan_ending:
-            disk.lend(max_bytes)
+            budget.lend(max_bytes)
 
     def end_loan_if_due(self, replicator: Replicator) -> None:
         if self._is_loan_ending and not (self._view.map.old_ring or replicator.missing):
             self._is_loan_ending = False
-            self._disk.lend(0)
+            self._budget.lend(0)
 
     def _remove_ended(self, max_bytes: int) -> bool:
         """Remove ended values, even under their readers; True once the parts are within a size."""
         for value in sorted(self._table.ended, key=lambda value: value.read_at):
-            if self._disk.file_bytes > max_bytes:
+            if self._budget.file_bytes > max_bytes:
                 self._table.remove_value(value)
-        return self._disk.file_bytes <= max_bytes
+        return self._budget.file_bytes <= max_bytes
 
     def _has_waited(self, part: Part | None, now: float) -> bool:
         """Whether the collector has had its chance since the part's writer began to wait."""
@@ -166,13 +171,14 @@ class Room:
     ) -> PartState | None:
         """Evict live values for a part of this one, or say why not. If a row ranks lower than one
         of them, the rest of the room is left to the ledger to make."""
-        excess = self._disk.file_bytes - max_bytes
-        if not self._disk.admits(needed, value.band, evicts):
+        excess = self._budget.file_bytes - max_bytes
+        if not self._budget.admits(needed, value.band, evicts):
             return PartState.NO_ROOM
         victims, row = self._victims(value, needed, max_bytes, now)
         if row == LAST and _size_of(victims) < excess:
             return PartState.NO_ROOM
-        victims, ranking = self._below(row, victims), self._disk.ranking
+        victims = self._below(row, victims)
+        ranking = self._budget.ranking
         if evicts == Evicts.LESSER and not _are_lesser(victims, value):
             return PartState.NO_ROOM
         if evicts == Evicts.IF_WORTH_IT:
@@ -192,12 +198,12 @@ class Room:
         priorities = [one.priority for one in victims if not one.is_being_written(now)]
         if _size_of(victims) < excess:
             priorities.append(row.priority)
-        return max(priorities, default=self._disk.ranking.clock)
+        return max(priorities, default=self._budget.ranking.clock)
 
     def _is_worth_it(self, value: LargeValue, needed: int, highest: float) -> bool:
         """Whether an optional value may evict up to this priority; see HUGE_SHARE."""
-        is_huge = HUGE_SHARE * (value.size_bytes + needed) > self._disk.limit
-        is_cheap = highest - self._disk.ranking.clock > WORTH_FACTOR * value.gain
+        is_huge = HUGE_SHARE * (value.size_bytes + needed) > self._budget.limit
+        is_cheap = highest - self._budget.ranking.clock > WORTH_FACTOR * value.gain
         return not (is_huge and is_cheap)
 
     def _victims(
@@ -205,7 +211,8 @@ class Room:
     ) -> tuple[list[LargeValue], Rank]:
         """The values that a part of this one may displace, which may not free enough; and the rank
         of the first row that it may displace."""
-        table, excess = self._table, self._disk.file_bytes - max_bytes
+        table = self._table
+        excess = self._budget.file_bytes - max_bytes
         uploads = [
             one for one in table.unfinished if one is not value and one.is_being_written(now)
         ]
@@ -215,7 +222,7 @@ class Room:
         wanted = value.size_bytes + needed
         victims, row = table.victims(excess, now, True, value, needed), self._lowest_row
         if not may_take(
-            reserved, value.writer, max_bytes + needed + self._disk.ledger_bytes, wanted
+            reserved, value.writer, max_bytes + needed + self._budget.ledger_bytes, wanted
         ):
             victims, row = [one for one in victims if one.writer == value.writer], LAST
         if _size_of(victims) >= excess or row != LAST:
@@ -227,7 +234,7 @@ class Room:
     def _evict_ranked(self, victims: list[LargeValue]) -> None:
         """Evict values for room on the disk. Without second copies, that ends them."""
         highest = max([victim.priority for victim in victims], default=0.0)
-        self._disk.ranking.age(min(highest, self._disk.ranking.newest))
+        self._budget.ranking.age(min(highest, self._budget.ranking.newest))
         self._evict(victims)
         ids = [victim.id for victim in victims]
         if self._view.map.copies == 1:
@@ -248,7 +255,9 @@ class Room:
 
     def _tell(self, ids: list[bytes], is_final: bool) -> None:
         for at in range(0, len(ids), MAX_FOUND_PARTS):
-            drop = DropValues(tuple(ids[at : at + MAX_FOUND_PARTS]), is_final, *self._disk.standing)
+            drop = DropValues(
+                tuple(ids[at : at + MAX_FOUND_PARTS]), is_final, *self._budget.standing
+            )
             for node in self._view.others_up:
                 self._outbox.append(ToPeer(node, Kind.DROP_VALUES, drop, b"", 0))
 

@@ -156,7 +156,7 @@ class PartService:
         return self._room.is_idle and (not self._table.held or self.replicator.is_idle)
 
     def tick(self, now: float) -> None:
-        if self._table.changes or self._store.packed.disk.wanted_bytes:
+        if self._table.changes or self._store.budget.wanted_bytes:
             if not self._store.is_sealed:
                 self.collector.tick(now)
                 self.replicator.tick(now)
@@ -204,8 +204,9 @@ class PartService:
 
     def _note_evicted(self, id: bytes, drop: DropValues) -> None:
         """Follow another member's eviction, or else find out that the value lacks a copy."""
-        value, disk = self._table.values.get(id), self._store.packed.disk
-        if drop.is_final or (value and disk.follows(value.band, drop.limit_bytes, drop.is_short)):
+        value = self._table.values.get(id)
+        budget = self._store.budget
+        if drop.is_final or (value and budget.follows(value.band, drop.limit_bytes, drop.is_short)):
             self._table.end(id)
         elif value:
             self.replicator.recheck(value)

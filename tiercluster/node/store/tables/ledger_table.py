@@ -22,7 +22,7 @@ from math import ceil
 
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record
-from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
 from tiercluster.node.store.tiers.warm import Numbers
 from tiercluster.store.ranking import LAST, TOKEN_PRIORITY, Rank
@@ -109,8 +109,9 @@ class LedgerTable:
         lifetime: Counts the ledgers that were given up.
     """
 
-    def __init__(self, disk: ColdTier, hashes: KeyHashes) -> None:
-        self._disk, self._hashes = disk, hashes
+    def __init__(self, budget: DiskBudget, hashes: KeyHashes) -> None:
+        self._budget = budget
+        self._hashes = hashes
         self.is_used = self.is_open = self.is_evicting = False
         self.commit, self.lifetime = 1, 0
         self.last_row = self.last_sent = self.hidden_in = 0
@@ -131,22 +132,24 @@ class LedgerTable:
         self.deferred = defaultdict[int, dict[bytes, float | None]](dict)
         self.wanted: set[int] = set()
         self.read: dict[int, tuple[int, float]] = {}
-        self.worths = RowWorths(self._disk.ranking)
+        self.worths = RowWorths(self._budget.ranking)
         self.versions: dict[int, int] = {}  # of the large rows, by id
         self._copies = defaultdict[int, dict[int, bytes]](dict)  # by slot and id, the key
         self._copy_count = self._deferred_count = self._found_count = 0
-        self._disk.ledger_bytes = self._disk.pending_bytes = 0
-        self._disk.ranking.lowest_row = LAST
+        self._budget.ledger_bytes = self._budget.pending_bytes = 0
+        self._budget.ranking.lowest_row = LAST
 
     def adopt(self, found: FoundLedger, count: int, shift_s: float) -> None:
         """Take over an earlier process's ledger of about so many rows."""
         self.is_used, self._found_count, self.index.shift_s = True, count, shift_s
-        self.commit, self._disk.ledger_bytes = found.commit + 1, found.size_bytes
+        self.commit = found.commit + 1
+        self._budget.ledger_bytes = found.size_bytes
         self.last_row = self.last_sent = found.last_row
         self.hidden_in = 0  # its commits have other numbers
         self.unloaded.update(range(SLOTS))
-        self._disk.restored()
-        ranking, (clock, written) = self._disk.ranking, found.ranking
+        self._budget.restored()
+        ranking = self._budget.ranking
+        clock, written = found.ranking
         ranking.age(clock)
         ranking.written = max(ranking.written, written)
         ranking.lowest_row = Rank(*found.lowest)
@@ -163,16 +166,16 @@ class LedgerTable:
 
     @property
     def pending_bytes(self) -> int:
-        return self._disk.pending_bytes
+        return self._budget.pending_bytes
 
     @property
     def max_rows(self) -> int:
         """How many rows a commit may add, rank anew, or remove. However small a row is, it takes
         whole pages of SQLite's log. A commit for which the file system has no room is repeated,
         and fails for ever."""
-        if not self._disk.is_short:
+        if not self._budget.is_short:
             return ROW_MASK
-        return max(self._disk.headroom_bytes // 2 // ROW_LOG_BYTES, MIN_ROWS)
+        return max(self._budget.headroom_bytes // 2 // ROW_LOG_BYTES, MIN_ROWS)
 
     @property
     def row_count(self) -> int:
@@ -240,7 +243,9 @@ class LedgerTable:
 
     def _priority(self, key: bytes, word: int, worth: int) -> float:
         """That of a row which is used now."""
-        return TOKEN_PRIORITY if is_token(key) else self._disk.ranking.clock + gain_in(worth, word)
+        return (
+            TOKEN_PRIORITY if is_token(key) else self._budget.ranking.clock + gain_in(worth, word)
+        )
 
     # --- new entries ------------------------------------------------------------------------------
 
@@ -248,7 +253,7 @@ class LedgerTable:
         """Give the key's current entry a row, unless it has one. Return whether the entry can be
         read from there; otherwise a tier must hold it."""
         self.is_used = True
-        if len(record.value) > self._disk.largest:
+        if len(record.value) > self._budget.largest:
             self.counts["not_persisted"] += 1
             if len(self.too_large) < MAX_TOO_LARGE:
                 self.too_large[record.key] = slot
@@ -274,16 +279,18 @@ class LedgerTable:
         size = min(max(size_bytes.bit_length() - _SMALLEST_BITS + 1, 0) // 2, _SIZE_MASK)
         kind = MANIFEST_BIT if is_manifest(value, flags) else 0
         self.last_row = number = (self.last_row | MANIFEST_BIT | _SIZE_MASK) + 1 | kind | size
-        id, worth, disk = slot << ROW_BITS | number, worth_of(record), self._disk
+        id = slot << ROW_BITS | number
+        worth = worth_of(record)
+        budget = self._budget
         self.index.put(key, slot, number, expires, size_bytes)
         self.worths.add(id, worth)
         word, check = self._hashes.word_and_check(key)
         row = id, word, check, size_of(size_bytes), expires - self.index.shift_s
-        stamp = disk.ranking.stamp(size_bytes + STAMPED_BYTES, size_bytes, disk.limit)
+        stamp = budget.ranking.stamp(size_bytes + STAMPED_BYTES, size_bytes, budget.limit)
         if (priority := self._priority(key, word, worth)) < TOKEN_PRIORITY:
-            disk.ranking.newest = priority
+            budget.ranking.newest = priority
         self.pending[id] = Put(*row, worth, stamp, priority, *record)
-        disk.pending_bytes += size_bytes + PUT_BYTES
+        budget.pending_bytes += size_bytes + PUT_BYTES
         if len(value) >= CHECKED_BYTES:
             self.versions[id] = version
         return id
@@ -329,7 +336,7 @@ class LedgerTable:
 
     def _drop_pending(self, id: int) -> None:
         if put := self.pending.pop(id, None):
-            self._disk.pending_bytes -= len(put.key) + len(put.value) + PUT_BYTES
+            self._budget.pending_bytes -= len(put.key) + len(put.value) + PUT_BYTES
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
         if self.unloaded or self.former:

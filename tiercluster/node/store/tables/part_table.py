@@ -22,7 +22,7 @@ from typing import Any
 from xxhash import xxh32_intdigest
 
 from tiercluster.cluster.protocol.messages import TRUSTED
-from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.store.part_files import file_bytes
 from tiercluster.store.parts import Part, bytes_of, read_part
 from tiercluster.store.ranking import LAST, Rank, Tally, band_of, gain_of, is_valuable
@@ -128,9 +128,9 @@ class PartTable:
         changes: Counts the parts that have come or gone; 0 if this disk has never had one.
     """
 
-    def __init__(self, disk: ColdTier) -> None:
-        self._disk = disk
-        self._ranking = disk.ranking
+    def __init__(self, budget: DiskBudget) -> None:
+        self._budget = budget
+        self._ranking = budget.ranking
         self.changes = 0
         self.counts = Counter[str]()
         self._tombstones = OrderedDict[bytes, None]()
@@ -159,7 +159,7 @@ class PartTable:
         self._heap: list[tuple[float, bytes]] = []  # the others' priorities, perhaps outdated; ids
         self._ranking.parts = Tally()
         self._largest: LargeValue | None = None
-        self._disk.file_bytes = self._disk.largest_value_bytes = 0
+        self._budget.file_bytes = self._budget.largest_value_bytes = 0
 
     def __len__(self) -> int:
         return len(self.held)
@@ -199,7 +199,7 @@ class PartTable:
 
     def reserve(self, value: LargeValue, part: Part, now: float) -> HeldPart:
         held = self._enter(value, part, now)
-        value.stamp = self._ranking.stamp(room_for(part), value.size_bytes, self._disk.limit)
+        value.stamp = self._ranking.stamp(room_for(part), value.size_bytes, self._budget.limit)
         self._newcomers.pop(value, None)
         self._newcomers[value] = None
         return held
@@ -294,7 +294,7 @@ class PartTable:
     def _account(self, value: LargeValue, size_bytes: int) -> None:
         self.changes += 1
         value.size_bytes += size_bytes
-        self._disk.file_bytes += size_bytes
+        self._budget.file_bytes += size_bytes
         self._ranking.parts.add(value.band, size_bytes)
         self._note_worth(value)
         self.bytes_by_namespace[value.namespace] += size_bytes
@@ -302,7 +302,7 @@ class PartTable:
             del self.bytes_by_namespace[value.namespace]
         if self._largest is None or value.size_bytes > self._largest.size_bytes:
             self._largest = value
-        self._disk.largest_value_bytes = self._largest.size_bytes
+        self._budget.largest_value_bytes = self._largest.size_bytes
 
     # --- eviction ---------------------------------------------------------------------------------
 
@@ -330,7 +330,7 @@ class PartTable:
     ) -> list[LargeValue]:
         """The values to evict for so much room, by rank; all that may be if they do not free as
         much. ``newcomer``: the value that needs the room, for ``more_bytes``."""
-        self._end_newcomers(max(more_bytes, self._disk.wanted_bytes))
+        self._end_newcomers(max(more_bytes, self._budget.wanted_bytes))
         chosen: dict[LargeValue, None] = {}
         popped: dict[bytes, LargeValue] = {}
         for value in chain(self._candidates(popped), self._newcomers):
@@ -344,7 +344,7 @@ class PartTable:
         return list(chosen)
 
     def _end_newcomers(self, more_bytes: int) -> None:
-        oldest = max(self._ranking.oldest_newcomer(self._disk.limit, more_bytes), 1)
+        oldest = max(self._ranking.oldest_newcomer(self._budget.limit, more_bytes), 1)
         for value in [*takewhile(lambda value: value.stamp < oldest, self._newcomers)]:
             del self._newcomers[value]
             value.stamp = 0
@@ -424,11 +424,13 @@ class PartTable:
 
     def take_over(self, restored: PartTable) -> None:
         """Become this table, which was restored in advance because that takes long."""
-        disk, ranking, theirs = self._disk, self._ranking, restored._disk
-        ours = {name: vars(self)[name] for name in ("_disk", "_ranking", "counts", "on_removal")}
+        budget = self._budget
+        ranking = self._ranking
+        theirs = restored._budget
+        ours = {name: vars(self)[name] for name in ("_budget", "_ranking", "counts", "on_removal")}
         vars(self).update(vars(restored) | ours)
-        disk.file_bytes = theirs.file_bytes
-        disk.largest_value_bytes = theirs.largest_value_bytes
+        budget.file_bytes = theirs.file_bytes
+        budget.largest_value_bytes = theirs.largest_value_bytes
         ranking.parts = theirs.ranking.parts
         ranking.written = max(ranking.written, theirs.ranking.written)
         ranking.age(theirs.ranking.clock)

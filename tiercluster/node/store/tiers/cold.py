@@ -1,22 +1,13 @@
-"""The cold tier as the shard knows it: which entries of which blocks are still alive.
+"""The room of the cold tier, and how the log, the ledger and the files of parts share it.
 
-    oldest ....... hand ............................ end <-- written
-      evicted next   '-- `SecondChance` moves what is to stay
-
-The store knows a block by its *serial*, which counts blocks in the order in which they were
-written, and evicted. That is not the order of their numbers: large values overtake warm.
-
-This log shares one `limit` with the ledger and the files of parts, which are ranked together
-(`ranking.py`). Either side may fill the tier. The log can claim half of the room that valuable rows
-and parts leave, and at least a fifth of the tier.
+All three have one `limit`. Rows of the ledger and parts are ranked together (`ranking.py`). Either
+they or the log may fill the tier. The log can claim half of the room that valuable rows and parts
+leave, and at least a fifth of the tier.
 """
 
 from __future__ import annotations
 
-import math
 import sys
-from array import array
-from bisect import bisect_right
 
 from tiercluster.cluster.protocol.messages import Evicts
 from tiercluster.store.ranking import (
@@ -28,67 +19,58 @@ from tiercluster.store.ranking import (
     highest_lesser,
 )
 
-from .warm import LARGEST_SHARE, Block
+from .warm import LARGEST_SHARE
 
 DUE_SHARE = 32  # the oldest 1 / DUE_SHARE of a full disk is due for eviction
-MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES = 2**16, 2**26  # the store evicts so much at once
-# While less of the disk is alive, all live entries are moved. That writes each at most five times.
-CROWDED_SHARE = 0.8
 LOG_FACTOR = 1.3  # the room in which a log is not crowded, as a multiple of its live bytes
-HEADER_BYTES = 24  # of a block in the store
-GROUP_BLOCKS = 1024  # whose versions are remembered in one array
-HEADROOM_SHARE, MAX_HEADROOM_BYTES = 16, 64 * 2**20  # of the file system is left free
+HEADROOM_SHARE = 16  # of the file system is left free
+MAX_HEADROOM_BYTES = 64 * 2**20
 LEAST_SHARE = 16  # of the tier stays with the log, and with the ledger, however large a value is
 NEAR_SHARE = 0.75  # of the limit
 SPARE_SHARE = 4  # see `follows`
 
 
-class ColdTier:
-    """A row for each block, from the serial ``first`` on: ``live`` and ``read`` have a bit for each
-    entry. Runs of consecutive blocks lead from numbers to serials. ``ahead_bytes`` lie after the
-    hand; ``longest`` is the largest write, ``next_bytes`` the one that is due. ``segments``:
-    (serial, size), the sizes falling. No segment of the store is larger than the first size, until
-    that serial has been evicted.
+class DiskBudget:
+    """The arbiter of a disk's space. Each of the three stores enters its own sizes here.
 
-    ``capacity`` is that of the tier, ``size_bytes`` that of the log. ``file_bytes``: of all parts;
-    ``largest_value_bytes``: of those of one value; ``wanted_bytes``: of one that waits for room.
-    ``pending_bytes``: of the rows that the ledger has yet to write."""
+    Attributes:
+        capacity: The size of the tier now. A loan raises it, and a full disk lowers it.
+        largest: The size of the largest entry that the tier takes.
+        headroom_bytes: What the tier leaves free in its file system.
+        ranking: The order in which rows and parts are evicted.
+        log_bytes: The size of the log, with its dead entries.
+        live_log_bytes: The size of its live entries.
+        next_write_bytes: The size of the write to the log that is due or under way.
+        longest_write_bytes: The size of the largest such write so far.
+        segment_bytes: The largest size that an existing segment of the log was allowed.
+        ledger_bytes: The size of the ledger at its last commit.
+        pending_bytes: The size of the rows that the ledger has yet to write.
+        file_bytes: The size of all parts, from their reservation on.
+        largest_value_bytes: The size of the largest value's parts.
+        wanted_bytes: The size of a part that waits for room; see `want`.
+    """
 
     def __init__(self, capacity_bytes: int) -> None:
-        self.capacity = capacity_bytes  # in force now
-        self._own = capacity_bytes
-        self._space_bytes = sys.maxsize  # that the file system leaves the tier
+        self.capacity = capacity_bytes
+        self.largest = capacity_bytes // LARGEST_SHARE
         self.headroom_bytes = MAX_HEADROOM_BYTES
         self.ranking = Ranking()
-        self._lent = self._max_lent = self._fitted = 0
-        self.largest = capacity_bytes // LARGEST_SHARE
-        self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = self.longest = 0
-        self.next_bytes = self.ledger_bytes = self.pending_bytes = 0
-        self.has_leftovers = False  # the store may still have blocks from before `clear`
-        self.file_bytes = self.largest_value_bytes = self.wanted_bytes = self._wanting_bytes = 0
-        self.first = self.oldest = self.hand = 1
-        self.segments: list[tuple[int, int]] = []
-        self.live, self.read, self.stored = array("Q"), array("Q"), array("I")
-        self.raw_kib, self.counts = array("H"), array("B")
-        self.large, self.large_shares = array("Q"), array("B")  # see `Block`
-        self.versions = array("Q")  # of each block's first entry
-        # By group: where the versions of each block begin, 0 if they are not known; then those.
-        self._learnt: dict[int, array[int]] = {}
-        self._learnt_bytes = 0
-        self.run_numbers, self.run_serials, self.run_sizes = array("Q"), array("Q"), array("I")
-
-    @property
-    def _rows(self) -> tuple[array[int], ...]:
-        sizes = self.stored, self.raw_kib, self.counts, self.large, self.large_shares
-        return self.live, self.read, self.versions, *sizes
-
-    @property
-    def _runs(self) -> tuple[array[int], ...]:
-        return self.run_numbers, self.run_serials, self.run_sizes
-
-    @property
-    def end(self) -> int:
-        return self.first + len(self.live)
+        self.log_bytes = 0
+        self.live_log_bytes = 0
+        self.next_write_bytes = 0
+        self.longest_write_bytes = 0
+        self.segment_bytes = 0
+        self.ledger_bytes = 0
+        self.pending_bytes = 0
+        self.file_bytes = 0
+        self.largest_value_bytes = 0
+        self.wanted_bytes = 0
+        self._wanting_bytes = 0  # of the waiting part's whole value
+        self._own = capacity_bytes  # as configured
+        self._space_bytes = sys.maxsize  # that the file system leaves the tier
+        self._lent = 0  # the capacity that the present loan allows
+        self._max_lent = 0  # the most that any loan has allowed
+        self._borrowed = 0  # the capacity that the last `borrow` reached within the loan
 
     @property
     def is_shrunk(self) -> bool:
@@ -111,166 +93,47 @@ class ColdTier:
         self.headroom_bytes = min(size_bytes // HEADROOM_SHARE, MAX_HEADROOM_BYTES)
         self._space_bytes = size_bytes - self.headroom_bytes
 
-    @property
-    def table_bytes(self) -> int:
-        columns = self._rows + self._runs
-        return sum([len(column) * column.itemsize for column in columns]) + self._learnt_bytes
-
-    @property
-    def lowest(self) -> int:
-        """No block on the disk has a lower number; 0 if there is none."""
-        if not self.run_numbers:
-            return 0
-        return self.run_numbers[0] + max(0, self.oldest - self.run_serials[0])
-
-    def row_of(self, number: int) -> int:
-        """The block's row; negative if it is not on the disk."""
-        run = bisect_right(self.run_numbers, number) - 1
-        if run < 0 or (offset := number - self.run_numbers[run]) >= self.run_sizes[run]:
-            return -1
-        return self.run_serials[run] + offset - self.first
-
-    def reserve(self, count: int) -> int:
-        """The first of ``count`` new serials. They stay unused if their write fails."""
-        for column in self._rows:
-            column.extend([0] * count)
-        size_bytes = min(self._segment_bytes, self._margin)
-        larger = [one for one in self.segments if one[1] > size_bytes]
-        self.segments = [*larger, (self.end - 1, size_bytes)]
-        return self.end - count
-
-    def occupy(self, serial: int, size_bytes: int) -> None:
-        """The store has a block of this size, or may have. It is dead unless `add` follows."""
-        self.stored[serial - self.first] = HEADER_BYTES + size_bytes
-        self.ahead_bytes += HEADER_BYTES + size_bytes
-
-    def add(self, number: int, serial: int, block: Block) -> None:
-        """The block has been written."""
-        row = serial - self.first
-        self.live[row], self.read[row], self.counts[row] = block.live, block.read, block.count
-        self.raw_kib[row], self.versions[row] = block.raw_bytes // 1024 + 1, block.version
-        self.large[row], self.large_shares[row] = block.large, block.large_share
-        self._count(row, block.live, 1)
-        run = bisect_right(self.run_numbers, number)
-        if run and row and self.row_of(number - 1) == row - 1:
-            self.run_sizes[run - 1] += 1
-        else:
-            for column, value in zip(self._runs, (number, serial, 1), strict=True):
-                column.insert(run, value)
-
-    def knows_versions(self, serial: int) -> bool:
-        return self.counts[serial - self.first] == 1 or self._learnt_at(serial) > 0
-
-    def _learnt_at(self, serial: int) -> int:
-        group = self._learnt.get(serial // GROUP_BLOCKS)
-        return group[serial % GROUP_BLOCKS] if group else 0
-
-    def version_of(self, serial: int, ordinal: int) -> int:
-        """The version of an entry on the disk; 0 if it is not known."""
-        if start := self._learnt_at(serial):
-            return self._learnt[serial // GROUP_BLOCKS][start + ordinal]
-        return 0 if ordinal else self.versions[serial - self.first]
-
-    def learn_versions(self, serial: int, versions: list[int]) -> None:
-        """Remember those of a block's entries, until its group is evicted or `forget_versions`."""
-        if serial < self.oldest or self._learnt_at(serial):
-            return
-        if (group := self._learnt.get(serial // GROUP_BLOCKS)) is None:
-            group = self._learnt[serial // GROUP_BLOCKS] = array("Q", (0,)) * GROUP_BLOCKS
-            self._learnt_bytes += GROUP_BLOCKS * group.itemsize
-        group[serial % GROUP_BLOCKS] = len(group)
-        group.extend(versions)
-        self._learnt_bytes += len(versions) * group.itemsize
-
-    def forget_versions(self, before: float = math.inf) -> None:
-        """Forget what was learnt of the groups that end before this serial."""
-        for number in [one for one in self._learnt if (one + 1) * GROUP_BLOCKS <= before]:
-            group = self._learnt.pop(number)
-            self._learnt_bytes -= len(group) * group.itemsize
-
-    def release(self, row: int, bits: int) -> int:
-        """These entries of a block are dead; return how many were alive."""
-        if bits := self.live[row] & bits:
-            self.live[row] ^= bits
-            self._count(row, bits, -1)
-        return bits.bit_count()
-
-    def _count(self, row: int, bits: int, sign: int) -> None:
-        """A block's large entries count as equally large, and so do its others."""
-        large, in_large = self.large[row], self.stored[row] * self.large_shares[row] // 256
-        each = (self.stored[row] - in_large) // (self.counts[row] - large.bit_count())
-        self.count += sign * bits.bit_count()
-        self.live_bytes += sign * (bits & ~large).bit_count() * each
-        if large:
-            self.live_bytes += sign * (bits & large).bit_count() * (in_large // large.bit_count())
-
-    def pass_to(self, serial: int) -> None:
-        """Advance the hand."""
-        if serial > self.hand:
-            self.ahead_bytes -= sum(self.stored[self.hand - self.first : serial - self.first])
-            self.hand = serial
-
-    def rewind(self) -> None:
-        """Put the hand back to the oldest block."""
-        self.ahead_bytes += sum(self.stored[self.oldest - self.first : self.hand - self.first])
-        self.hand = self.oldest
-
-    def evict(self, oldest: int) -> int:
-        """The store has evicted the blocks before this serial; return their live entries."""
-        self.pass_to(oldest)
-        rows = range(self.oldest - self.first, oldest - self.first)
-        count = sum([self.release(row, -1) for row in rows if self.live[row]])
-        self.oldest = max(self.oldest, oldest)
-        self._trim(rows.stop > len(self.live) // DUE_SHARE)
-        return count
-
-    def _trim(self, with_rows: bool) -> None:
-        runs, count = zip(self.run_serials, self.run_sizes, strict=True), len(self.run_sizes)
-        over = next((at for at, run in enumerate(runs) if sum(run) > self.oldest), count)
-        for column in self._runs:
-            del column[:over]
-        self.segments = [one for one in self.segments if one[0] >= self.oldest]
-        if with_rows:  # this moves the whole table
-            for column in self._rows:
-                del column[: self.oldest - self.first]
-            self.first = self.oldest
-            self.forget_versions(self.oldest)
-
-    def clear(self) -> None:
-        """The store has been emptied, or is no longer trusted."""
-        self.has_leftovers |= self.oldest < self.end
-        self.oldest = self.hand = self.end
-        self._trim(with_rows=True)
-        self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = 0
+    # --- loans ------------------------------------------------------------------------------------
 
     def lend(self, max_bytes: int) -> None:
         """Let the capacity follow the content up to ``max_bytes``; 0: back to its own size."""
-        self._lent, self._max_lent = max_bytes, max(max_bytes, self._max_lent)
-        self.fit(is_calm=False)
+        self._lent = max_bytes
+        self._max_lent = max(max_bytes, self._max_lent)
+        self.borrow()
 
     def restored(self) -> None:
         """The figures are those of the last process. A loan covers them even if it has ended."""
         self.capacity = max(self.capacity, min(self._max_lent, self.used_bytes))
 
-    def fit(self, is_calm: bool, more_bytes: int = 0) -> None:
-        """Take a step after `lend`. ``is_calm``: dead entries are known as such, and those that the
-        hand has moved are on the disk again. ``more_bytes`` are about to come."""
-        if self.capacity < self._fitted:  # the disk was full
+    def borrow(self, more_bytes: int = 0) -> None:
+        """Raise the capacity within a loan, for the content and ``more_bytes`` that are to come."""
+        if self.capacity < self._borrowed:  # the disk was full
             self._lent = 0
         if self._lent:
             self.capacity = max(self.capacity, min(self._lent, 2 * (self.used_bytes + more_bytes)))
-        elif self.capacity > self._own and is_calm and self.due_bytes <= 0:
-            # The limit sinks only as far as the store has shrunk, so each step is that of a full
-            # disk: the hand moves the live entries of one segment, and a write evicts it. At once,
-            # it would evict the oldest blocks with all that is alive in them.
-            self.capacity = max(self._own, min(self.capacity, self.used_bytes))
-        self._fitted = min(self.capacity, self._lent)
+        self._borrowed = min(self.capacity, self._lent)
 
-    # --- sharing the tier with files and the ledger ----------------------------------------------
+    @property
+    def is_in_debt(self) -> bool:
+        """Whether a loan has ended, and the capacity is still above the tier's own."""
+        return self.capacity > self._own and not self._lent
+
+    def repay(self) -> None:
+        """Lower the capacity of a tier that `is_in_debt` by one step.
+
+        The log must be at rest: its dead entries are known as such, those that the hand has moved
+        are on the disk again, and the hand is not due.
+        """
+        # The limit sinks only as far as the store has shrunk, so each step is that of a full
+        # disk: the hand moves the live entries of one segment, and a write evicts it. At once,
+        # it would evict the oldest blocks with all that is alive in them.
+        self.capacity = max(self._own, min(self.capacity, self.used_bytes))
+
+    # --- the shares of the log, the ledger and parts ----------------------------------------------
 
     @property
     def used_bytes(self) -> int:
-        return self.size_bytes + self.ranked_bytes
+        return self.log_bytes + self.ranked_bytes
 
     @property
     def ranked_bytes(self) -> int:
@@ -284,12 +147,14 @@ class ColdTier:
     def want(self, size_bytes: int, value_bytes: int) -> None:
         """A part of this size waits for the log or the ledger to shrink; with it, its value has
         that size."""
-        self.wanted_bytes, self._wanting_bytes = size_bytes, value_bytes
+        self.wanted_bytes = size_bytes
+        self._wanting_bytes = value_bytes
 
     def log_share(self, value_bytes: int = 0) -> int:
         """The room that rows and parts must leave to the log, for its live entries. A single large
         value, as one of ``value_bytes``, may take most of that."""
-        limit, needed = self.limit, self._log_needs
+        limit = self.limit
+        needed = self._log_needs
         share = limit // NEWCOMERS_SHARE
         if needed > share:
             share = max(share, (limit - self._valuable_bytes) // 2)
@@ -302,22 +167,28 @@ class ColdTier:
         return self.limit // LEAST_SHARE
 
     @property
-    def _log_needs(self) -> int:
-        needed = LOG_FACTOR * (self.live_bytes + self.next_bytes) + 3 * self.longest
-        # The hand keeps two segments ahead. With less room it would move the entries for ever.
-        return int(needed) + self._old_segment_bytes + self.limit // DUE_SHARE // 2
+    def old_segment_bytes(self) -> int:
+        """The most that an existing segment of the log holds."""
+        return min(self.segment_bytes, self.log_bytes) if self.segment_bytes else 0
 
     @property
-    def target_bytes(self) -> int:
+    def _log_needs(self) -> int:
+        live_bytes = self.live_log_bytes + self.next_write_bytes
+        needed = LOG_FACTOR * live_bytes + 3 * self.longest_write_bytes
+        # The hand keeps two segments ahead. With less room it would move the entries for ever.
+        return int(needed) + self.old_segment_bytes + self.limit // DUE_SHARE // 2
+
+    @property
+    def log_target(self) -> int:
         """The size to which the log may grow, or has to shrink."""
         return max(self.limit - self.ranked_bytes - self.wanted_bytes, self.log_share())
 
     @property
-    def room(self) -> int:
-        """The log's limit now. It sinks to its target only as the log shrinks, as in `fit`."""
+    def log_room(self) -> int:
+        """The log's limit now. It sinks to its target only as the log shrinks, as in `repay`."""
         if not self.is_shared:
             return self.limit
-        return max(self.target_bytes, min(self.size_bytes, self.limit))
+        return max(self.log_target, min(self.log_bytes, self.limit))
 
     def ranked_room(self, value_bytes: int = 0) -> int:
         """What rows and parts may take together after a write."""
@@ -327,7 +198,7 @@ class ColdTier:
         """What they may keep while nothing is written. A failed write is no reason to evict by
         itself, but a file system that others have filled is one."""
         limit = min(max(self.capacity, self._own), self._space_bytes)
-        return limit - min(self.size_bytes, self.log_share())
+        return limit - min(self.log_bytes, self.log_share())
 
     @property
     def excess_bytes(self) -> int:
@@ -391,74 +262,23 @@ class ColdTier:
         """What another disk needs to know for `follows`."""
         return 0 if self.is_shrunk else self.limit, self.is_short
 
-    # --- a full log -------------------------------------------------------------------------------
-
-    @property
-    def _segment_bytes(self) -> int:
-        return min(max(self.room // DUE_SHARE // 2, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)
-
-    @property
-    def _old_segment_bytes(self) -> int:
-        """The most that an existing segment holds."""
-        return min(self.segments[0][1], self.size_bytes) if self.segments else 0
-
-    @property
-    def _margin(self) -> int:
-        """The most that a write adds, and the most that a segment written now holds."""
-        return min(max(self._segment_bytes, self.longest), self.room // 8)
-
-    @property
-    def due_bytes(self) -> int:
-        """How far the hand has to advance, so that no write evicts what it has not passed."""
-        # A segment keeps the size that it was given:
-        # 1. A disk of 4 GiB is written in segments of 64 MiB, and then divided among 16 shards.
-        # 2. The hand keeps ahead by two segments of the new size, 8 MiB.
-        # 3. A write needs one byte, and the store evicts 64 MiB, with all that is alive in them.
-        margin, oldest = self._margin, self._old_segment_bytes
-        return self.ahead_bytes + max(margin, self.next_bytes) + max(margin, oldest) - self.room
-
-    def has_room(self, size_bytes: int) -> bool:
-        """Whether so many more live bytes stay within CROWDED_SHARE of the disk."""
-        return self.live_bytes + size_bytes < self.room * CROWDED_SHARE
-
-    @property
-    def is_full(self) -> bool:
-        return self.size_bytes + 2 * self._margin > self.room
-
-    @property
-    def is_crowded(self) -> bool:
-        """Whether live entries have to go: there are too few dead bytes, or the limit has sunk."""
-        # A write above the margin needs room of its own. Otherwise:
-        # 1. Half of the disk is alive, and warm's next block is as large as the other half.
-        # 2. The write waits for the hand, which moves live entries to the end and so frees nothing.
-        # 3. The disk is rewritten for ever. Warm stays full, and a clean stop never ends.
-        if self.next_bytes > self._margin and not self.has_room(self.next_bytes):
-            return True
-        most = min(self.room * CROWDED_SHARE, self.room - 3 * self._margin)
-        return self.live_bytes >= most or self.size_bytes > self.room
-
-    @property
-    def waits_for_hand(self) -> bool:
-        """Whether the next write could evict a live entry that has room on the disk."""
-        return self.hand < self.end and self.due_bytes > 0 and not self.is_crowded
-
 
 class WholeDisk:
     """The size and the limit of the tier: its log and its files together."""
 
-    def __init__(self, disk: ColdTier) -> None:
-        self._disk = disk
+    def __init__(self, budget: DiskBudget) -> None:
+        self._budget = budget
 
     @property
     def size_bytes(self) -> int:
-        return self._disk.used_bytes
+        return self._budget.used_bytes
 
     @property
     def capacity(self) -> int:
         """A small file system is no news until the tier comes near its end."""
-        disk = self._disk
-        return disk.limit if disk.used_bytes > NEAR_SHARE * disk.limit else disk.capacity
+        budget = self._budget
+        return budget.limit if budget.used_bytes > NEAR_SHARE * budget.limit else budget.capacity
 
     @capacity.setter
     def capacity(self, capacity_bytes: int) -> None:
-        self._disk.capacity = capacity_bytes
+        self._budget.capacity = capacity_bytes

@@ -140,12 +140,13 @@ def test_a_block_of_small_values_is_read_once_and_its_versions_are_forgotten_lat
     cluster = Returning(4000, 1500)
     cluster.start()
     cluster.finish()
-    disk, read = cluster["n2"].shard.store.packed.disk, blocks_read(cluster, "n2")
+    log = cluster["n2"].shard.store.log
+    read = blocks_read(cluster, "n2")
     assert cluster.sent == 0
     assert 0 < len(read) == len(set(read))
-    during = disk.table_bytes
+    during = log.table_bytes
     cluster.tick(REMEMBERED_S)
-    assert disk.table_bytes < during
+    assert log.table_bytes < during
 
 
 @pytest.mark.slow
@@ -221,8 +222,8 @@ def test_entries_that_were_offered_and_then_lost_are_sent_after_all() -> None:
     cluster.holds = keeps
     cluster.start()
     cluster.tick()
-    disk = cluster["n1"].shard.store.packed.disk
-    assert disk.evict(disk.oldest + 3) == 3
+    log = cluster["n1"].shard.store.log
+    assert log.evict(log.oldest + 3) == 3
     cluster.holds = lambda message: message.kind is Kind.BACKFILL
     cluster.run_until_stable()
     assert "n1" in cluster.incomplete

@@ -166,9 +166,9 @@ def test_a_disk_that_had_shrunk_too_gets_back_its_cheap_copies_when_it_has_grown
     store.note_space(MiB // 2)
     cluster.tick(0.25, 2)
     assert 1 in {copies(cluster, name) for name in names}
-    store.packed.disk.capacity //= 2
+    store.budget.capacity //= 2
     store.note_space(2**40)
-    store.packed.disk.capacity *= 2
+    store.budget.capacity *= 2
     cluster.tick(0.25, 4)
     assert {copies(cluster, name) for name in names} == {2}
 
@@ -401,7 +401,7 @@ def test_an_eviction_that_the_next_offer_makes_up_for_is_never_reported() -> Non
 
 def test_a_value_too_large_for_its_replica_is_counted_and_holds_up_no_stop() -> None:
     cluster = Cluster()
-    cluster["n2"].shard.store.packed.disk.largest = SIZE // 2
+    cluster["n2"].shard.store.budget.largest = SIZE // 2
     write(cluster, cluster.keys_of("n1", "n2"), HOUR)
     cluster.run_until_stable()
     assert (lacking(cluster), cluster["n1"].counter("rows_too_large")) == (1, 1)

@@ -89,7 +89,7 @@ def test_the_rest_between_two_rounds_does_not_keep_the_room_of_forgotten_slots()
     packed, now = world.shard.store.packed, world.now
     sweep = ExpirySweep(world.shard.store)
     sweep.tick(now)
-    assert packed.disk.live_bytes
+    assert world.shard.store.budget.live_log_bytes
     packed.forget_slots(list(packed.index.leaves))
     sweep.tick(now + 0.2)
-    assert not packed.disk.live_bytes
+    assert not world.shard.store.budget.live_log_bytes

@@ -228,17 +228,17 @@ def test_a_long_request_leaves_its_demotions_to_the_next_tick() -> None:
 @pytest.mark.slow
 def test_a_disk_that_was_lent_room_returns_to_its_size_and_keeps_what_is_alive() -> None:
     world = World(node_settings(cold=4 * MiB), is_alone=True)
-    disk = world.shard.store.packed.disk
-    disk.lend(16 * MiB)
+    budget = world.shard.store.budget
+    budget.lend(16 * MiB)
     fill(world, 400)
     world.set_tier(Tier.COLD)
-    assert disk.capacity > disk.size_bytes > 8 * MiB
+    assert budget.capacity > budget.log_bytes > 8 * MiB
     for number in range(400):
         if number % 10:
             world.delete(number)
-    disk.lend(0)
+    budget.lend(0)
     for number in range(1000):
         world.store(f"busy {number % 80}", noise(number))
         world.tick()
-    assert disk.size_bytes <= disk.capacity == 4 * MiB
+    assert budget.log_bytes <= budget.capacity == 4 * MiB
     assert [number for number in range(0, 400, 10) if world.get(number) is None] == []

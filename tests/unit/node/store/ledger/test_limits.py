@@ -48,7 +48,7 @@ def test_a_full_ledger_keeps_what_is_read_and_what_was_costly() -> None:
         node.set(number, noise(number))
         assert node.get("read") == b"1"
         node.wait(0.1 * (number % 2))
-        assert node.core.engine.store.packed.disk.used_bytes <= 2 * MiB
+        assert node.core.engine.store.budget.used_bytes <= 2 * MiB
     node.wait(0.5)
     assert (node.count("entries") + node.count("evicted"), node.disk.size_bytes) == (202, 0)
     node.start()

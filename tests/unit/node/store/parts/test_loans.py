@@ -7,7 +7,8 @@ import pytest
 from tests.harness.memory_parts import Make, value
 from tiercluster.node.common.messages import LendDisk
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.node.store.tables.log_table import LogTable
+from tiercluster.node.store.tiers.cold import DiskBudget
 
 from .test_replicator import fail, recover
 
@@ -15,12 +16,14 @@ from .test_replicator import fail, recover
 @pytest.mark.parametrize("dead_bytes", [0, 4 * MiB, 20 * MiB])
 @pytest.mark.parametrize("shards", [1, 3])
 def test_the_hand_comes_to_rest_in_the_room_that_files_leave(shards: int, dead_bytes: int) -> None:
-    disk = ColdTier(900 * MiB)
-    disk.occupy(disk.reserve(1), 1000)
-    disk.capacity //= shards
-    disk.live_bytes, disk.size_bytes = 1000, 1000 + dead_bytes
-    disk.file_bytes = disk.capacity - disk.log_share()
-    assert disk.due_bytes <= 0
+    budget = DiskBudget(900 * MiB)
+    log = LogTable(budget)
+    log.occupy(log.reserve(1), 1000)
+    budget.capacity //= shards
+    budget.live_log_bytes = 1000
+    budget.log_bytes = 1000 + dead_bytes
+    budget.file_bytes = budget.capacity - budget.log_share()
+    assert log.due_bytes <= 0
 
 
 @pytest.mark.slow
@@ -33,8 +36,8 @@ def test_a_loan_lasts_until_the_parts_have_moved(make: Make) -> None:
     recover(nodes, "n2")
     first.step(LendDisk(0))
     nodes.wait(0.1)
-    assert first.core.engine.store.packed.disk.capacity > 2 * MiB
+    assert first.core.engine.store.budget.capacity > 2 * MiB
     assert nodes.set("new", value(2))
     nodes.wait(3)
     assert all(map(nodes.has, keys))
-    assert first.core.engine.store.packed.disk.capacity == MiB
+    assert first.core.engine.store.budget.capacity == MiB

@@ -320,14 +320,14 @@ def test_the_last_copy_of_a_costly_value_evicts_cheap_ones_and_says_so(make: Mak
 def test_a_drain_waits_with_parts_that_nobody_takes_until(make: Make, way_out: str) -> None:
     three = make()
     for node in three.running[1:]:
-        disk = node.core.engine.store.packed.disk
-        disk.log_share = lambda value_bytes=0: 64 * MiB
+        budget = node.core.engine.store.budget
+        budget.log_share = lambda value_bytes=0: 64 * MiB
     assert three.set("k", value(1))
     drain(three, "n1")
     three.wait(4)
     assert (three.cluster["n1"].drained, sole_parts(three, "n1")) == ([], PARTS)
     if way_out == "room":
-        del disk.log_share
+        del budget.log_share
     elif way_out == "a delete":
         three.set("k", 1)
     else:

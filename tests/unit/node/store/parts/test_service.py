@@ -316,7 +316,8 @@ def hostile(random: Random) -> tuple[FindParts | MovePart | DropValues, bytes]:
 @pytest.mark.parametrize("seed", range(4))
 def test_any_requests_are_answered_and_leave_no_stray_file(seed: int) -> None:
     shard, random = Shard(), Random(seed)
-    disk, shard.hold_cold = shard.shard.store.packed.disk, True
+    budget = shard.shard.store.budget
+    shard.hold_cold = True
     for _ in range(3000):
         _, result, _ = shard.answers.get(shard.send(*hostile(random)), (0, None, b""))
         if ticket := getattr(result, "ticket", b""):
@@ -327,7 +328,7 @@ def test_any_requests_are_answered_and_leave_no_stray_file(seed: int) -> None:
         if random.random() < 0.003:
             shard.fail(Tier.COLD)
             shard.recover(Tier.COLD, keep=random.random() < 0.7)
-        assert disk.file_bytes == sum(map(room_for, shard.table.held)) <= MiB
+        assert budget.file_bytes == sum(map(room_for, shard.table.held)) <= MiB
     shard.hold_cold, shard.cold.failing = False, None
     shard.run()
     DISKS["back"][0](shard)

@@ -17,7 +17,7 @@ from tiercluster.node.store.tables.part_table import (
     PartTable,
     room_for,
 )
-from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.store.parts import Part
 from tiercluster.store.ranking import MAX_HITS
 
@@ -28,15 +28,15 @@ class Disk:
     """Holds ``count`` values of SIZE, each in one part. No value ever ends but by eviction."""
 
     def __init__(self, count: int, seed: int = 0) -> None:
-        self.tier = ColdTier(int((count + 0.5) * SIZE * 64 / 63))
-        self.table, self.sent = PartTable(self.tier), []
+        self.budget = DiskBudget(int((count + 0.5) * SIZE * 64 / 63))
+        self.table, self.sent = PartTable(self.budget), []
         self.collector = SimpleNamespace(has_looked=lambda since, now: True)
-        store = SimpleNamespace(
-            is_loading=False, accounts={}, parts=self.table, packed=SimpleNamespace(disk=self.tier)
-        )
+        store = SimpleNamespace(is_loading=False, accounts={}, parts=self.table, budget=self.budget)
         store.ledger = SimpleNamespace(is_open=True)
         view = SimpleNamespace(others_up=["n2"], map=SimpleNamespace(copies=1))
-        self.room = Room(view, store, self.collector, self.sent, self.tier.capacity, lambda: False)
+        self.room = Room(
+            view, store, self.collector, self.sent, self.budget.capacity, lambda: False
+        )
         self._random, self._ids = Random(seed), dict[object, bytes]()
 
     def __contains__(self, key: object) -> bool:
@@ -50,7 +50,7 @@ class Disk:
         if (state := self.room.make(value, part, evicts, 0.0)) is PartState.READY:
             self.table.note_written(self.table.reserve(value, part, 0.0), size)
             self.table.note_finished(value)
-        assert self.tier.used_bytes <= self.tier.capacity
+        assert self.budget.used_bytes <= self.budget.capacity
         return state
 
     def use(self, key: object, cost_s: float = 1.0, times: int = 1) -> bool:
@@ -191,7 +191,7 @@ def test_tiny_parts_cannot_fill_the_memory_and_their_eviction_is_told_in_batches
     disk = Disk(4)
     for key in range(500):
         disk.write(key, size=1)
-    assert disk.table.size_bytes < disk.tier.capacity / 100
+    assert disk.table.size_bytes < disk.budget.capacity / 100
     disk.sent.clear()
     disk.write("large", size=4 * SIZE)
     assert [len(one.fields.ids) for one in disk.sent] == [MAX_FOUND_PARTS, 321 - MAX_FOUND_PARTS]
@@ -248,7 +248,7 @@ def change(table: PartTable, model: dict[Part, bool], verb: str, part: Part) -> 
             gone = [one for one in model if one.id == part.id]
         case "restart":
             gone = [one for one in model if not model[one] or table.values[one.id] in table.ended]
-            restored = PartTable(ColdTier(0))
+            restored = PartTable(DiskBudget(0))
             restored.restore(table.saved())
             table.take_over(restored)
         case "clear":
@@ -262,15 +262,15 @@ def change(table: PartTable, model: dict[Part, bool], verb: str, part: Part) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_table_adds_up_after_any_changes(seed: int) -> None:
-    table, model, random = PartTable(tier := ColdTier(0)), dict[Part, bool](), Random(seed)
+    table, model, random = PartTable(budget := DiskBudget(0)), dict[Part, bool](), Random(seed)
     for verb in random.choices(VERBS, k=5000):
         id = random.randrange(5)
         change(table, model, verb, part_of(id, random.randrange(2), 1 + id * MiB))
         values = set(table.values.values())
         sizes = [value.size_bytes for value in values]
         assert {part: held.is_stored for part, held in table.held.items()} == model
-        assert tier.file_bytes == sum(map(room_for, model)) == sum(sizes)
-        assert tier.largest_value_bytes in (0, *sizes)
+        assert budget.file_bytes == sum(map(room_for, model)) == sum(sizes)
+        assert budget.largest_value_bytes in (0, *sizes)
         assert table.values.keys() == {part.id for part in model}
         assert {held.part for held in table.arriving} == {one for one in model if not model[one]}
         assert {held.part for held in table.unverified} == {one for one in model if model[one]}
@@ -281,7 +281,7 @@ def test_the_table_adds_up_after_any_changes(seed: int) -> None:
 
 @pytest.mark.slow
 def test_a_loop_hits_on_an_old_disk_where_measured_costs_leave_no_ties() -> None:
-    table, drawn, ids = PartTable(tier := ColdTier(0)), Random(1), dict[int, bytes]()
+    table, drawn, ids = PartTable(budget := DiskBudget(0)), Random(1), dict[int, bytes]()
 
     def is_hit(key: int) -> bool:
         if found := table.values.get(ids.get(key, b"")):
@@ -291,7 +291,7 @@ def test_a_loop_hits_on_an_old_disk_where_measured_costs_leave_no_ties() -> None
         part = Part(ids[key], 0, 0, 1, b"\0%d" % key)
         new = table.value_for(part, drawn.uniform(0.98, 1.02))
         for victim in table.victims(1, 0.0) if len(table) == 40 else ():
-            tier.ranking.age(victim.priority)
+            budget.ranking.age(victim.priority)
             table.remove_value(victim)
         table.reserve(new, part, 0.0)
         return False

@@ -17,8 +17,9 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.tiering import FREE_INDEX_BYTES
 from tiercluster.node.store.tables import packed_index
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
+from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.packed_index import ADDRESS_BITS, ROW_BYTES, PackedIndex
-from tiercluster.node.store.tiers.cold import ColdTier
+from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.node.store.tiers.warm import Block, Numbers
 from tiercluster.tiermap import Tier
@@ -67,19 +68,20 @@ def test_the_index_is_a_dict_whose_namespaces_can_be_cut(steps: list[tuple[str, 
 
 @pytest.mark.slow
 def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_32_bytes_of_memory() -> None:
-    index, disk = PackedIndex(numbers := Numbers(), HASHES), ColdTier(2**30)
+    index = PackedIndex(numbers := Numbers(), HASHES)
+    log = LogTable(DiskBudget(2**30))
     block, count = Block(), 40_000
     block.count, block.live = 8, 255
     keys = [key(at) for at in range(count)]
     tracemalloc.start()
     for at, name in enumerate(keys):
         if at % 8 == 0:
-            disk.add(numbers.next(), disk.reserve(1), block)
+            log.add(numbers.next(), log.reserve(1), block)
         index.put(name, at % 16, numbers.last * MAX_ENTRIES + at % 8, NEVER)
     size_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert size_bytes / count <= 32
-    assert index.size_bytes + disk.table_bytes == pytest.approx(size_bytes, rel=0.1)
+    assert index.size_bytes + log.table_bytes == pytest.approx(size_bytes, rel=0.1)
 
 
 @pytest.mark.parametrize(("index_mib", "excess_mib"), [(0.5, 0), (1.2, 0), (2.0, 0.75)])
