@@ -108,7 +108,7 @@ def has_let_go(node: SimNode) -> bool:
 
 def is_checking(node: SimNode) -> bool:
     """Whether it waits for owners to say which of its entries are current."""
-    return node.core is not None and bool(_engine(node).store.packed.unchecked)
+    return node.core is not None and bool(_engine(node).store.unchecked)
 
 
 def owned_count(node: SimNode) -> int:
@@ -160,7 +160,7 @@ def is_loading(node: SimNode) -> bool:
 def _visible_at(node: SimNode, key: bytes, address: int, expires: float) -> Found | None:
     store: EntryStore = _engine(node).store
     slot, now = slot_of(key), node.clock()
-    place, serial, _ = store.packed.locate(address)
+    place, serial, _ = store.locate(address)
     if expires <= now or place == GONE or store.tier_health.live[place] == NOT_LIVE:
         return None
     record = _record(node, store, address, place, serial)
@@ -196,7 +196,7 @@ def _record(
     if address < 0 and not serial:
         return store.ledger.pending_record(address)
     if not serial:
-        found = (store.packed.warm.blocks if place == WARM else store.packed.leaving).read(address)
+        found = (store.warm.blocks if place == WARM else store.packed.leaving).read(address)
         return None if isinstance(found, Failure) else found
     block = node.disk.block(serial)
     return _record_in(block, address % MAX_ENTRIES) if block else None

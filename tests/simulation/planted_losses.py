@@ -34,7 +34,7 @@ def _only_in_hot(original: Any) -> Any:
 def _empties_slots(original: Any) -> Any:
     def clear(self: Purge, prefix: bytes, slots: Any, *rest: Any) -> Any:
         if self._store.clears.count:
-            self._store.packed.forget_slots(slots)
+            self._store.forget_packed(slots)
         return original(self, prefix, slots, *rest)
 
     return clear

@@ -165,7 +165,7 @@ def is_broken(node: SimNode, tier: Tier) -> bool:
     if core is None:
         return False
     store = core.engine.store
-    return bool((store.hot if tier is Tier.HOT else store.packed.warm).faults.is_on)
+    return bool((store.hot if tier is Tier.HOT else store.warm).faults.is_on)
 
 
 def _tier(node: SimNode, tier: Tier) -> Any:

@@ -221,7 +221,7 @@ def value_in(shard: ShardEngine, cold: FakeCold, name: bytes, now: float) -> byt
     store, slot = shard.store, slot_of(name)
     sight = store.find(name, slot, now, {})
     if isinstance(sight, NeedsFetch):
-        serial, ordinal = store.packed.locate(sight.address)[1], sight.address % MAX_ENTRIES
+        serial, ordinal = store.locate(sight.address)[1], sight.address % MAX_ENTRIES
         plain = store.packed.packer.unpack(cold.block(serial) or b"")
         record = record_at(plain, ordinal) if isinstance(plain, bytes) else None
         sight = store.find(name, slot, now, {sight.address: record})

@@ -409,7 +409,7 @@ class WarmEvacuation:
     """Writes the blocks of warm to the disk."""
 
     def __init__(self, store: EntryStore, writer: BlockWriter) -> None:
-        self._blocks = store.packed.warm.blocks
+        self._blocks = store.warm.blocks
         self._tier_health = store.tier_health
         self._writer = writer
         self._written_before = writer.written

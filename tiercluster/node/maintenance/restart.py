@@ -276,7 +276,7 @@ class Shutdown:
         store = self._store
         if self._is_late(now) or not self._cold_is_usable:
             self._close(now)
-        elif store.count(HOT) or store.packed.warm.blocks.size_bytes:  # a late read promoted one
+        elif store.count(HOT) or store.warm.blocks.size_bytes:  # a late read promoted one
             self._begin_to_move()
         elif self._writer.is_idle and self._queue.is_idle and self._ledger.is_flushed:
             self._trim_or_close(now)
@@ -709,7 +709,7 @@ class Startup:
             store.ledger.hold_all_keys()
         # Incomplete slots may have had unchecked entries at the seal.
         below = store.packed.index.leaves.keys() | store.ledger.unloaded
-        store.packed.unchecked |= holding.incomplete & below
+        store.unchecked |= holding.incomplete & below
         self._resume_replication(
             holding, _unreplicated_in(opened.index, self._wall, now), [0] * SLOTS
         )
@@ -1051,7 +1051,7 @@ def restore(
     for prefix, covered, version in found["marks"]:
         store.clears.add(Mark(prefix, bytearray(covered), version))
     others = [slot for slot in range(SLOTS) if slot not in slots]
-    store.packed.forget_slots(others)
+    store.forget_packed(others)
     store.clears.forget_slots(others)
     return True
 

@@ -117,7 +117,7 @@ class ShardEngine:
         self.sender = sender = ReplicationSender(settings.id, outbox)
         self.writer = writer = BlockWriter(store, queue)
         self.tiering = tiering = Tiering(store, writer, recovery, sender)
-        self._sized: tuple[Sized, ...] = store.hot, store.packed.warm, WholeDisk(store.budget)
+        self._sized: tuple[Sized, ...] = store.hot, store.warm, WholeDisk(store.budget)
         recovery.watch(self._sized, tiering.evict)
         self._reads = BlockReads(store, queue)
         self._second_chance = SecondChance(store, tiering, queue, writer)
@@ -362,7 +362,7 @@ class ShardEngine:
         if tier is Tier.COLD:
             self.outbox.cold(ColdFault(*how))
         else:
-            (self.store.hot if tier is Tier.HOT else self.store.packed.warm).faults.use(plan, now)
+            (self.store.hot if tier is Tier.HOT else self.store.warm).faults.use(plan, now)
         return _ACK
 
     def cold_answer(self, answer: ColdAnswer, now: float) -> None:
@@ -418,7 +418,7 @@ class ShardEngine:
     def tick(self, now: float) -> None:
         """Run what is due: deadlines, a slice of the sweep, of each drain and of each walk."""
         self.store.hot.faults.tick(now)
-        self.store.packed.warm.faults.tick(now)
+        self.store.warm.faults.tick(now)
         self._recovery.tick(now)
         self._readonly.tick(now)
         self.cold_queue.tick(now)

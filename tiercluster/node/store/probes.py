@@ -299,7 +299,7 @@ def probe_memory(store: EntryStore, place: int) -> Failure | None:
     """Probe hot or warm, which answer at once."""
     if place == HOT:
         return _probe_hot(store.hot)
-    return _probe_warm(store.packed.warm, store.packed.packer)
+    return _probe_warm(store.warm, store.packed.packer)
 
 
 def _probe_hot(tier: HotTier) -> Failure | None:

@@ -395,7 +395,7 @@ class _Count:
             if self._store.ledger.is_copied(id := slot << ROW_BITS | address):
                 return 0
             address = address_of(id)
-        place = self._packed.locate(address)[0]
+        place = self._store.locate(address)[0]
         return 0 if place == GONE or self._store.tier_health.live[place] == NOT_LIVE else address
 
     # --- what has to be read ----------------------------------------------------------------------

@@ -157,7 +157,7 @@ class Quotas:
         if not self._may_evict:
             return
         store = self._store
-        is_settled = not (store.packed.unchecked or store.ledger.unloaded)
+        is_settled = not (store.unchecked or store.ledger.unloaded)
         if is_settled and self._listed_epoch != store.directory.epoch:
             self._listing, self._listed_epoch = self._list_shared(), store.directory.epoch
         self._now = now
@@ -183,7 +183,7 @@ class Quotas:
     @property
     def _state(self) -> object:
         store = self._store
-        hidden = len(store.packed.unchecked), len(store.ledger.unloaded), store.ledger.is_open
+        hidden = len(store.unchecked), len(store.ledger.unloaded), store.ledger.is_open
         return store.held, store.count(HOT), store.parts.changes, self._view.version, hidden
 
     def _step(self, account: Account, max_us: float, now: float) -> None:

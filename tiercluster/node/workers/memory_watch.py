@@ -41,7 +41,7 @@ class MemoryWatch:
     ) -> None:
         self._store = store
         self._resident, self._trim, self._clock = resident, trim, clock
-        tiers_bytes = store.hot.capacity + store.packed.warm.capacity
+        tiers_bytes = store.hot.capacity + store.warm.capacity
         self._limit_bytes = resident() + SLACK_BYTES + int(FACTOR * tiers_bytes)
         self._work: Iterator[None] | None = None
         self._trim_at = self._defragment_at = self.due = clock()

@@ -67,7 +67,7 @@ def test_a_drain_after_the_trip_does_not_bring_the_tier_back() -> None:
 def test_a_damaged_block_in_warm_is_a_miss() -> None:
     world = only(Tier.WARM)
     world.store("k", b"a" * 10_000)
-    (block,) = world.shard.store.packed.warm.blocks.by_number.values()
+    (block,) = world.shard.store.warm.blocks.by_number.values()
     block.data = block.data[:-1] + b"x"
     assert world.get("k") is None
     assert world.store("k", b"new")

@@ -85,7 +85,7 @@ class Checks:
         self.kept = 0
 
     def counters(self) -> tuple[tuple[str, int], ...]:
-        return ("kept_entries", self.kept), ("slots_unchecked", len(self._store.packed.unchecked))
+        return ("kept_entries", self.kept), ("slots_unchecked", len(self._store.unchecked))
 
     # --- the owner --------------------------------------------------------------------------------
 

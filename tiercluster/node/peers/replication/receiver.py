@@ -187,17 +187,19 @@ class ReplicationReceiver:
 
     def release_unchecked(self, now: float) -> None:
         """Give up the unchecked entries for which no check will come, to free their space."""
-        packed, min_epochs, me = self._store.packed, self._store.directory.min_epochs, self._view.me
-        if not packed.unchecked or self._store.is_sealed:
+        store = self._store
+        min_epochs = store.directory.min_epochs
+        me = self._view.me
+        if not store.unchecked or store.is_sealed:
             self._checks_due = math.inf
             return
         self._checks_due = min(self._checks_due, now + UNCHECKED_S)
         is_late = now > self._checks_due
         is_expected = me is not None and _expects_slots(me) and not self._view.is_of_predecessor
-        others = {slot for slot in packed.unchecked if min_epochs[slot] == NOBODYS}
+        others = {slot for slot in store.unchecked if min_epochs[slot] == NOBODYS}
         if is_late or not is_expected:
-            packed.forget_slots(others)
-        packed.unchecked &= set() if is_late else others | self._store.completeness.incomplete
+            store.forget_packed(others)
+        store.unchecked &= set() if is_late else others | store.completeness.incomplete
 
     # --- messages from owners -------------------------------------------------------------------
 
@@ -290,7 +292,7 @@ class ReplicationReceiver:
             self._add_to_uncommitted(message, ops, clear)
         if message.backfilled:
             self._replica_state.backfilled(message.node, message.backfilled, message.ticket)
-            self._store.packed.unchecked.difference_update(message.backfilled)
+            self._store.unchecked.difference_update(message.backfilled)
             self._forget_divergent_writes(
                 set(message.backfilled) - self._store.completeness.incomplete
             )

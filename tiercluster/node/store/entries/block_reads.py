@@ -77,7 +77,7 @@ class BlockReads:
         reading.waiting += 1  # until the whole portion is requested
         for below in reading.wanted[reading.begun : reading.begun + PORTION]:
             reading.begun += 1
-            place, serial, size_bytes = store.packed.locate(below.address)
+            place, serial, size_bytes = store.locate(below.address)
             size_bytes = read_bytes(size_bytes, reading.heads)
             total += size_bytes
             if place == GONE or store.tier_health.live[place] == NOT_LIVE:

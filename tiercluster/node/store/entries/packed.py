@@ -5,7 +5,7 @@
 
 Writing or deleting a key removes its row, so an older value can never be found again, even though
 a block still holds it. Each block knows which of its entries are alive. An entry keeps its address
-when its block moves to disk. Persistent entries are in the ledger instead, at negative addresses.
+when its block moves to disk. Persistent entries are in the ledger instead.
 """
 
 from __future__ import annotations
@@ -17,10 +17,8 @@ from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
-from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
 from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.packed_index import Leaf, PackedIndex
-from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, GONE, WARM
 from tiercluster.node.store.tiers.warm import BLOCK_BYTES, Blocks, Numbers, WarmTier
 
@@ -28,12 +26,14 @@ NO_BLOCK = 1 << 62
 
 
 class PackedEntries:
-    """``unreleased``: rows that were cut from the index, but still count as alive in their blocks.
-    ``dropped_from``: the lowest block dropped from memory since the index was last pruned.
-    ``unchecked``: the slots whose entries from before a gap wait for a check; in any other slot
-    the sweep removes them."""
+    """The blocks of warm and of the log, and the one index of their entries.
 
-    def __init__(self, settings: NodeSettings, log: LogTable, budget: DiskBudget) -> None:
+    Attributes:
+        unreleased: Rows that were cut from the index, but still count as alive in their blocks.
+        dropped_from: The lowest block dropped from memory since the index was last pruned.
+    """
+
+    def __init__(self, settings: NodeSettings, log: LogTable, hashes: KeyHashes) -> None:
         self.packer = Packer()
         self.numbers = Numbers()
         block_bytes = min(BLOCK_BYTES, settings.warm.capacity_bytes // 16)
@@ -41,18 +41,13 @@ class PackedEntries:
         block_bytes = min(BLOCK_BYTES, settings.cold.capacity_bytes // 32)
         self.leaving = Blocks(self.packer, self.numbers, block_bytes)
         self._log = log
-        self.hashes = KeyHashes()
-        self.ledger = LedgerTable(budget, self.hashes)
-        self.index = PackedIndex(self.numbers, self.hashes)
+        self.index = PackedIndex(self.numbers, hashes)
         self.unreleased: deque[Leaf] = deque()
         self.dropped_from = NO_BLOCK
-        self.unchecked: set[int] = set()
 
     def locate(self, address: int) -> tuple[int, int, int]:
         """The entry's place (WARM, COLD or GONE), its block's serial (0: it is in memory), and the
         block's unpacked size."""
-        if address < 0:
-            return self.ledger.locate(address)
         number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number):
             return WARM if block.live & bit else GONE, 0, block.raw_bytes
@@ -63,12 +58,6 @@ class PackedEntries:
         if row < 0 or not log.live[row] & bit:
             return GONE, 0, 0
         return COLD, log.first + row, log.raw_kib[row] * 1024
-
-    def is_at(self, key: bytes, slot: int, address: int) -> bool:
-        """Whether that is still the address of the key's entry."""
-        if address < 0:
-            return address_of((self.ledger.find(key, slot) or (0,))[0]) == address
-        return (self.index.find(key, slot) or (0,))[0] == address
 
     def is_dead(self, address: int) -> bool:
         return self.locate(address)[0] == GONE
@@ -95,7 +84,6 @@ class PackedEntries:
         """Forget everything in these slots, at once."""
         for slot in slots:
             self.unreleased += self.index.cut(slot, ALL_WORDS)
-            self.unchecked.discard(slot)
 
     def release(self, address: int) -> bool:
         """The entry is dead; False if it was already."""
@@ -107,9 +95,7 @@ class PackedEntries:
         return row >= 0 and self._log.release(row, 1 << address % MAX_ENTRIES) > 0
 
     def mark(self, address: int) -> bool:
-        """Note a read of the entry; True if it was read before, or may have been."""
-        if address < 0:  # rows count their own reads: `LedgerTable.note_hits`
-            return True
+        """Note a read of the entry; True if it was read before."""
         number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number) or self.leaving.by_number.get(number):
             before, block.read = block.read, block.read | bit
@@ -127,7 +113,7 @@ class PackedEntries:
         return sum([blocks.remove(number).live.bit_count() for number in there])
 
     def count(self, place: int) -> int:
-        """How many entries warm or cold has."""
+        """How many entries warm or cold has in blocks."""
         if place == WARM:
             return self.warm.blocks.live
-        return self.leaving.live + self._log.count + self.ledger.count
+        return self.leaving.live + self._log.count

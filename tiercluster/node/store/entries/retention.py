@@ -52,7 +52,6 @@ class Retention:
 
     def __init__(self, store: EntryStore) -> None:
         self._store = store
-        self._packed = store.packed
         self._reread = Ghosts()  # keys on disk that were read again a short while ago
         self.admission: AdmissionFilter | None = None
 
@@ -67,7 +66,7 @@ class Retention:
         if budget.live_log_bytes <= budget.log_room * ROOMY_SHARE or not is_open:
             self.admission = None
         elif log.is_crowded and log.is_full:
-            room_bytes = budget.log_room + self._packed.warm.capacity
+            room_bytes = budget.log_room + self._store.warm.capacity
             entries = room_bytes * log.count // budget.live_log_bytes + 1
             before = self.admission.entries if self.admission else 0
             if not before / RESIZE_FACTOR < entries < before * RESIZE_FACTOR:
@@ -94,13 +93,13 @@ class Retention:
         """
         if found.place == REMOTE:
             return True
-        was_read = self._packed.mark(found.address)
+        was_read = self._store.mark(found.address)
         if self.belongs_in_hot(key, found):
             return True
         if self.admission is None:
             return was_read
         self.admission.note_read(key, is_miss=False)
-        if 0 < self._packed.locate(found.address)[1] < self._store.log.hand:
+        if 0 < self._store.locate(found.address)[1] < self._store.log.hand:
             return True  # the hand has passed its block, which is about to be evicted
         if not was_read or found.place != COLD or self._reread.pop(key):
             return was_read

@@ -9,7 +9,7 @@ then a miss proves nothing, and the replicas are asked.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -20,6 +20,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.changes import Batch, Invalidation
+from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
 from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.part_table import PartTable
@@ -98,8 +99,14 @@ ReplicaEntries = dict[bytes, Found | Unknown | None]  # what the replicas said, 
 class EntryStore:
     """The entries of all tiers of this node, and the rules for which of them may be read.
 
-    ``left`` counts the entries that have left, by REASONS. ``unpacked_bytes`` measures the work of
-    reads from blocks in memory.
+    An entry below hot has an *address*: a positive one in ``packed``, a negative one in ``ledger``.
+
+    Attributes:
+        budget: The room on the disk, which ``log``, ``ledger`` and ``parts`` share.
+        unchecked: The slots whose packed entries and rows from before a gap wait for a check. In
+            any other slot such entries are swept.
+        left: Counts the entries that have left, by REASONS.
+        unpacked_bytes: Measures the work of reads from blocks in memory.
     """
 
     def __init__(
@@ -109,12 +116,15 @@ class EntryStore:
         self._hot_breaker = tier_health.tiers[HOT].breaker
         self.invalidation = invalidation  # notified of every write before its value can be read
         self.hot = HotTier(settings.hot)
+        self.hashes = KeyHashes()
         self.budget = DiskBudget(settings.cold.capacity_bytes)
         self.log = LogTable(self.budget)
-        self.packed = PackedEntries(settings, self.log, self.budget)
-        self.ledger, self.hashes = self.packed.ledger, self.packed.hashes
-        self.directory = Directory(self.hot, self.ledger)
+        self.ledger = LedgerTable(self.budget, self.hashes)
         self.parts = PartTable(self.budget)
+        self.packed = PackedEntries(settings, self.log, self.hashes)
+        self.warm = self.packed.warm
+        self.directory = Directory(self.hot, self.ledger)
+        self.unchecked: set[int] = set()
         # The rows of a cleared namespace are found by 39 bits of its hash, unless a restricted
         # client could clear names until one has the hash of another: then their keys are compared.
         self.trusts_hashes = True
@@ -281,7 +291,7 @@ class EntryStore:
         fetched: Fetched,
         may_unpack: bool,
     ) -> LookupResult:
-        place, serial, size_bytes = self.packed.locate(address)
+        place, serial, size_bytes = self.locate(address)
         if place == GONE:
             return self._absent(slot)
         if self.tier_health.live[place] == NOT_LIVE:
@@ -298,13 +308,28 @@ class EntryStore:
             return self._absent(slot)
         return _new(Found, (record.version, record.flags, expires, record.value, place, address))
 
+    def locate(self, address: int) -> tuple[int, int, int]:
+        """Like `PackedEntries.locate`, for any address."""
+        return (self.ledger if address < 0 else self.packed).locate(address)
+
+    def is_at(self, key: bytes, slot: int, address: int) -> bool:
+        """Whether that is still the address of the key's entry."""
+        if address < 0:
+            return address_of((self.ledger.find(key, slot) or (0,))[0]) == address
+        return (self.packed.index.find(key, slot) or (0,))[0] == address
+
+    def mark(self, address: int) -> bool:
+        """Note a read of the entry; True if it was read before, or may have been."""
+        # Rows count their own reads: `LedgerTable.note_hits`.
+        return address < 0 or self.packed.mark(address)
+
     def unpack(
         self, slot: int, address: int, place: int, now: float, heads: bool = False
     ) -> Record | Unknown | None:
         """Read a live entry from its block in memory. ``heads``: its value may be left out."""
         if address < 0:
             return self.ledger.pending_record(address)
-        record = (self.packed.warm if place == WARM else self.packed.leaving).read(address, heads)
+        record = (self.warm if place == WARM else self.packed.leaving).read(address, heads)
         if not isinstance(record, Failure):
             if place == WARM:
                 self.tier_health.succeeded(WARM, now)
@@ -344,7 +369,9 @@ class EntryStore:
 
     def count(self, place: int) -> int:
         """How many entries a tier has."""
-        return self.directory.count if place == HOT else self.packed.count(place)
+        if place == COLD:
+            return self.packed.count(COLD) + self.ledger.count
+        return self.directory.count if place == HOT else self.packed.count(WARM)
 
     @property
     def has_entries_out(self) -> bool:
@@ -387,8 +414,8 @@ class EntryStore:
         """Hide the packed entries of these slots, until their owners say which are current."""
         for slot in self.packed.index.leaves.keys() & slots:
             self.packed.index.doubt(slot)
-            self.packed.unchecked.add(slot)
-        self.packed.unchecked |= self.ledger.doubt(slots)
+            self.unchecked.add(slot)
+        self.unchecked |= self.ledger.doubt(slots)
         self.clears.forget_slots(slots)
 
     def seal(self) -> None:
@@ -454,6 +481,11 @@ class EntryStore:
         self.packed.forget(key, slot)
         self.ledger.forget(key, slot)
         self.parts.note_deleted(key)
+
+    def forget_packed(self, slots: Collection[int]) -> None:
+        """Forget all packed entries of these slots, which no longer wait for a check."""
+        self.packed.forget_slots(slots)
+        self.unchecked.difference_update(slots)
 
     def clean(self, key: bytes, slot: int, now: float) -> bool:
         """Remove the key's entry in hot if it is garbage; return whether it was."""
@@ -569,7 +601,7 @@ class EntryStore:
         if place == HOT:
             self.ledger.forget_copies(range(SLOTS))
         else:
-            blocks = self.packed.warm.blocks if place == WARM else self.packed.leaving
+            blocks = self.warm.blocks if place == WARM else self.packed.leaving
             self.packed.drop(blocks, blocks.by_number)
         if place == COLD:
             self.log.clear()

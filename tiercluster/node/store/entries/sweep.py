@@ -100,7 +100,7 @@ class ExpirySweep:
                     if is_due and leaf in index.leaves.get(slot, ()):
                         end = min(dropped_from, packed.numbers.last + 1)
                         sure = range(log.lowest or packed.warm.blocks.first, end)
-                        spares = slot in packed.unchecked
+                        spares = slot in self._store.unchecked
                         gone = index.prune(slot, leaf, before, sure, packed.is_dead, spares)
                         self.swept += sum(map(packed.release, gone))
                         rows = len(leaf.words) + DEAD_ROWS * len(gone)
@@ -194,7 +194,7 @@ class Purge:
         count = rows = 0
         while mark.ledger_cut and rows < STEP_ROWS:
             rows += len(mark.ledger_cut[-1].leaf.words)
-            count += packed.ledger.release(mark.ledger_cut.pop(), now)
+            count += self._store.ledger.release(mark.ledger_cut.pop(), now)
         while mark.cut and rows < STEP_ROWS:
             leaf = mark.cut.pop()
             rows += len(leaf.words)
@@ -211,7 +211,7 @@ class Purge:
             record = listing.fetched[address]
             if isinstance(record, Record):
                 mark = store.clears.hiding(record.key, slot, record.version)
-                if mark and store.packed.is_at(record.key, slot, address):
+                if mark and store.is_at(record.key, slot, address):
                     mark.count += 1
                     store.packed.forget(record.key, slot)
                     store.ledger.forget(record.key, slot)

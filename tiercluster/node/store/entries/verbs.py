@@ -331,7 +331,7 @@ class Verbs:
     def _keep_inspected(
         self, key: bytes, slot: int, found: Found, max_promoted: int, now: float
     ) -> None:
-        self._store.packed.mark(found.address)
+        self._store.mark(found.address)
         tiering = self._tiering
         if tiering.promoted < max_promoted and tiering.retention.belongs_in_hot(key, found):
             tiering.promote(key, slot, found, now)

@@ -72,6 +72,7 @@ class Versions:
         """The end of the page, the blocks to read with their numbers of entries, and their size."""
         packed = self._packed
         log = self._store.log
+        ledger = self._store.ledger
         counts = dict[int, int]()
         rows = heads = size_bytes = 0
         for slot, words in spans(slots if self._is_readable else (), first, until):
@@ -86,8 +87,8 @@ class Versions:
                 if serial and serial not in counts and not log.knows_versions(serial):
                     counts[serial] = log.counts[serial - log.first]
                     heads, size_bytes = heads + counts[serial], size_bytes + block_bytes
-            if packed.ledger.versions:
-                rows += sum([len(leaf.words) for leaf in packed.ledger.index.leaves.get(slot, ())])
+            if ledger.versions:
+                rows += sum([len(leaf.words) for leaf in ledger.index.leaves.get(slot, ())])
         return until, counts, size_bytes
 
     def _arrived(
@@ -119,7 +120,7 @@ class Versions:
         for row in self._packed.index.rows(slot, words) if self._is_readable else ():
             if version := self._at(row[1]):
                 yield *row, version
-        ledger = self._packed.ledger
+        ledger = self._store.ledger
         for row in ledger.rows(slot, words, True) if self._is_readable and ledger.versions else ():
             if version := ledger.versions.get(id_at(row[1]), 0):
                 yield *row, version
@@ -130,5 +131,5 @@ class Versions:
         found = {address: expiries[one] for _, address, _, one in rows if one in expiries}
         self._packed.index.confirm(slot, words, found)
         if in_ledger := {address: one for address, one in found.items() if address < 0}:
-            self._packed.ledger.confirm(slot, words, in_ledger)
+            self._store.ledger.confirm(slot, words, in_ledger)
         return len(found)

@@ -125,7 +125,7 @@ class Walk:
                     listing.hot.append((slot, entry := store.hot.entry(rows[which])))
                     size_bytes += 0 if listing.heads else len(entry.value)
                 elif expires > store.expired_before(slot, now):
-                    place, _, block_bytes = store.packed.locate(which)
+                    place, _, block_bytes = store.locate(which)
                     size_bytes += read_bytes(block_bytes, counts_keys_only)
                     if place != GONE:
                         listing.below.append(NeedsFetch(slot, which))

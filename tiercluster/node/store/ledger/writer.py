@@ -413,7 +413,7 @@ class LedgerWriter:
             and not self._store.is_sealed
             and (
                 result.earliest + table.index.shift_s < now - GRACE_S - SWEEP_S
-                or not self._store.packed.unchecked.issuperset(result.gaps)
+                or not self._store.unchecked.issuperset(result.gaps)
                 or abs(self._wall.offset_s - self._offset_s) > CLOCK_STEP_S
             )
         )
@@ -466,7 +466,7 @@ class LedgerWriter:
             expiries={id: expires for id, (_, expires) in table.expiries.items()},
             parts=parts.records(table.commit),
             read=dict(islice(table.read.items(), table.max_rows)),
-            spared=[*self._store.packed.unchecked],
+            spared=[*self._store.unchecked],
             expired_before=now - GRACE_S - table.index.shift_s,
             max_bytes=self._max_bytes(is_growing=bool(puts)),
             evicts_below=parts.lowest(now),

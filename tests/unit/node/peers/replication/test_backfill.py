@@ -131,7 +131,7 @@ def test_a_backfill_waits_for_the_receiver_s_disk_and_drops_nothing() -> None:
     cluster.recover("n2", Tier.COLD)
     cluster["n2"].holds_cold = True
     cluster.run_until_stable()
-    assert cluster["n2"].shard.store.packed.warm.size_bytes <= 2 * MAX_SENT_BYTES
+    assert cluster["n2"].shard.store.warm.size_bytes <= 2 * MAX_SENT_BYTES
     assert list(cluster.incomplete) == ["n2"]
     cluster["n2"].holds_cold = False
     cluster.run_until_stable()
@@ -209,7 +209,7 @@ def test_reads_push_nothing_out_of_memory_while_the_disk_fails(is_noticed: bool)
     cluster.tick()
     assert cluster["n1"].counter("remote_hits")
     assert cluster["n1"].counter("dropped") == 0
-    assert cluster["n1"].shard.store.packed.warm.size_bytes <= MiB
+    assert cluster["n1"].shard.store.warm.size_bytes <= MiB
 
 
 @pytest.mark.slow

@@ -231,7 +231,7 @@ def test_many_large_writes_at_once_lose_nothing(memory: tuple[Tier, ...]) -> Non
     world.hold_cold = False
     world.run()
     assert all(rid in world.answers for rid in rids)
-    assert world.shard.store.packed.warm.size_bytes <= MiB
+    assert world.shard.store.warm.size_bytes <= MiB
     assert all(world.get(number) == noise(number) for number in range(1000, 1800))
 
 
@@ -291,7 +291,7 @@ def test_blocks_that_wait_for_the_disk_exceed_warm_only_up_to_a_limit(
     world = World()
     world.hold_cold = True
     burst(world, 1)
-    assert MiB < world.shard.store.packed.warm.size_bytes <= 1.5 * MiB
+    assert MiB < world.shard.store.warm.size_bytes <= 1.5 * MiB
     assert counter(world, "dropped_disk_too_slow")
     assert counter(world, "slots_to_backfill")
 

@@ -72,7 +72,7 @@ def test_the_blocks_of_warm_are_moved() -> None:
     world = small_world()
     for number in range(100):
         world.store(number, random.Random(number).randbytes(20_000))
-    blocks = world.shard.store.packed.warm.blocks.by_number.values()
+    blocks = world.shard.store.warm.blocks.by_number.values()
     before = [(block, block.data) for block in blocks if block.data]
     list(defragment(world.shard.store))
     assert before

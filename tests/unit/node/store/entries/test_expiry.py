@@ -68,7 +68,7 @@ def touched_in_warm(later: int) -> World:
 @pytest.mark.parametrize("later", [0, 20], ids=["open block", "sealed block"])
 def test_a_touched_entry_outlives_the_expiry_of_its_block(later: int) -> None:
     world = touched_in_warm(later)
-    world.shard.store.packed.warm.blocks.seal()
+    world.shard.store.warm.blocks.seal()
     fill(world, 60)
     world.tick(times=2)
     assert world.place("kept") == "cold"

@@ -132,7 +132,7 @@ def test_entries_from_before_another_node_owned_the_slot_are_gone_in_every_tier(
     world.tick(0.02, 600)
     assert world.shard.store.directory.count == 1
     assert world.shard.store.packed.index.count == 0
-    assert world.shard.store.packed.warm.size_bytes == 0
+    assert world.shard.store.warm.size_bytes == 0
     assert world.get("n") == b"v"
 
 

@@ -91,7 +91,7 @@ def test_the_index_takes_its_room_from_the_tiers(index_mib: float, excess_mib: f
     store.packed.index.count = int(FREE_INDEX_BYTES + index_mib * MiB) // ROW_BYTES
     world.tick()
     fill(world, 100)
-    held_mib = (store.hot.size_bytes + store.packed.warm.size_bytes) / MiB
+    held_mib = (store.hot.size_bytes + store.warm.size_bytes) / MiB
     assert 1.7 < held_mib + index_mib - excess_mib <= 2
     excess = dict(world.shard.counters())["index_excess_bytes"]
     assert excess / MiB == pytest.approx(excess_mib, abs=0.05)
