@@ -74,8 +74,7 @@ from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.tables.batches import FoundLedger
 from tiercluster.node.store.tables.packed_index import Leaf
-from tiercluster.node.store.tables.part_table import PartTable
-from tiercluster.node.store.tiers.cold import DiskBudget
+from tiercluster.node.store.tables.part_table import SavedParts
 from tiercluster.node.store.tiers.entry import COLD, HOT
 from tiercluster.tiermap import Member, Tier, TierMap, decode_map, encode_map, process_of
 
@@ -842,13 +841,12 @@ class Startup:
 
     def _keep_parts(self, now: float) -> None:
         """Discard the entries, and take over the parts that the ledger lists."""
-        parts = PartTable(DiskBudget(0))
-        parts.restore(list(self._found.parts) if self._found else None)
-        if not parts:
+        parts = SavedParts(self._found.parts if self._found else None)
+        if not parts.held:
             self.wipe(now)
             return
         self._forget_disk()
-        self._store.parts.take_over(parts)
+        self._store.parts.restore(parts)
         self._store.budget.restored()
         # The marker is gone by now, so this empties the log. The ledger keeps the files, also
         # through another crash, until a new ledger takes its place.
@@ -1007,8 +1005,7 @@ def unpacked(store: EntryStore, data: bytes, ledger: FoundLedger | None = None) 
     stream = BytesIO(data)
     found: Unpacked = cbor2.CBORDecoder(stream).decode()
     rows = found.get("parts", ledger and ledger.parts)
-    found["parts"] = PartTable(DiskBudget(0))
-    found["parts"].restore(rows)
+    found["parts"] = SavedParts(rows)
     if "columns" not in found:  # the header of the ledger
         return found
     stream.seek(len(data) - found["column_bytes"])
@@ -1042,11 +1039,11 @@ def restore(
     """
     store.directory.version = max(store.directory.version, found["version"])
     has_entries = has_ledger or any(slot in slots for slot in found.get("leaves", ()))
-    if not (has_entries or found["parts"]) or store.packed.numbers.last:
+    if not (has_entries or found["parts"].held) or store.packed.numbers.last:
         return False
     if "columns" in found:
         _restore_log(store, found, shift_s)
-    store.parts.take_over(found["parts"])
+    store.parts.restore(found["parts"])
     store.budget.restored()
     for prefix, covered, version in found["marks"]:
         store.clears.add(Mark(prefix, bytearray(covered), version))

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from itertools import chain, takewhile
 from math import inf
 from operator import attrgetter
-from typing import Any
 
 from xxhash import xxh32_intdigest
 
@@ -110,6 +109,83 @@ def room_for(part: Part) -> int:
     return max(file_bytes(part), bytes_of(1) // MIN_PIECE_SHARE)
 
 
+class PartTotals:
+    """Sums over some parts, which are kept up to date because counting would take too long.
+
+    Attributes:
+        by_band: The room of the parts, by the bands of their values.
+        bytes_by_namespace: The same, by namespace.
+        valuable: The values that are costly or much read.
+        largest: The last value that has outgrown the largest before it.
+    """
+
+    def __init__(self) -> None:
+        self.by_band = Tally()
+        self.bytes_by_namespace = Counter[bytes | None]()
+        self.valuable: set[LargeValue] = set()
+        self.largest: LargeValue | None = None
+
+    def add(self, value: LargeValue, size_bytes: int) -> None:
+        """Count a part that the value has gained, or with a negative size, lost."""
+        value.size_bytes += size_bytes
+        self.by_band.add(value.band, size_bytes)
+        self.note_worth(value)
+        self.bytes_by_namespace[value.namespace] += size_bytes
+        if not self.bytes_by_namespace[value.namespace]:
+            del self.bytes_by_namespace[value.namespace]
+        if self.largest is None or value.size_bytes > self.largest.size_bytes:
+            self.largest = value
+
+    def note_worth(self, value: LargeValue) -> None:
+        if value.parts and is_valuable(value.band):
+            self.valuable.add(value)
+        else:
+            self.valuable.discard(value)
+
+
+class SavedParts:
+    """The parts of an earlier process, ready for `PartTable.restore`.
+
+    Decoding takes long, so it is done before the node joins, and is charged to no budget. The
+    table then takes over the collections as they are; see there for their meanings.
+
+    Attributes:
+        had_parts: Whether the disk has ever had a part, so that it may have stray files.
+        clock: The least that the earlier `Ranking.clock` can have been.
+        written: The same for `Ranking.written`.
+    """
+
+    def __init__(self, rows: Iterable[PartRow] | None) -> None:
+        self.had_parts = rows is not None
+        self.clock = 0.0
+        self.written = 0
+        self.values = OrderedDict[bytes, LargeValue]()
+        self.held: dict[Part, HeldPart] = {}
+        self.totals = PartTotals()
+        for row in rows or ():
+            self._add(row)
+        values = self.values.values()
+        self.unverified: dict[HeldPart, None] = dict.fromkeys(self.held.values())
+        self.unfinished: dict[LargeValue, None] = dict.fromkeys(values)
+        self.newest = {value.key: value.id for value in values}
+        self.newcomers = dict.fromkeys(sorted(values, key=attrgetter("stamp")))
+
+    def _add(self, row: PartRow) -> None:
+        packed, cost, hits, priority, stamp = row
+        part = read_part(packed)
+        if (value := self.values.get(part.id)) is None:
+            value = LargeValue(part.id, part.key, cost, scope_of(part.key), hits=hits)
+            self.values[part.id] = value
+        value.priority = priority
+        value.stamp = max(value.stamp, stamp)
+        held = HeldPart(part, -inf, has_file=True, written=part.size_bytes)
+        value.parts[part.number] = held
+        self.held[part] = held
+        self.totals.add(value, room_for(part))
+        self.clock = max(self.clock, priority - value.gain)
+        self.written = max(self.written, stamp + value.size_bytes)
+
+
 class PartTable:
     """The parts on this node's disk.
 
@@ -142,24 +218,28 @@ class PartTable:
         """Forget all parts: the disk has been emptied, or is no longer trusted."""
         while self.held:
             self.on_removal(self.held.popitem()[1])
-        self.values = OrderedDict[bytes, LargeValue]()
+        self._begin(SavedParts(None))
+        self.needs_listing = self.changes > 0
+
+    def _begin(self, saved: SavedParts) -> None:
+        self.values = saved.values
+        self.held = saved.held
         self.arriving: dict[HeldPart, None] = {}
-        self.unverified: dict[HeldPart, None] = {}
-        self.valuable: set[LargeValue] = set()
-        self.unfinished: dict[LargeValue, None] = {}
+        self.unverified = saved.unverified
+        self.unfinished = saved.unfinished
         self.ended: dict[LargeValue, None] = {}
-        self.bytes_by_namespace = Counter[bytes | None]()
         self.unlinked: list[str] = []
         self.unrecorded: dict[Part, int] = {}
         self.unsynced: dict[HeldPart, None] = {}
         self._is_recorded = False
-        self.needs_listing = self.changes > 0
-        self._newest: dict[bytes, bytes] = {}  # the id of the last value that came, by key
-        self._newcomers: dict[LargeValue, None] = {}  # the oldest first
+        self._newest = saved.newest  # the id of the last value that came, by key
+        self._newcomers = saved.newcomers  # the oldest first
         self._heap: list[tuple[float, bytes]] = []  # the others' priorities, perhaps outdated; ids
-        self._ranking.parts = Tally()
-        self._largest: LargeValue | None = None
-        self._budget.file_bytes = self._budget.largest_value_bytes = 0
+        self._totals = saved.totals
+        self.valuable = saved.totals.valuable
+        self.bytes_by_namespace = saved.totals.bytes_by_namespace
+        self._ranking.parts = saved.totals.by_band
+        self._report_sizes()
 
     def __len__(self) -> int:
         return len(self.held)
@@ -198,19 +278,15 @@ class PartTable:
     # --- changes ----------------------------------------------------------------------------------
 
     def reserve(self, value: LargeValue, part: Part, now: float) -> HeldPart:
-        held = self._enter(value, part, now)
-        value.stamp = self._ranking.stamp(room_for(part), value.size_bytes, self._budget.limit)
-        self._newcomers.pop(value, None)
-        self._newcomers[value] = None
-        return held
-
-    def _enter(self, value: LargeValue, part: Part, now: float) -> HeldPart:
         if value.id not in self.values:
             self.values[value.id], self._newest[value.key] = value, value.id
             self.unfinished[value] = None
         value.parts[part.number] = self.held[part] = held = HeldPart(part, now)
         self.arriving[held] = None
         self._account(value, room_for(part))
+        value.stamp = self._ranking.stamp(room_for(part), value.size_bytes, self._budget.limit)
+        self._newcomers.pop(value, None)
+        self._newcomers[value] = None
         return held
 
     def note_written(self, held: HeldPart, end: int) -> None:
@@ -244,13 +320,7 @@ class PartTable:
             value.hits = hits
             self._ranking.parts.add(value.band, value.size_bytes)
             self._rank(value)
-            self._note_worth(value)
-
-    def _note_worth(self, value: LargeValue) -> None:
-        if value.parts and is_valuable(value.band):
-            self.valuable.add(value)
-        else:
-            self.valuable.discard(value)
+            self._totals.note_worth(value)
 
     def end(self, id: bytes) -> None:
         """Nobody can begin to read this value any more. Its parts are refused from now on."""
@@ -293,16 +363,13 @@ class PartTable:
 
     def _account(self, value: LargeValue, size_bytes: int) -> None:
         self.changes += 1
-        value.size_bytes += size_bytes
-        self._budget.file_bytes += size_bytes
-        self._ranking.parts.add(value.band, size_bytes)
-        self._note_worth(value)
-        self.bytes_by_namespace[value.namespace] += size_bytes
-        if not self.bytes_by_namespace[value.namespace]:
-            del self.bytes_by_namespace[value.namespace]
-        if self._largest is None or value.size_bytes > self._largest.size_bytes:
-            self._largest = value
-        self._budget.largest_value_bytes = self._largest.size_bytes
+        self._totals.add(value, size_bytes)
+        self._report_sizes()
+
+    def _report_sizes(self) -> None:
+        largest = self._totals.largest
+        self._budget.file_bytes = self._totals.by_band.total
+        self._budget.largest_value_bytes = largest.size_bytes if largest else 0
 
     # --- eviction ---------------------------------------------------------------------------------
 
@@ -394,8 +461,8 @@ class PartTable:
 
     # --- a restart --------------------------------------------------------------------------------
 
-    def saved(self) -> list[Any] | None:
-        """Plain values for `restore`; None if the disk has never had a part."""
+    def saved(self) -> list[PartRow] | None:
+        """Plain values for `SavedParts`; None if the disk has never had a part."""
         rows = [
             self.row_of(held)
             for value in self.values.values()
@@ -404,33 +471,15 @@ class PartTable:
         ]
         return rows if self.changes else None
 
-    def restore(self, rows: list[Any] | None) -> None:
-        """Enter the parts of an earlier process. They never change, so it does not matter what this
-        node has missed meanwhile: the collector removes those whose values have ended."""
-        ranking = self._ranking
-        for packed, cost, hits, priority, stamp in rows or ():
-            value = self.value_for(part := read_part(packed), cost, hits)
-            value.previous = b""
-            value.priority = priority
-            value.stamp = max(value.stamp, stamp)
-            held = self._enter(value, part, -inf)
-            held.has_file = True
-            self.note_written(held, part.size_bytes)
-            ranking.age(priority - value.gain)
-            ranking.written = max(ranking.written, stamp + value.size_bytes)
-        self._newcomers = dict.fromkeys(sorted(self.values.values(), key=attrgetter("stamp")))
-        self.needs_listing |= rows is not None
-        self.changes += rows is not None
+    def restore(self, saved: SavedParts) -> None:
+        """Replace the content by the parts of an earlier process.
 
-    def take_over(self, restored: PartTable) -> None:
-        """Become this table, which was restored in advance because that takes long."""
-        budget = self._budget
-        ranking = self._ranking
-        theirs = restored._budget
-        ours = {name: vars(self)[name] for name in ("_budget", "_ranking", "counts", "on_removal")}
-        vars(self).update(vars(restored) | ours)
-        budget.file_bytes = theirs.file_bytes
-        budget.largest_value_bytes = theirs.largest_value_bytes
-        ranking.parts = theirs.ranking.parts
-        ranking.written = max(ranking.written, theirs.ranking.written)
-        ranking.age(theirs.ranking.clock)
+        Parts never change, so it does not matter what this node has missed meanwhile: the collector
+        removes those whose values have ended.
+        """
+        self._begin(saved)
+        self._tombstones.clear()
+        self.needs_listing = saved.had_parts
+        self.changes = len(saved.held) + 1 if saved.had_parts else 0
+        self._ranking.written = max(self._ranking.written, saved.written)
+        self._ranking.age(saved.clock)

@@ -15,6 +15,7 @@ from tiercluster.node.store.tables.part_table import (
     MAX_TOMBSTONES,
     WRITER_S,
     PartTable,
+    SavedParts,
     room_for,
 )
 from tiercluster.node.store.tiers.cold import DiskBudget
@@ -179,7 +180,7 @@ def test_a_restart_keeps_the_order_of_eviction() -> None:
     disk, restored = Disk(10), Disk(10).table
     for key in Random(0).choices(range(15), k=60):
         disk.use(key, key)
-    restored.restore(disk.table.saved())
+    restored.restore(SavedParts(disk.table.saved()))
     before, after = ([one.id for one in its.victims(2**60, 0)] for its in (disk.table, restored))
     assert (after, len(after)) == (before, 10)
 
@@ -248,9 +249,7 @@ def change(table: PartTable, model: dict[Part, bool], verb: str, part: Part) -> 
             gone = [one for one in model if one.id == part.id]
         case "restart":
             gone = [one for one in model if not model[one] or table.values[one.id] in table.ended]
-            restored = PartTable(DiskBudget(0))
-            restored.restore(table.saved())
-            table.take_over(restored)
+            table.restore(SavedParts(table.saved()))
         case "clear":
             table.clear()
             gone = list(model)
