@@ -11,12 +11,17 @@ stand-ins.
 
 The most valuable parts go first. `second_copies` says what they may evict; the last copy of a part
 is worth as much as a new write. A valuable one first looks for a member with room to spare.
+
+A part for which a copy finds no room has a `_Repair` record, until it has its copies or the map
+changes. All other parts only take a place in a queue, so a new map creates no object for them.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from itertools import islice
 
@@ -67,9 +72,41 @@ UsualHolders = Callable[[float], Sequence[tuple[str, ...]]]
 States = dict[tuple[str, Part], int]  # by member and part; no key: not known
 
 
+class _Search(Enum):
+    """How far the search for room for a copy has got. Only a leaving node gets beyond ASKING.
+
+    ASKING --no member takes the last copy--> INSISTING --still none does--> STRANDED
+                                                  ^--------its next turn--------'
+    """
+
+    ASKING = auto()  # the copy evicts only what a second copy may
+    INSISTING = auto()  # it evicts what a write would; so does any last copy that is not valuable
+    STRANDED = auto()  # it is lost if this disk leaves
+
+
+@dataclass(frozen=True, slots=True)
+class _Repair:
+    """The record of a part for which a copy has found no room.
+
+    Attributes:
+        state: What the next copy may evict, or that no member is left to ask.
+        refused: The members that were full. They are passed over until the next attempt.
+    """
+
+    state: _Search = _Search.ASKING
+    refused: tuple[str, ...] = ()
+
+
+_UNTRIED = _Repair()
+
+
 class Replicator:
     """Looks for the other copies of this node's parts, in rounds, and sends those that are missing.
-    ``usual_holders``: see `TemporaryReplicas`."""
+
+    A round takes parts from each of three queues, so that none starves another: the deferred
+    parts, the table's unverified ones, and the rechecks. For ``usual_holders``, see
+    `TemporaryReplicas`.
+    """
 
     def __init__(
         self,
@@ -89,11 +126,9 @@ class Replicator:
         self._unmarked: list[HeldPart] = []  # unverified since the last map, but not marked yet
         self._rechecks: dict[HeldPart, None] = {}  # verified, but their turn has come again
         self._deferred: dict[HeldPart, None] = {}  # their targets were busy in this round
-        self._full: dict[HeldPart, set[str]] = {}  # the members that have had no room for it
-        self._declined: set[HeldPart] = set()  # those parts, also during the next attempt
-        self._stranded: set[HeldPart] = set()  # last copies that no member takes
-        self._insisted: set[HeldPart] = set()  # last copies that no member takes as a second copy
-        self._short: dict[HeldPart, LargeValue] = {}  # had too few copies when last verified
+        self._repairs: dict[HeldPart, _Repair] = {}  # written by `_record`
+        self.stranded = 0  # how many of those are STRANDED
+        self._short: dict[HeldPart, LargeValue] = {}  # had too few copies; outlasts a new map
         self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
         self._rate = StandInRate(view, STAND_IN_PART_BYTES_PER_S)
@@ -120,11 +155,11 @@ class Replicator:
     @property
     def pending(self) -> int:
         """The parts that may still have to be copied."""
-        return self._unverified + self._is_leaving * len(self._table.arriving)
+        return self._unverified + (len(self._table.arriving) if self._is_leaving else 0)
 
     @property
     def _unverified(self) -> int:
-        """Too many while parts are being marked, but never too few."""
+        """An upper bound on the number of unverified parts, which is exact once all are marked."""
         table = self._table
         return min(len(table.unverified) + len(self._unmarked), len(table) - len(table.arriving))
 
@@ -138,13 +173,9 @@ class Replicator:
         )
 
     @property
-    def stranded(self) -> int:
-        return len(self._stranded)
-
-    @property
     def without_room(self) -> int:
         """The parts that lack a copy because its holder is full, or no member takes them."""
-        return len(self._stranded | self._declined)
+        return len(self._repairs)
 
     @property
     def at_risk(self) -> Amount:
@@ -181,11 +212,13 @@ class Replicator:
     def _start_over(self) -> None:
         """Verify all parts again. Those that are still unverified stay ahead, or frequent changes
         would keep the last ones from their turn."""
-        self._awaited, self._unmarked = (), self._table.held_by_worth()
+        self._awaited = ()
+        self._to_copy = {}
+        self._repairs = {}
+        self.stranded = 0
+        self._round_at = 0.0
+        self._unmarked = self._table.held_by_worth()
         self._mark_some()
-        self._to_copy, self._full, self._stranded, self._round_at = {}, {}, set(), 0.0
-        self._declined = set()
-        self._insisted = set()
 
     def _mark_some(self) -> None:
         for _ in range(min(len(self._unmarked), MARKED_PARTS)):
@@ -227,11 +260,20 @@ class Replicator:
         """The part was removed from the table."""
         self._rechecks.pop(held, None)
         self._deferred.pop(held, None)
-        self._full.pop(held, None)
-        self._stranded.discard(held)
-        self._declined.discard(held)
-        self._insisted.discard(held)
         self._short.pop(held, None)
+        self._record(held, None)
+
+    def _repair_of(self, held: HeldPart) -> _Repair:
+        return self._repairs.get(held, _UNTRIED)
+
+    def _record(self, held: HeldPart, repair: _Repair | None) -> None:
+        """Replace or remove the part's record, and keep count of the stranded parts."""
+        if self._repairs.pop(held, _UNTRIED).state is _Search.STRANDED:
+            self.stranded -= 1
+        if repair is not None:
+            self._repairs[held] = repair
+            if repair.state is _Search.STRANDED:
+                self.stranded += 1
 
     # --- verifying --------------------------------------------------------------------------------
 
@@ -272,8 +314,8 @@ class Replicator:
         for held in batch:
             if held in table.unverified:  # to the end, so that one silent member holds up no others
                 table.unverified[held] = table.unverified.pop(held)
-            else:  # a member may have room by now
-                self._full.pop(held, None)
+            elif repair := self._repairs.get(held):  # a member may have room by now
+                self._record(held, _Repair(repair.state, refused=()))
             self._rechecks.pop(held, None)
         # A member that turns out to take no parts may make another the target.
         while asked := [
@@ -284,21 +326,28 @@ class Replicator:
         ]:
             states |= dict.fromkeys(asked, PartState.BUSY)
             states |= yield from self.find(asked, placement)
-        for held in batch if placement.map.version == self._view.version else ():
-            if held not in table:
-                continue
-            self._stranded.discard(held)
-            # Another attempt at a copy that was declined is no work that anybody should wait for.
-            is_retry = held in self._declined and not self._is_leaving
-            self._count_copies(held, placement, states)
-            if table.has_ended(held.part.id) or self._order_copies(held, placement, states):
-                table.unverified.pop(held, None)
-                self._round_at = 0.0
-                if held not in self._full:
-                    self._declined.discard(held)
-            elif not is_retry:
-                table.unverified[held] = None
+        if placement.map.version == self._view.version:
+            for held in batch:
+                if held in table:
+                    self._decide(held, placement, states)
         self._start_copies(self._task.now)
+
+    def _decide(self, held: HeldPart, placement: Placement, states: States) -> None:
+        """Act on the members' answers: the part is verified, or needs another round."""
+        table = self._table
+        repair = self._repair_of(held)
+        if repair.state is _Search.STRANDED:
+            self._record(held, _Repair(_Search.INSISTING, repair.refused))
+        # Another attempt at a copy that was declined is no work that anybody should wait for.
+        is_retry = held in self._repairs and not self._is_leaving
+        self._count_copies(held, placement, states)
+        if table.has_ended(held.part.id) or self._order_copies(held, placement, states):
+            table.unverified.pop(held, None)
+            self._round_at = 0.0
+            if not repair.refused and self._repair_of(held).state is not _Search.STRANDED:
+                self._record(held, None)
+        elif not is_retry:
+            table.unverified[held] = None
 
     def _to_ask(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
         """The targets. If they lack a valuable part, also the members that its writer may have
@@ -334,11 +383,12 @@ class Replicator:
     def _targets(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
         """The other members that should have the part: its holders, as far as they take it. If none
         does and this node is leaving, the next member stands in."""
-        part, full = held.part, self._full.get(held, ())
+        part = held.part
+        refused = self._repair_of(held).refused
         takers = [
             node
             for node in placement.takers(part)
-            if node != self._view.node and node not in full
+            if node != self._view.node and node not in refused
             if states.get((node, part)) not in (PartState.NO_DISK, PartState.OUT)
         ]
         holders = [node for node in takers if node in placement.holders(part)]
@@ -349,14 +399,15 @@ class Replicator:
         part, targets = held.part, self._targets(held, placement, states)
         lacking = [node for node in targets if states[node, part] != PartState.STORED]
         is_last = self._is_leaving and lacking == targets
-        insists = held in self._insisted or self._table.values[part.id] not in self._table.valuable
+        repair = self._repair_of(held)
+        is_valuable = self._table.values[part.id] in self._table.valuable
+        insists = repair.state is _Search.INSISTING or not is_valuable
         if is_last and not targets and not insists:
-            self._insisted.add(held)
-            self._full.pop(held, None)
+            self._record(held, _Repair(_Search.INSISTING, refused=()))
             return False
         if is_last:
             if not targets:
-                self._stranded.add(held)
+                self._record(held, _Repair(_Search.STRANDED, repair.refused))
             lacking = lacking[:1]
         elif self._is_leaving and not self._awaits_stand_ins:
             return True  # one copy that stays is enough: its node makes the others
@@ -365,8 +416,9 @@ class Replicator:
             if is_replaced and self._is_surplus(part, placement):
                 self._table.remove(held)
             lacking = [node for node in lacking if not self._is_put_off(node, part)]
-        for node in lacking if self._files.is_readable else ():
-            if states[node, part] in (PartState.ABSENT, PartState.ARRIVING):
+        for node in lacking:
+            is_wanted = states[node, part] in (PartState.ABSENT, PartState.ARRIVING)
+            if is_wanted and self._files.is_readable:
                 second = self._rule.evicts(node, slot_of_part(part), self._task.now)
                 self._to_copy[node, held] = Evicts.ALWAYS if is_last and insists else second
         return not lacking
@@ -402,8 +454,8 @@ class Replicator:
                 self._rate.spend(node, held.part.size_bytes, began)
             is_enough = self._is_leaving and not self._awaits_stand_ins
             if state in _FULL and held in self._table:
-                self._full.setdefault(held, set()).add(node)
-                self._declined.add(held)
+                repair = self._repair_of(held)
+                self._record(held, _Repair(repair.state, (*repair.refused, node)))
             elif state == PartState.BUSY and held in self._table:
                 self._deferred[held] = None
             elif state == PartState.STORED and is_enough and version == self._view.version:
@@ -411,7 +463,7 @@ class Replicator:
                 self._table.unverified.pop(held, None)
             elif state == PartState.FAILED:  # each of the others would wait for a timeout, too
                 self._to_copy = {to: how for to, how in self._to_copy.items() if to[0] != node}
-            if state == PartState.STORED and held in self._declined:
+            if state == PartState.STORED and held in self._repairs:
                 self._rechecks[held] = None
             if state in (PartState.STORED, *_FULL):
                 self._round_at = 0.0
@@ -425,7 +477,9 @@ class Replicator:
         hits = min(value.hits, MAX_SENT_HITS)
 
         def write(start: int, end: int, via: Via, body: bytes = b"") -> Steps[PartMoved]:
-            fields = MovePart(packed, start, end, via, True, evicts, value.cost, 0, hits)
+            fields = MovePart(
+                packed, start, end, via, is_write=True, evicts=evicts, cost=value.cost, hits=hits
+            )
             (reply,) = yield [ask(self._peers, node, Kind.MOVE_PART, fields, body)]
             answer = reply.fields if reply else None
             if not isinstance(answer, PartMoved):
