@@ -11,7 +11,6 @@ rounds, and a round is given up once nobody asks: it may be waiting for a disk t
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from math import inf
 
 from tiercluster.cluster.protocol.messages import Count
@@ -21,7 +20,7 @@ from .entries.store import EntryStore
 from .entries.tiering import SecondChance
 from .ledger.writer import LedgerWriter
 from .parts.service import PartService
-from .parts.tasks import Done, Steps, Task
+from .parts.tasks import Steps, Task
 from .tiers.entry import COLD
 
 ABANDONED_S = 10.0  # without a request
@@ -45,7 +44,6 @@ class Reclaimer:
         self._hand = hand
         self._ledger = ledger
         self._task = Task()
-        self._resume: Done | None = None
         self._wanted = self._begun = self._ended = 0  # the numbers of rounds
         self._asked_at = -inf
 
@@ -71,28 +69,25 @@ class Reclaimer:
         elif self._task.is_idle:
             self._begun += 1
             self._task.start(self._round(self._begun), now)
-        elif resume := self._resume:
-            self._resume = None
-            resume(None, now)
+        else:
+            self._task.tick(now)
 
     def _give_up(self) -> None:
         self._task.cancel()
-        self._task = Task()  # answers to the old one may still come
-        self._resume = None
         self._wanted = 0
         self._hand.compact(0)
 
     def _round(self, number: int) -> Steps[None]:
         store = self._store
         marks = set(store.clears)
-        yield from self._until(lambda: not store.is_loading and marks.isdisjoint(store.clears))
+        yield from self._task.until(lambda: not store.is_loading and marks.isdisjoint(store.clears))
         yield from self._parts.collector.check_all()
         ended = set(store.parts.ended)
-        yield from self._until(lambda: self._parts.are_removed(ended))
-        yield from self._until(lambda: not store.packed.unreleased)
+        yield from self._task.until(lambda: self._parts.are_removed(ended))
+        yield from self._task.until(lambda: not store.packed.unreleased)
         yield from self._compact_log()
         self._ledger.shrink()
-        yield from self._until(lambda: not self._ledger.is_shrinking)
+        yield from self._task.until(lambda: not self._ledger.is_shrinking)
         self._ended = number
 
     def _compact_log(self) -> Steps[None]:
@@ -102,17 +97,9 @@ class Reclaimer:
             return
         yield from self._drop_dead_files()  # so the entries that are moved begin a new file
         self._hand.compact(log.end)
-        yield from self._until(lambda: not self._hand.is_compacting)
+        yield from self._task.until(lambda: not self._hand.is_compacting)
         yield from self._drop_dead_files()
 
     def _drop_dead_files(self) -> Steps[None]:
-        yield from self._until(lambda: COLD in self._store.tier_health.writable)
+        yield from self._task.until(lambda: COLD in self._store.tier_health.writable)
         yield [self._writer.drop_dead_files]
-
-    def _until(self, is_done: Callable[[], bool]) -> Steps[None]:
-        while not is_done():
-            yield [self._at_next_tick]
-
-    def _at_next_tick(self, done: Done, now: float) -> bool:
-        self._resume = done
-        return True

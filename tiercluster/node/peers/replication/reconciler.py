@@ -17,11 +17,10 @@ from __future__ import annotations
 
 from array import array
 from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from functools import partial
 from math import inf
-from typing import TypeVar
 
 from tiercluster.cluster.large.placement import counts_as_copy, others_needed, takes_parts
 from tiercluster.cluster.protocol.messages import (
@@ -32,7 +31,6 @@ from tiercluster.cluster.protocol.messages import (
     Kind,
     NoteReads,
     OfferRows,
-    Reply,
     RowsEvicted,
     RowState,
     RowStates,
@@ -47,7 +45,7 @@ from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.reads import RecentReads
 from tiercluster.node.store.entries.store import EntryStore, Fetched, Keys, NeedsFetch
-from tiercluster.node.store.parts.tasks import MAX_CALLS
+from tiercluster.node.store.parts.tasks import Steps, Task, ask
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tables.batches import ROW_BITS, ROW_MASK
 from tiercluster.node.store.tables.ledger_table import address_of
@@ -62,8 +60,6 @@ from .intake import Intake
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
 
-T = TypeVar("T")
-
 TURN_ROWS = 8192  # looked at in one turn, and the rest of their slot
 OFFERED_BYTES = 16 * 2**20  # of the values in one offer
 POLL_S = 0.05  # between two offers of rows that are on their way
@@ -76,7 +72,6 @@ MAX_UNDECIDED = 8192  # young rows; further ones stay, and count as lacking a co
 _LACKING = bytes((RowState.LACKING,))
 _NOT_TO_FOLLOW = 0, True  # in place of `DiskBudget.standing`
 _ACK = OK, Ack(), b""
-_Steps = Generator[None, None, T]  # each `yield` waits for the next tick
 _Disk = tuple[str, str, int]  # a member, its incarnation, and the generation of its cold tier
 
 
@@ -372,7 +367,7 @@ class _Offers:
         self.sole_slots: set[int] = set()
         self.too_large = 0
         self._doubted: set[int] = set()  # slots with a new holder, whose rows are not marked yet
-        self._pass: _Steps[None] | None = None
+        self._pass = Task()
         self._now = self._due = -inf
         self._confirmed = 0
 
@@ -389,7 +384,7 @@ class _Offers:
 
     @property
     def is_idle(self) -> bool:
-        return self._pass is None and not (self._doubted and self._can_offer)
+        return self._pass.is_idle and not (self._doubted and self._can_offer)
 
     def evict_if_refused(self, id: int) -> None:
         """Another holder has evicted this young row, or only an older value of its key. The offer
@@ -428,7 +423,7 @@ class _Offers:
         self._needs_all = needs_all
         self.copies = _Copies.CHECKING
         self._undecided.clear()  # a new holder without room has evicted nothing
-        self._pass = None
+        self._pass.cancel()
         self._due = -inf
 
     def _count_disks(self, table: Sequence[tuple[str, ...]]) -> None:
@@ -449,15 +444,16 @@ class _Offers:
             self._undecided.clear()
             self._due = min(self._due, now + MIN_PAUSE_S)
         if not self._can_offer or self._ledger.unloaded:
-            self._pass = None
-        elif self._pass is None and self.lacking:
+            self._pass.cancel()
+        elif not self._pass.is_idle:
+            self._pass.tick(now)
+        elif self.lacking:
             expected = self._rule.expected(now)  # when an outage gets long, more is admitted
             if now >= self._due or expected != self._expected:
-                self._pass, self._expected = self._offer_all(), expected
-        if self._pass is not None and next(self._pass, True):
-            self._pass = None
+                self._expected = expected
+                self._pass.start(self._offer_all(), now)
 
-    def _offer_all(self) -> _Steps[None]:
+    def _offer_all(self) -> Steps[None]:
         began, confirmed, worths = self._now, self._confirmed, self._ledger.worths
         self._undecided = {id: at for id, at in self._undecided.items() if worths.get(id)}
         by_band, seen = defaultdict[int, "array[int]"](partial(array, "Q")), 0
@@ -470,7 +466,7 @@ class _Offers:
                 by_band[band].append(id)
             if (seen := seen + count) >= TURN_ROWS:
                 seen = 0
-                yield
+                yield [self._pass.next_tick]
         ids = (id for band in sorted(by_band, reverse=True) for id in by_band[band])
         left = Counter[int]()
         for batch in self._batches(ids):
@@ -496,7 +492,7 @@ class _Offers:
         if batch:
             yield batch
 
-    def _keys_of(self, ids: list[int]) -> _Steps[dict[bytes, int]]:
+    def _keys_of(self, ids: list[int]) -> Steps[dict[bytes, int]]:
         """The ids by key, of the rows that are to be offered and could be read."""
         ledger, worths, wanted = self._ledger, self._ledger.worths, dict[int, NeedsFetch]()
         for id in ids:
@@ -507,9 +503,8 @@ class _Offers:
         fetched, ended, now = Fetched(), list[float](), self._now
         reading = Reading([*wanted.values()], fetched, ended.append, now + TIMEOUT_S, heads=True)
         self._reads.start(reading, now)
-        yield
-        while not ended:
-            yield
+        yield [self._pass.next_tick]
+        yield from self._pass.until(lambda: bool(ended))
         rows = {}
         for id, (slot, address) in wanted.items():
             if isinstance(record := fetched[address], Record):
@@ -521,7 +516,7 @@ class _Offers:
                     worths.note_copies(id, is_lacking=False)
         return rows
 
-    def _place(self, rows: dict[bytes, int]) -> _Steps[list[int]]:
+    def _place(self, rows: dict[bytes, int]) -> Steps[list[int]]:
         """Get these rows their copies; return a `RowState` for each that still lacks one. A last
         copy evicts what a write would, but only if no holder takes it as a second copy."""
         undecided = {k: id for k, id in rows.items() if self._undecided.get(id, inf) <= self._now}
@@ -549,7 +544,7 @@ class _Offers:
             if key not in left:
                 self._undecided.pop(id, None)
 
-    def _offer(self, rows: dict[bytes, int], is_last: bool) -> _Steps[dict[bytes, int]]:
+    def _offer(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, int]]:
         """Offer these rows until none is wanted any more. So the next ones wait for them. Return
         why each of the others lacks a copy."""
         until, left, worths = self._now + PATIENCE_S, dict[bytes, int](), self._ledger.worths
@@ -568,10 +563,10 @@ class _Offers:
                 until = self._now + PATIENCE_S
             rows, again_at = wanted, self._now + POLL_S
             while rows and self._now < again_at:
-                yield
+                yield [self._pass.next_tick]
         return left
 
-    def _ask(self, rows: dict[bytes, int], is_last: bool) -> _Steps[dict[bytes, set[int]]]:
+    def _ask(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
         """What the other holders say of each row. One that does not answer may lack it. A last copy
         is offered only to the first."""
         by_node, worths = defaultdict[str, list[bytes]](list), self._ledger.worths
@@ -579,23 +574,16 @@ class _Offers:
             disks = self._disks[id >> ROW_BITS] if worths.get(id) else ()
             for node, _, _ in disks[:1] if is_last else disks:
                 by_node[node].append(key)
-        states, awaited = defaultdict[bytes, set[int]](set), set[str]()
-
-        def finish(node: str, reply: Reply | None, now: float) -> None:
-            awaited.remove(node)
+        calls = []
+        for node, keys in by_node.items():
+            offer = OfferRows(tuple(keys), tuple([worths.get(rows[key]) for key in keys]), is_last)
+            calls.append(ask(self._peers, node, Kind.OFFER_ROWS, offer))
+        replies = yield calls
+        # The answers may evict rows, so `tick` must first see that the ledger is still usable.
+        yield [self._pass.next_tick]
+        states = defaultdict[bytes, set[int]](set)
+        for keys, reply in zip(by_node.values(), replies, strict=True):
             said = reply.fields.states if reply and isinstance(reply.fields, RowStates) else b""
-            keys = by_node[node]
             for key, state in zip(keys, said.ljust(len(keys), _LACKING), strict=False):
                 states[key].add(state)
-
-        for node, keys in by_node.items():
-            while len(awaited) >= MAX_CALLS:
-                yield
-            its = tuple([worths.get(rows[key]) for key in keys])
-            offer, done = OfferRows(tuple(keys), its, is_last), partial(finish, node)
-            awaited.add(node)
-            if not self._peers.send(node, Kind.OFFER_ROWS, offer, b"", done, self._now, TIMEOUT_S):
-                done(None, self._now)
-        while awaited:
-            yield
         return states

@@ -1,6 +1,7 @@
 """Background work of several steps, written as a generator that yields what it waits for.
 
 A task yields a list of calls, to peers or to the cold process, and is resumed with their results.
+It can also wait for a tick, which divides long work among turns.
 """
 
 from __future__ import annotations
@@ -28,13 +29,18 @@ def ask(peers: PeerRequests, node: str, kind: Kind, fields: Fields, body: bytes 
 
 
 class Task:
-    """Runs one generator at a time. ``now``: the time of its current or last step."""
+    """Runs one generator at a time.
+
+    Attributes:
+        now: The time of its current or last step.
+    """
 
     def __init__(self) -> None:
         self._steps: Steps[None] | None = None
-        self._unsent: list[tuple[int, Call]] = []
-        self._results: Any = None
-        self._awaited = 0
+        self._unsent: list[tuple[int, Call]] = []  # each with the index of its result
+        self._results: Any = None  # what the generator is resumed with
+        self._awaited = 0  # calls under way
+        self._on_tick: Done | None = None
         self.now = float("-inf")
 
     @property
@@ -42,18 +48,39 @@ class Task:
         return self._steps is None
 
     def start(self, steps: Steps[None], now: float) -> None:
-        self._steps, self._results = steps, None
+        self._steps = steps
+        self._unsent = []
+        self._results = None
+        self._awaited = 0
         self._go_on(now)
 
     def cancel(self) -> None:
+        """Abandon the generator. Late results of its calls are ignored."""
         self._steps = None
+
+    def tick(self, now: float) -> None:
+        """Resume the generator if it waits for `next_tick`."""
+        if done := self._on_tick:
+            self._on_tick = None
+            done(None, now)
+
+    def next_tick(self, done: Done, now: float) -> bool:
+        """A `Call` that ends at the next `tick`."""
+        self._on_tick = done
+        return True
+
+    def until(self, is_done: Callable[[], bool]) -> Steps[None]:
+        """Wait for a condition, which is checked now and at each `tick`."""
+        while not is_done():
+            yield [self.next_tick]
 
     def _go_on(self, now: float) -> None:
         self.now = now
         while self._steps is not None:
             while self._unsent and self._awaited < MAX_CALLS:
                 index, call = self._unsent.pop()
-                self._awaited += call(partial(self._done, index), now)
+                if call(partial(self._done, self._steps, index), now):
+                    self._awaited += 1
             if self._awaited:
                 return
             try:
@@ -61,9 +88,11 @@ class Task:
             except StopIteration:
                 self._steps = None
             else:
-                self._unsent, self._results = list(enumerate(calls)), [None] * len(calls)
+                self._unsent = list(enumerate(calls))
+                self._results = [None] * len(calls)
 
-    def _done(self, index: int, result: Any, now: float) -> None:
-        self._awaited -= 1
-        self._results[index] = result
-        self._go_on(now)
+    def _done(self, steps: Steps[None], index: int, result: Any, now: float) -> None:
+        if steps is self._steps:
+            self._awaited -= 1
+            self._results[index] = result
+            self._go_on(now)

@@ -25,6 +25,7 @@ from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.peers.replication import backfill, intake, reconciler
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.reads import MAX_SLOW_READS, SAMPLED_READS, RecentReads
+from tiercluster.node.store.parts import tasks
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S
 from tiercluster.node.store.tables.worths import hits_in
 from tiercluster.node.store.tiers.entry import GONE
@@ -459,7 +460,7 @@ def test_wishes_and_repairs_are_limited(monkeypatch: pytest.MonkeyPatch) -> None
 def test_rows_are_offered_to_only_so_many_members_at_a_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reconciler, "MAX_CALLS", 1)
+    monkeypatch.setattr(tasks, "MAX_CALLS", 1)
     cluster = Cluster(replicas=3)
     (name,) = write(cluster, cluster.keys_of("n1", "n2", "n3"), HOUR)
     for node in "n2", "n3":
