@@ -252,6 +252,28 @@ def test_its_size_or_a_table_of_functions_makes_it_large_at_once(
     assert project.load(APP, FILES).f.key_for() != key
 
 
+def test_its_size_alone_does_not_make_it_large_for_an_argument(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(packages, "MAX_WORK", 10_000)
+    monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
+    keys = set()
+    for files in (FILES, edited("big/unused.py", "# ", "#")):
+        app = project.load(program("import big", "return x.level"), files)
+        keys.add(app.f.key_for(app.big.Options()))
+    assert len(keys) == 1
+
+
+def test_a_generated_hash_method_does_not_count(project: Project) -> None:
+    keys = set()
+    for salt in (1, 2):  # as attrs has one for each process
+        app = project.load(APP, FILES)
+        source = f"Options.__hash__ = lambda self: {salt}"
+        exec(compile(source, "<attrs generated>", "exec"), vars(app.big.core))  # noqa: S102
+        keys.add(app.f.key_for())
+    assert len(keys) == 1
+
+
 def test_imports_wait_for_the_call_beyond_the_limit_of_the_search(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -50,7 +50,7 @@ class TooLarge(Exception):
 
 class Budget:
     """Counts work and not time, so that all processes find the same packages too large.
-    ``home``: the package of the cached function."""
+    ``home``: the package of the cached function, or of the definition in an argument."""
 
     def __init__(self, large: Collection[str], home: str) -> None:
         self._spent = Counter[str]()

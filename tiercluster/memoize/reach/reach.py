@@ -550,7 +550,9 @@ class _Walk:
         self._visited: set[tuple[str, frozenset[str], int]] = set()
         self._visiting = ""  # the label of the current definition
         self._package = ""  # that of the current definition, if it is the user's
-        self._budget = Budget(origin.large, package_with(self._called))
+        self._budget = Budget(
+            origin.large, package_with(origin.root if origin.is_argument else self._called)
+        )
         self._values: dict[int, object] = {}  # all that were read, by id
         self._bindings: dict[tuple[int, str], Binding] = {}
         self._sources: dict[str, Sources] = {}

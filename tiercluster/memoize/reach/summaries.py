@@ -35,7 +35,7 @@ from tiercluster.memoize.inputs.named_files import may_name_file, strings_in
 from tiercluster.values.classes import attributes, module_of
 from tiercluster.values.shapes import library_name
 
-from .members import member_content
+from .members import is_derived, member_content
 from .packages import Sources, package_with
 from .variables import Global, Guards, cell_content, home_of
 
@@ -187,11 +187,11 @@ class Summary:
             entry for entry in zip(*map(list, views), strict=False) if not self._is_overload(*entry)
         ]
         # A private object's table may be filled from a set, or gain empty rows as it is read.
-        is_derived = base is dict and self._is_inside_private(name)
-        if is_derived and type(value) is defaultdict:
+        is_unordered = base is dict and self._is_inside_private(name)
+        if is_unordered and type(value) is defaultdict:
             entries = [(key, row) for key, row in entries if type(row) not in _COLLECTIONS or row]
         described = [[self._of(name, part, levels) for part in entry] for entry in entries]
-        if is_derived or base in (set, frozenset):
+        if is_unordered or base in (set, frozenset):
             described.sort(key=repr)
         is_own = type(value) not in _COLLECTIONS and package_with(type(value))
         return [type(value).__name__, described, is_own and self._attributes(value, levels)]
@@ -396,6 +396,8 @@ def _compiles_itself(value: Any) -> bool:
 
 def _is_bookkeeping(kind: type, name: str, member: Any) -> bool:
     """Whether a member of a class numbers its objects, or is derived for immutable ones."""
+    if name == "__hash__":  # a generated one may hold a salt of this process
+        return is_derived(kind, name, member)
     is_plain = type(member) in LEAVES or type(member) in _COLLECTIONS
     if name.startswith("_") and is_plain:
         return _is_immutable(kind) or issubclass(kind, Enum) or bool(_COUNTER.fullmatch(name))
