@@ -6,13 +6,10 @@ import sqlite3
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from typing import Any
-
-import cbor2
 
 from tiercluster.node.cold.ledger import _IS_UNCHECKED, LedgerTables
-from tiercluster.node.common.wall_clock import Stamp, WallClock
-from tiercluster.node.maintenance.restart import Holding, holding_in
+from tiercluster.node.common.wall_clock import WallClock
+from tiercluster.node.maintenance.saved_index import Header, Holding, header_in, holding_in
 from tiercluster.node.store.tables.batches import ROW_BITS, Commit, Committed, FoundLedger, Put
 
 PAGE_BYTES = 512  # the least, as the worlds' disks are tiny
@@ -37,15 +34,16 @@ class Ledger(LedgerTables):
         self._by_key = defaultdict[bytes, list[Put]](list)  # some have been removed since
         for put in self.rows():
             self._by_key[put.key].append(put)
-        self._head: dict[str, Any] = {}
+        self._head: Header | None = None
         self.holding: Holding | None = None
         self._read_state()
 
     def _read_state(self) -> None:
         ((header, processes),) = self._run("SELECT header, processes FROM state")
         self.processes, self.used_bytes = processes.split(), self.size_bytes
-        before, self._head = self._head, cbor2.loads(header) if header else {}
-        if self._head.get("holding") != before.get("holding"):
+        before = self._head
+        self._head = header_in(header) if header else None
+        if self._head and (before is None or self._head.holding != before.holding):
             self.holding = holding_in(header)
 
     def open(self, process: str, is_complete: Callable[[bytes], bool]) -> FoundLedger:
@@ -76,11 +74,13 @@ class Ledger(LedgerTables):
             if not row:
                 self._by_key[key].remove(put)
                 continue
-            stamp, ((expires, is_unchecked),) = Stamp(*head["stamp"]), row
-            has_expired = expires + head["ledger_shift"] + wall.shift_s(stamp, now) <= now + SLACK_S
+            assert head is not None
+            ((expires, is_unchecked),) = row
+            shift_s = head.ledger_shift_s + wall.shift_s(head.stamp, now)
+            has_expired = expires + shift_s <= now + SLACK_S
             is_cleared = any(
                 key.startswith(prefix) and slots[slot] and put.version <= version
-                for prefix, slots, version in head["marks"]
+                for prefix, slots, version in head.marks
             )
             is_owned = self.holding is not None and slot in self.holding.owned
             if is_owned and not (is_unchecked or has_expired or is_cleared):

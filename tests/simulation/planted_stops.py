@@ -6,6 +6,7 @@ from typing import Any
 
 from tiercluster.node.maintenance import restart
 from tiercluster.node.maintenance.restart import Startup
+from tiercluster.node.maintenance.saved_index import holding_in
 from tiercluster.node.peers.replication.sender import ReplicationSender
 
 from .copies import OLDER
@@ -23,7 +24,7 @@ def _forgets_its_disk(original: Any) -> Any:
 
 def _only_owned(original: Any) -> Any:
     def adopt(self: Startup, opened: Any, slots: Any, now: float) -> None:
-        original(self, opened, restart.holding_in(opened.index).owned, now)
+        original(self, opened, holding_in(opened.index).owned, now)
 
     return adopt
 

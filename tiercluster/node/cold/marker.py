@@ -18,8 +18,8 @@ from .disk import Damaged
 from .log import Segment
 
 MARKER_NAME = "clean"
-# The number is also that of the index's format (`maintenance/restart.py`).
-MARKER_MAGIC = 0x37_4E_41_45_4C_43  # "CLEAN7"; does not match with a different byte order
+# The number is also that of the index's format (`maintenance/saved_index.py`).
+MARKER_MAGIC = 0x38_4E_41_45_4C_43  # "CLEAN8"; does not match with a different byte order
 HEAD = struct.Struct("=QQQQ")  # magic, checksum of the rest, table size, index size
 FACTS = struct.Struct("=QQQHI")  # store, session, generation, bytes of incarnation, segments
 SEGMENT = struct.Struct("=QQQI")  # serial, first number, end, blocks

@@ -27,15 +27,13 @@ in the same way, from memory.
 
 from __future__ import annotations
 
-from array import array
-from collections.abc import Callable, Container, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
-from io import BytesIO
 from itertools import compress
 from math import inf
-from typing import Any, assert_never
+from typing import assert_never
 
 import cbor2
 
@@ -52,16 +50,13 @@ from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ColdAwaited, ColdReady, StoreClosed
-from tiercluster.node.common.wall_clock import Stamp, WallClock
+from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.peers.locks import LockRequests
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
 from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.peers.replication.sender import ReplicationSender
-from tiercluster.node.peers.replication.stream import Op
-from tiercluster.node.peers.replication.uncommitted_suffix import Change
 from tiercluster.node.store.entries.block_writer import BlockWriter
-from tiercluster.node.store.entries.clears import Mark
 from tiercluster.node.store.entries.cold_queue import (
     SERVICE_DEADLINE_S,
     SLOWEST_BYTES_PER_S,
@@ -73,12 +68,25 @@ from tiercluster.node.store.entries.sweep import ExpirySweep
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.tables.batches import FoundLedger
-from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.node.store.tables.part_table import SavedParts
 from tiercluster.node.store.tiers.entry import COLD, HOT
-from tiercluster.tiermap import Member, Tier, TierMap, decode_map, encode_map, process_of
+from tiercluster.tiermap import Member, Tier, TierMap, process_of
 
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
+from .saved_index import (
+    Header,
+    Holding,
+    Unpacked,
+    Unreplicated,
+    commits_in,
+    header_in,
+    holding_in,
+    restore,
+    saved,
+    unpacked,
+    unreplicated_in,
+    with_locks,
+)
 
 SWEEP_A_TICK = 128  # slots swept for expired entries per tick
 STOP_STEP_BYTES = 4 * 2**20  # per tick
@@ -91,35 +99,6 @@ OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 # These are retried for all of OPEN_S: space may come back, and the cold process of a killed node
 # releases its lock when its last sync returns.
 _TRANSIENT = FailureKind.NO_SPACE, FailureKind.TIMEOUT
-
-Unreplicated = list[Change]  # see `ReplicationSender.unreplicated`
-Unpacked = dict[str, Any]  # a decoded index, ready for `restore`
-
-
-@dataclass(frozen=True, slots=True)
-class Holding:
-    """What a node held when its store was sealed, from which its next incarnation resumes.
-
-    Attributes:
-        map: The map in force at the seal.
-        incarnation: The node's incarnation at the seal.
-        slots: The slots that the node owned or replicated.
-        owned: The slots that it owned.
-        incomplete: The slots of which it may lack entries.
-        entries: The number of entries on the disk.
-    """
-
-    map: TierMap
-    incarnation: str
-    slots: frozenset[int]
-    owned: frozenset[int]
-    incomplete: frozenset[int]
-    entries: int = 0
-
-    @property
-    def complete_in(self) -> int:
-        """The version of the map, or 0 if any slot is incomplete."""
-        return 0 if self.incomplete & self.slots else self.map.version
 
 
 class _Phase(Enum):
@@ -341,7 +320,7 @@ class Shutdown:
             return None, b""
         if found is not None and found.marker is not None and not cold.is_barred:
             # Stopped before the disk was adopted, so keep the previous process's index.
-            return found.marker, _with_locks(found.index, locks)
+            return found.marker, with_locks(found.index, locks)
         if not cold.is_readable:
             return None, b""
         on_disk = store.log.count + self._in_ledger
@@ -352,8 +331,9 @@ class Shutdown:
         )
         holding = replace(holding, incomplete=holding.incomplete.union(lacking), entries=on_disk)
         marker = holding.incarnation or self._token, store.tier_health.generation(COLD)
-        stamp, commits = self._wall.stamp(now), self._ledger.commits_on_disk
-        return marker, saved(store, holding, self._unreplicated, stamp, locks, commits)
+        header = Header.of(store, holding.encode(), self._wall.stamp(now))
+        header = header._replace(commits=self._ledger.commits_on_disk, locks=locks)
+        return marker, saved(store, header, self._unreplicated)
 
 
 class LedgerHeaders:
@@ -362,12 +342,13 @@ class LedgerHeaders:
     def __init__(self, store: EntryStore, wall: WallClock) -> None:
         self._store, self._wall = store, wall
         self._last: tuple[TierMap, str, bytes] | None = None
-        self._holding: tuple[object, ...] = ()
+        self._holding = b""  # encoded for the first commit under that map
 
     def use_map(self, tier_map: TierMap, incarnation: str) -> None:
         """Headers name the last map under which this node held slots, as ``incarnation``."""
         if incarnation:
-            self._last, self._holding = (tier_map, incarnation, self._store.directory.owned), ()
+            self._last = tier_map, incarnation, self._store.directory.owned
+            self._holding = b""
 
     def make(self, now: float) -> tuple[TierMap, bytes] | None:
         """All slots count as incomplete, because a crash takes the other entries."""
@@ -376,9 +357,8 @@ class LedgerHeaders:
         tier_map, incarnation, is_owned = self._last
         if not self._holding:
             owned = frozenset(compress(range(SLOTS), is_owned))
-            self._holding = _plain_holding(Holding(tier_map, incarnation, owned, owned, owned))
-        head = _head(self._store, self._holding, [], self._wall.stamp(now), b"")
-        return tier_map, cbor2.dumps(head)
+            self._holding = Holding(tier_map, incarnation, owned, owned, owned).encode()
+        return tier_map, Header.of(self._store, self._holding, self._wall.stamp(now)).encode()
 
 
 class DiskState(Enum):
@@ -577,14 +557,14 @@ class Startup:
         ready = ColdReady(answer.marker is not None, *answer.marker or ("", 0), None)
         if answer.marker is None and ledger and ledger.header:
             self.state = DiskState.CRASHED
-            self.entries = _leading_item(ledger.header, "rows")
+            self.entries = header_in(ledger.header).rows
             answer = replace(answer, index=ledger.header)
             then = holding_in(ledger.header).map
             ready = replace(ready, ledger_map=then, processes=tuple(ledger.processes))
         if ledger and answer.index:
             self._ledger.note_found(ledger)
         self.undecided = answer
-        if locks := locks_in(answer.index):
+        if answer.index and (locks := header_in(answer.index).locks):
             self._locks.restore(locks, now, self._wall)
             self.entries = holding_in(answer.index).entries
         # This takes seconds for millions of entries, so the join waits for it. Otherwise:
@@ -694,7 +674,7 @@ class Startup:
         unchecked."""
         holding, store = holding_in(opened.index), self._store
         slots = self._valid_slots(holding)
-        lacks_ledger = _commits_in(opened.index) and not self._is_ledger_current(opened)
+        lacks_ledger = commits_in(opened.index) and not self._is_ledger_current(opened)
         left_before = store.left.total()
         self.adopt(opened, range(SLOTS), now)
         if lacks_ledger or store.left.total() > left_before:
@@ -710,7 +690,7 @@ class Startup:
         below = store.packed.index.leaves.keys() | store.ledger.unloaded
         store.unchecked |= holding.incomplete & below
         self._resume_replication(
-            holding, _unreplicated_in(opened.index, self._wall, now), [0] * SLOTS
+            holding, unreplicated_in(opened.index, self._wall, now), [0] * SLOTS
         )
 
     def _is_seal_valid(self, holding: Holding) -> bool:
@@ -805,12 +785,13 @@ class Startup:
     def _restore(self, opened: ColdOpened, slots: Container[int], now: float) -> bool:
         """Load the saved index for these slots into the store; False if nothing was restored."""
         found = self._unpacked or unpacked(self._store, opened.index, self._found)
-        self._unpacked, shift_s = None, self._wall.shift_s(Stamp(*found["stamp"]), now)
+        self._unpacked = None
+        shift_s = self._wall.shift_s(found.header.stamp, now)
         has_ledger = self._is_ledger_current(opened)
         if not restore(self._store, found, slots, shift_s, has_ledger):
             return False
         if has_ledger:
-            self._take_ledger(found["rows"], found["ledger_shift"] + shift_s)
+            self._take_ledger(found.header.rows, found.header.ledger_shift_s + shift_s)
         self._reject_ledger()
         log = self._store.log
         budget = self._store.budget
@@ -824,7 +805,7 @@ class Startup:
     def _is_ledger_current(self, opened: ColdOpened) -> bool:
         """Whether the disk has the ledger that belongs to this index."""
         found = self._found
-        return found is not None and (self.has_crashed or found.commit in _commits_in(opened.index))
+        return found is not None and (self.has_crashed or found.commit in commits_in(opened.index))
 
     def _take_ledger(self, count: int, shift_s: float) -> None:
         found, self._found = self._found, None
@@ -880,218 +861,3 @@ class Startup:
 
 def _first_in(nodes: Sequence[str], among: Container[str]) -> str:
     return next((node for node in nodes if node in among), "")
-
-
-# --- the saved index ------------------------------------------------------------------------------
-
-_ROWS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", "versions"
-_COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"
-
-
-def saved(
-    store: EntryStore,
-    holding: Holding,
-    unreplicated: Unreplicated,
-    stamp: Stamp,
-    locks: bytes,
-    commits: tuple[int, int] = (0, 0),
-) -> bytes:
-    """Serialize the index, with everything that the next process needs to use the disk.
-
-    The format is a CBOR map followed by the raw bytes of all columns (arrays). The columns are thus
-    copied only once, which limits the shard's pause and the memory that a stop needs.
-
-    Args:
-        stamp: The present time, by which the next process translates expiry times.
-        locks: The serialized locks, which `locks_in` reads back.
-        commits: The range in which the ledger's last commit lies.
-    """
-    packed = store.packed
-    log = store.log
-    index = store.packed.index
-    dead = [*packed.unreleased, *(leaf for mark in store.clears for leaf in mark.cut)]
-    table = [getattr(log, name) for name in _COLUMNS]
-    columns = table + [
-        column for its in (*index.leaves.values(), dead) for leaf in its for column in leaf.columns
-    ]
-    head = cbor2.dumps(
-        {
-            **_head(store, _plain_holding(holding), unreplicated, stamp, locks),
-            "commits": commits,
-            "shift": index.shift_s,
-            "last": packed.numbers.last,
-            "figures": log.saved_figures(),
-            "columns": list(map(len, table)),
-            "leaves": {
-                slot: list(map(_leaf_header, leaves)) for slot, leaves in index.leaves.items()
-            },
-            "parts": store.parts.saved(),
-            "dead": list(map(_leaf_header, dead)),
-            "column_bytes": sum([len(column) * column.itemsize for column in columns]),
-        }
-    )
-    return b"".join([head, *columns])
-
-
-def _head(
-    store: EntryStore, holding: object, unreplicated: Unreplicated, stamp: Stamp, locks: bytes
-) -> dict[str, object]:
-    """The first items of an index, which are also the header of a ledger."""
-    return {
-        "locks": locks,
-        "stamp": stamp,
-        "holding": holding,
-        "commits": (0, 0),
-        "rows": store.ledger.row_count,
-        "unreplicated": _plain_unreplicated(unreplicated),
-        "version": store.directory.version,
-        "ledger_shift": store.ledger.index.shift_s,
-        "marks": [(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
-    }
-
-
-def _commits_in(data: bytes) -> range:
-    return range(*_leading_item(data, "commits"))
-
-
-def locks_in(data: bytes) -> bytes:
-    """The locks of a saved index."""
-    return bytes(_leading_item(data, "locks")) if data else b""
-
-
-def holding_in(data: bytes) -> Holding:
-    """The slots of a saved index, and the map under which they were held."""
-    encoded, incarnation, slots, entries = _leading_item(data, "holding")
-    held, owned, incomplete = (frozenset(compress(range(SLOTS), marks)) for marks in slots)
-    return Holding(decode_map(encoded), incarnation, held, owned, incomplete, entries)
-
-
-def _unreplicated_in(data: bytes, wall: WallClock, now: float) -> Unreplicated:
-    """Read the unreplicated changes from a saved index, with expiry times on this process's
-    clock."""
-    shift_s = wall.shift_s(Stamp(*_leading_item(data, "stamp")), now)
-    plain = _leading_item(data, "unreplicated")
-    return [
-        (
-            source,
-            tuple(op._replace(expires=op.expires + shift_s) for op in map(Op._make, ops)),
-            (clear[0], tuple(clear[1]), clear[2]) if clear else None,
-        )
-        for source, ops, clear in plain
-    ]
-
-
-def _with_locks(data: bytes, locks: bytes) -> bytes:
-    """Put the current locks into the previous process's index, for a node that stops before
-    adopting its disk. The locks are the first item, so the rest need not be decoded."""
-    name = cbor2.dumps("locks")
-    end = 1 + len(name) + len(cbor2.dumps(locks_in(data)))
-    return b"".join((data[:1], name, cbor2.dumps(locks), memoryview(data)[end:]))
-
-
-def _leading_item(data: bytes, name: str) -> Any:
-    """Read one of the first items of a saved index, without decoding the large remainder."""
-    stream = BytesIO(data)
-    stream.seek(1)  # past the head of a map of fewer than 24 items
-    decoder = cbor2.CBORDecoder(stream)
-    while decoder.decode() != name:
-        decoder.decode()
-    return decoder.decode()
-
-
-def unpacked(store: EntryStore, data: bytes, ledger: FoundLedger | None = None) -> Unpacked:
-    """Decode a saved index for `restore`, without changing the store. This is the step whose time
-    grows with the number of entries, so that it can be done before the node joins."""
-    stream = BytesIO(data)
-    found: Unpacked = cbor2.CBORDecoder(stream).decode()
-    rows = found.get("parts", ledger and ledger.parts)
-    found["parts"] = SavedParts(rows)
-    if "columns" not in found:  # the header of the ledger
-        return found
-    stream.seek(len(data) - found["column_bytes"])
-
-    def fill(column: array[Any], rows: int) -> None:
-        column.frombytes(stream.read(rows * column.itemsize))
-
-    table = [array(getattr(store.log, name).typecode) for name in _COLUMNS]
-    for column, rows in zip(table, found["columns"], strict=True):
-        fill(column, rows)
-    found["columns"] = table
-    found["leaves"] = {
-        slot: [_leaf(one, fill) for one in its] for slot, its in found["leaves"].items()
-    }
-    found["dead"] = [_leaf(plain, fill) for plain in found["dead"]]
-    return found
-
-
-def restore(
-    store: EntryStore,
-    found: Unpacked,
-    slots: Container[int],
-    shift_s: float,
-    has_ledger: bool = False,
-) -> bool:
-    """Install a decoded index in the store, keeping only the entries of these slots.
-
-    Return False, with no entry restored, if there are neither entries of those slots nor parts of
-    large values nor a ledger, or the store has already made blocks of its own. ``shift_s``
-    translates expiry times (`WallClock.shift_s`).
-    """
-    store.directory.version = max(store.directory.version, found["version"])
-    has_entries = has_ledger or any(slot in slots for slot in found.get("leaves", ()))
-    if not (has_entries or found["parts"].held) or store.packed.numbers.last:
-        return False
-    if "columns" in found:
-        _restore_log(store, found, shift_s)
-    store.parts.restore(found["parts"])
-    store.budget.restored()
-    for prefix, covered, version in found["marks"]:
-        store.clears.add(Mark(prefix, bytearray(covered), version))
-    others = [slot for slot in range(SLOTS) if slot not in slots]
-    store.forget_packed(others)
-    store.clears.forget_slots(others)
-    return True
-
-
-def _restore_log(store: EntryStore, found: Unpacked, shift_s: float) -> None:
-    packed = store.packed
-    log = store.log
-    index = packed.index
-    packed.numbers.last, packed.dropped_from = found["last"], 1  # some blocks were left in memory
-    log.restore_figures(found["figures"])
-    for name, column in zip(_COLUMNS, found["columns"], strict=True):
-        setattr(log, name, column)
-    index.shift_s = found["shift"] + shift_s
-    index.leaves = found["leaves"]
-    index.count = sum(len(leaf.words) for leaves in index.leaves.values() for leaf in leaves)
-    packed.unreleased += found["dead"]
-
-
-def _plain_holding(holding: Holding) -> tuple[object, ...]:
-    """Convert a `Holding` for CBOR; `holding_in` is the inverse."""
-    slots = holding.slots, holding.owned, holding.incomplete
-    plain = [bytes([slot in some for slot in range(SLOTS)]) for some in slots]
-    return encode_map(holding.map), holding.incarnation, plain, holding.entries
-
-
-def _plain_unreplicated(unreplicated: Unreplicated) -> list[object]:
-    """Convert unreplicated changes for CBOR; `_unreplicated_in` is the inverse."""
-
-    def plain(op: Op) -> tuple[object, ...]:
-        return tuple(op._replace(value=bytes(op.value)))
-
-    return [(source, list(map(plain, ops)), clear) for source, ops, clear in unreplicated]
-
-
-def _leaf_header(leaf: Leaf) -> tuple[object, ...]:
-    """The header of one leaf of the packed index. Its columns are saved separately."""
-    return leaf.first, leaf.earliest, len(leaf.words)
-
-
-def _leaf(plain: list[Any], fill: Callable[[array[Any], int], None]) -> Leaf:
-    """Rebuild a leaf of the packed index from its header. ``fill`` reads each of its columns."""
-    first, earliest, rows = plain
-    leaf = Leaf(first, earliest)
-    for column in leaf.columns:
-        fill(column, rows)
-    return leaf

@@ -32,7 +32,7 @@ from tiercluster.node.common.messages import (
     UseMap,
     Withhold,
 )
-from tiercluster.node.maintenance.restart import holding_in
+from tiercluster.node.maintenance.saved_index import holding_in
 from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Requested, Started, TurnBegan

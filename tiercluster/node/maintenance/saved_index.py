@@ -1,0 +1,319 @@
+"""The saved index: what one process writes on its disk, so that the next one can use the entries.
+
+    with each commit of the ledger:  header
+    at a clean stop:                 header | unreplicated changes | the log's table | columns
+
+Each section but the last is CBOR after its length, so it can be read without the others. The
+columns are the raw bytes of arrays. They are thus copied only once, which limits the shard's pause
+and the memory that a stop needs.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from collections.abc import Container, Sequence
+from dataclasses import dataclass
+from itertools import compress
+from typing import Any, NamedTuple
+
+import cbor2
+
+from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.node.common.wall_clock import Stamp, WallClock
+from tiercluster.node.peers.replication.stream import Op
+from tiercluster.node.peers.replication.uncommitted_suffix import Change
+from tiercluster.node.store.entries.clears import Mark
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.tables.batches import FoundLedger, PartRow
+from tiercluster.node.store.tables.packed_index import Leaf
+from tiercluster.node.store.tables.part_table import SavedParts
+from tiercluster.tiermap import TierMap, decode_map, encode_map
+
+_LENGTH = struct.Struct("<Q")  # of a section
+_ROWS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", "versions"
+_COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"  # attributes of the log
+
+Unreplicated = list[Change]  # see `ReplicationSender.unreplicated`
+_LeafShape = tuple[int, float, int]  # `Leaf.first`, `Leaf.earliest`, and the number of rows
+
+
+@dataclass(frozen=True, slots=True)
+class Holding:
+    """What a node held when its store was sealed, from which its next incarnation resumes.
+
+    Attributes:
+        map: The map in force at the seal.
+        incarnation: The node's incarnation at the seal.
+        slots: The slots that the node owned or replicated.
+        owned: The slots that it owned.
+        incomplete: The slots of which it may lack entries.
+        entries: The number of entries on the disk.
+    """
+
+    map: TierMap
+    incarnation: str
+    slots: frozenset[int]
+    owned: frozenset[int]
+    incomplete: frozenset[int]
+    entries: int = 0
+
+    @property
+    def complete_in(self) -> int:
+        """The version of the map, or 0 if any slot is incomplete."""
+        return 0 if self.incomplete & self.slots else self.map.version
+
+    def encode(self) -> bytes:
+        sets = self.slots, self.owned, self.incomplete
+        masks = [bytes([slot in slots for slot in range(SLOTS)]) for slots in sets]
+        return cbor2.dumps((encode_map(self.map), self.incarnation, masks, self.entries))
+
+    @classmethod
+    def decode(cls, encoded: bytes) -> Holding:
+        encoded_map, incarnation, masks, entries = cbor2.loads(encoded)
+        slots, owned, incomplete = (frozenset(compress(range(SLOTS), mask)) for mask in masks)
+        return cls(decode_map(encoded_map), incarnation, slots, owned, incomplete, entries)
+
+
+class Header(NamedTuple):
+    """The start of a saved index, which is all that the ledger keeps of it.
+
+    Attributes:
+        holding: An encoded `Holding`. It is slow to encode, and most commits repeat the last.
+        stamp: When it was made, by which the next process translates expiry times.
+        version: The highest version that an entry has had.
+        rows: The number of rows in the ledger.
+        ledger_shift_s: What turns a time on the ledger's clock into one on the writer's.
+        marks: The prefix, the slots and the version of each prefix delete that is not swept yet.
+        commits: After a clean stop, the bounds of the range in which the last commit lies.
+        locks: After a clean stop, the serialized locks.
+    """
+
+    holding: bytes
+    stamp: Stamp
+    version: int
+    rows: int
+    ledger_shift_s: float
+    marks: Sequence[tuple[bytes, bytes, int]]
+    commits: Sequence[int] = (0, 0)
+    locks: bytes = b""
+
+    @classmethod
+    def of(cls, store: EntryStore, holding: bytes, stamp: Stamp) -> Header:
+        """Describe the store as it is now."""
+        return cls(
+            holding=holding,
+            stamp=stamp,
+            version=store.directory.version,
+            rows=store.ledger.row_count,
+            ledger_shift_s=store.ledger.index.shift_s,
+            marks=[(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
+        )
+
+    def encode(self) -> bytes:
+        return _section(self)
+
+
+class _LogTable(NamedTuple):
+    """The log's index without its columns, which follow in the order of the last three fields.
+
+    Attributes:
+        parts: See `PartTable.saved`.
+        shift_s: What turns an expiry in the leaves into a time on the writer's clock.
+        last_block: The highest number that a block has had.
+        figures: See the log's `saved_figures`.
+        lengths: The number of items in each of `_COLUMNS`.
+        leaves: Those of the packed index, by slot.
+        dead: The leaves whose entries are gone, but still count as live in their blocks.
+    """
+
+    parts: Sequence[PartRow] | None
+    shift_s: float
+    last_block: int
+    figures: Any
+    lengths: Sequence[int]
+    leaves: dict[int, list[_LeafShape]]
+    dead: Sequence[_LeafShape]
+
+
+class _SavedLog(NamedTuple):
+    """A `_LogTable`, and the arrays and leaves that it describes."""
+
+    table: _LogTable
+    columns: list[array[Any]]
+    leaves: dict[int, list[Leaf]]
+    dead: list[Leaf]
+
+
+class Unpacked(NamedTuple):
+    """A decoded index, ready for `restore`. After a crash it has no ``log``."""
+
+    header: Header
+    parts: SavedParts
+    log: _SavedLog | None
+
+
+# --- writing --------------------------------------------------------------------------------------
+
+
+def saved(store: EntryStore, header: Header, unreplicated: Unreplicated) -> bytes:
+    """Serialize the index of a clean stop."""
+    packed = store.packed
+    leaves = packed.index.leaves
+    dead = [*packed.unreleased, *(leaf for mark in store.clears for leaf in mark.cut)]
+    columns = [getattr(store.log, name) for name in _COLUMNS]
+    table = _LogTable(
+        parts=store.parts.saved(),
+        shift_s=packed.index.shift_s,
+        last_block=packed.numbers.last,
+        figures=store.log.saved_figures(),
+        lengths=list(map(len, columns)),
+        leaves={slot: list(map(_shape_of, group)) for slot, group in leaves.items()},
+        dead=list(map(_shape_of, dead)),
+    )
+    for group in (*leaves.values(), dead):
+        columns += [column for leaf in group for column in leaf.columns]
+    changes = [
+        (source, [op._replace(value=bytes(op.value)) for op in ops], clear)
+        for source, ops, clear in unreplicated
+    ]
+    return b"".join([header.encode(), _section(changes), _section(table), *columns])
+
+
+def with_locks(index: bytes, locks: bytes) -> bytes:
+    """Replace the locks in an index, for a node that stops before it has adopted its disk."""
+    reader = _Reader(index)
+    header = reader.header()._replace(locks=locks)
+    return header.encode() + reader.rest
+
+
+def _section(plain: object) -> bytes:
+    encoded = cbor2.dumps(plain)
+    return _LENGTH.pack(len(encoded)) + encoded
+
+
+def _shape_of(leaf: Leaf) -> _LeafShape:
+    return leaf.first, leaf.earliest, len(leaf.words)
+
+
+# --- reading --------------------------------------------------------------------------------------
+
+
+class _Reader:
+    """Reads a saved index from its start. ``rest`` has the bytes that are not read yet."""
+
+    def __init__(self, index: bytes) -> None:
+        self.rest = memoryview(index)
+
+    def section(self) -> bytes:
+        (size_bytes,) = _LENGTH.unpack(self._take(_LENGTH.size))
+        return bytes(self._take(size_bytes))
+
+    def header(self) -> Header:
+        holding, stamp, *others = cbor2.loads(self.section())
+        return Header(holding, Stamp(*stamp), *others)
+
+    def log(self, store: EntryStore) -> _SavedLog:
+        table = _LogTable(*cbor2.loads(self.section()))
+        columns = [array(getattr(store.log, name).typecode) for name in _COLUMNS]
+        for column, rows in zip(columns, table.lengths, strict=True):
+            self._fill(column, rows)
+        leaves = {slot: list(map(self._leaf, shapes)) for slot, shapes in table.leaves.items()}
+        return _SavedLog(table, columns, leaves, list(map(self._leaf, table.dead)))
+
+    def _leaf(self, shape: _LeafShape) -> Leaf:
+        first, earliest, rows = shape
+        leaf = Leaf(first, earliest)
+        for column in leaf.columns:
+            self._fill(column, rows)
+        return leaf
+
+    def _fill(self, column: array[Any], rows: int) -> None:
+        column.frombytes(self._take(rows * column.itemsize))
+
+    def _take(self, size_bytes: int) -> memoryview:
+        taken = self.rest[:size_bytes]
+        self.rest = self.rest[size_bytes:]
+        return taken
+
+
+def header_in(index: bytes) -> Header:
+    """Read the header, without decoding the large remainder."""
+    return _Reader(index).header()
+
+
+def holding_in(index: bytes) -> Holding:
+    """Read the slots of an index, and the map under which they were held."""
+    return Holding.decode(header_in(index).holding)
+
+
+def commits_in(index: bytes) -> range:
+    """Read the range in which the ledger's last commit lay at a clean stop."""
+    return range(*header_in(index).commits)
+
+
+def unreplicated_in(index: bytes, wall: WallClock, now: float) -> Unreplicated:
+    """Read the unreplicated changes, with expiry times on this process's clock."""
+    reader = _Reader(index)
+    shift_s = wall.shift_s(reader.header().stamp, now)
+    if not reader.rest:
+        return []
+    return [
+        (
+            source,
+            tuple(op._replace(expires=op.expires + shift_s) for op in map(Op._make, ops)),
+            (clear[0], tuple(clear[1]), clear[2]) if clear else None,
+        )
+        for source, ops, clear in cbor2.loads(reader.section())
+    ]
+
+
+def unpacked(store: EntryStore, index: bytes, ledger: FoundLedger | None) -> Unpacked:
+    """Decode an index for `restore`, without changing the store. This is the step whose time grows
+    with the number of entries, so that it can be done before the node joins."""
+    reader = _Reader(index)
+    header = reader.header()
+    if not reader.rest:
+        return Unpacked(header, SavedParts(ledger.parts if ledger else None), None)
+    reader.section()  # the unreplicated changes
+    log = reader.log(store)
+    return Unpacked(header, SavedParts(log.table.parts), log)
+
+
+def restore(
+    store: EntryStore, found: Unpacked, slots: Container[int], shift_s: float, has_ledger: bool
+) -> bool:
+    """Install a decoded index in the store, keeping only the entries of these slots.
+
+    Return False, with no entry restored, if there are neither entries of those slots nor parts of
+    large values nor a ledger, or the store has already made blocks of its own. ``shift_s``
+    translates expiry times (`WallClock.shift_s`).
+    """
+    store.directory.version = max(store.directory.version, found.header.version)
+    has_blocks = found.log is not None and any(slot in slots for slot in found.log.leaves)
+    if not (has_ledger or has_blocks or found.parts.held) or store.packed.numbers.last:
+        return False
+    if found.log is not None:
+        _restore_log(store, found.log, shift_s)
+    store.parts.restore(found.parts)
+    store.budget.restored()
+    for prefix, covered, version in found.header.marks:
+        store.clears.add(Mark(prefix, bytearray(covered), version))
+    others = [slot for slot in range(SLOTS) if slot not in slots]
+    store.forget_packed(others)
+    store.clears.forget_slots(others)
+    return True
+
+
+def _restore_log(store: EntryStore, found: _SavedLog, shift_s: float) -> None:
+    packed = store.packed
+    index = packed.index
+    packed.numbers.last = found.table.last_block
+    packed.dropped_from = 1  # some blocks were left in memory
+    store.log.restore_figures(found.table.figures)
+    for name, column in zip(_COLUMNS, found.columns, strict=True):
+        setattr(store.log, name, column)
+    index.shift_s = found.table.shift_s + shift_s
+    index.leaves = found.leaves
+    index.count = sum(len(leaf.words) for leaves in index.leaves.values() for leaf in leaves)
+    packed.unreleased += found.dead
