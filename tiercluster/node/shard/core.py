@@ -71,6 +71,7 @@ from tiercluster.node.peers.membership.heartbeats import Heartbeats, Pulse
 from tiercluster.node.peers.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.store.background import work_of
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import MapState, Member, NodeState, TierMap
 
@@ -89,6 +90,7 @@ ADMIN_TIMEOUT_S = 10.0  # by then the caller of an admin request has given up
 MAX_ADMIN_REQUESTS = 256  # waiting at one time
 
 _GET, _STORE = Kind.GET, Kind.STORE
+_OF_BACKGROUND_WORK = Kind.INSPECT, Kind.PEEK, Kind.RETIRE  # members send these, too
 
 
 class ShardCore:
@@ -103,6 +105,7 @@ class ShardCore:
         self._lease = lease = ServingLease(detector)
         self._ownership = ownership = SlotOwnership(settings.id, token)
         self._sender = engine.sender
+        self._background = engine.background
         self._gate = gate = Gate(view, ownership, lease)
         self.reports = StatusReports(settings, token, view, now)
         engine.transactions.count_in(self.reports.counters)
@@ -263,6 +266,8 @@ class ShardCore:
         origin = Origin(identity, request.rid, kind, deadline, None, keys, None, self.view.version)
         if is_data:
             self._pulse.hurried_at = now
+            if now >= self._background.waits_until and kind not in _OF_BACKGROUND_WORK:
+                self._background.note_request(now, work_of(len(request.body), len(keys)))
             self._requests.serve(origin, request, now, has_room)
         else:
             self._serve_other(origin, request, now, has_room)

@@ -66,6 +66,7 @@ from tiercluster.node.peers.replication.returns import Returns
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.redis.owner import Transactions
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.store.background import BackgroundBudget
 from tiercluster.node.store.entries.block_reads import BlockReads
 from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.entries.cold_queue import ColdQueue
@@ -106,6 +107,7 @@ class ShardEngine:
         self.view = view = MapView(settings.id, token, now)
         self.outbox = outbox = Outbox()
         self.wall = WallClock()
+        self.background = BackgroundBudget()
         cold_s, pace_s = settings.cold.deadline_s, settings.slowness.pace_window_s
         self.tier_health = health = TierHealth(settings, view, outbox)
         self._recovery = recovery = Recovery(settings, health, outbox)
@@ -248,6 +250,7 @@ class ShardEngine:
     def use_map(self, state: MapState, now: float) -> None:
         """Advance the view, and bring this node's tiers into the state that it shows."""
         self.view.advance(state, now)
+        self.background.use_map(state.map)
         if not self.store.hashes.secret:  # a process never changes its cluster
             self.store.hashes.use_secret(state.map.hash_secret)
         self.tier_health.update(now)

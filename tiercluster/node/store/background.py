@@ -1,0 +1,163 @@
+"""The one budget that all background work of a node shares, so that clients come first.
+
+    no requests          large steps, one after the other
+    a trickle of them    small steps, with short rests
+    clients wait         small steps, and rests that leave background work MIN_SHARE of the time
+
+As in Ceph's mClock, the cost of a step follows from its bytes and entries, and a small share is
+reserved. As with Garage's tranquility, a worker rests after each step, in proportion to that cost.
+Each kind of work has a `Lane`, and the lanes that are in use get equal shares (decision 0101):
+
+    if lane.allows(now):
+        ...  # do as much as `lane.step(now)` says
+        lane.spend(work_of(size_bytes, entries), now)
+
+A pure core. Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+from math import exp, inf
+from typing import NamedTuple
+
+from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
+from tiercluster.tiermap import TierMap
+
+# What a node gets through when it does nothing else.
+BYTES_PER_S = 64 * 2**20
+PART_BYTES_PER_S = 256 * 2**20  # these do not pass through the shard
+ENTRIES_PER_S = 10_000
+CHECKS_PER_S = 40_000  # entries or parts that are looked up, but not read
+
+MIN_SHARE = 0.1
+REQUEST_S = 0.01  # for which a client is taken to wait, beside the work that it asks for
+BUSY_LOAD = 0.5  # if clients wait for this share of the time, only MIN_SHARE is left
+LOAD_S = 1.0  # over which that share is averaged
+QUIET_S = 2.0  # after the last request; then the node is idle
+SMALL_STEP_ENTRIES = 16
+SMALL_STEP_BYTES = 128 * 2**10
+CREDIT_S = 0.02  # by which a lane may catch up, because a rest ends only at a tick
+MAX_REST_S = 10.0
+
+
+def work_of(size_bytes: int = 0, entries: int = 0, part_bytes: int = 0, checks: int = 0) -> float:
+    """Return the seconds that a node is taken to need for reading or writing this much."""
+    moving_s = size_bytes / BYTES_PER_S + part_bytes / PART_BYTES_PER_S
+    return moving_s + entries / ENTRIES_PER_S + checks / CHECKS_PER_S
+
+
+class Step(NamedTuple):
+    """How much to do at once. A step ends with the entry that reaches either limit."""
+
+    entries: int
+    size_bytes: int
+
+
+def step_of(*, is_small: bool) -> Step:
+    """Return the size of a step. A request may have to wait for the step that is under way."""
+    if is_small:
+        return Step(min(SMALL_STEP_ENTRIES, PORTION), min(SMALL_STEP_BYTES, PORTION_BYTES))
+    return Step(PORTION, PORTION_BYTES)
+
+
+class RecentRate:
+    """An amount per second, as an exponential average over about ``window_s``."""
+
+    def __init__(self, window_s: float) -> None:
+        self._window_s = window_s
+        self._rate = 0.0
+        self._added_at = -inf
+
+    def add(self, amount: float, now: float) -> None:
+        self._rate = self.at(now) + amount / self._window_s
+        self._added_at = now
+
+    def at(self, now: float) -> float:
+        return self._rate * exp(min(self._added_at - now, 0.0) / self._window_s)
+
+
+class BackgroundBudget:
+    """Measures how much of the time clients wait for this node, and shares out the rest.
+
+    Attributes:
+        waits_until: The time up to which a client is already taken to wait.
+    """
+
+    def __init__(self) -> None:
+        self.waits_until = -inf
+        self._load = RecentRate(LOAD_S)
+        self._lanes: list[Lane] = []
+        self._is_stop_waiting = False
+
+    def lane(self) -> Lane:
+        """Add a lane for one kind of work. It lasts as long as the budget."""
+        self._lanes.append(Lane(self))
+        return self._lanes[-1]
+
+    def use_map(self, tier_map: TierMap) -> None:
+        """Note whether a stop waits for copies. What is not copied by its deadline is lost."""
+        is_handing_over = any(member.stopping for member in tier_map.serving)
+        self._is_stop_waiting = is_handing_over or tier_map.is_stopped
+
+    def note_request(self, now: float, work_s: float = 0.0) -> None:
+        """Count a client's request, or a peer's for which a client waits."""
+        if now >= self.waits_until:
+            wait_s = min(REQUEST_S + work_s, LOAD_S)
+            self._load.add(wait_s, now)
+            self.waits_until = now + wait_s
+
+    def has_clients(self, now: float) -> bool:
+        return now < self.waits_until + QUIET_S
+
+    def share(self, now: float) -> float:
+        """Return the share of the time that background work may take, from MIN_SHARE to 1."""
+        if self._is_stop_waiting or not self.has_clients(now):
+            return 1.0
+        return max(1 - self._load.at(now) / BUSY_LOAD, MIN_SHARE)
+
+    def rest_s(self, lane: Lane, work_s: float, now: float) -> float:
+        """Return how long the lane has to rest for this work."""
+        in_use = [other for other in self._lanes if other is lane or other.due > now - CREDIT_S]
+        return work_s * len(in_use) * (1 / self.share(now) - 1)
+
+
+class Lane:
+    """One kind of background work.
+
+    Attributes:
+        due: When the rests for all its steps so far are over.
+    """
+
+    def __init__(self, budget: BackgroundBudget) -> None:
+        self._budget = budget
+        self.due = -inf
+
+    def allows(self, now: float) -> bool:
+        """Whether the next step may begin."""
+        return now >= self.due
+
+    def step(self, now: float) -> Step:
+        """Return how much the next step may do."""
+        return step_of(is_small=self._budget.has_clients(now))
+
+    def spend(self, work_s: float, now: float) -> float:
+        """Count a step (see `work_of`), and return when its worker may take the next.
+
+        Several workers of one lane take turns if each waits for that time, instead of `allows`.
+        """
+        rest_s = self._budget.rest_s(self, work_s, now)
+        self.due = min(max(self.due, now - CREDIT_S) + rest_s, now + MAX_REST_S)
+        return self.due
+
+    def spend_for_peer(self, work_s: float, now: float) -> int:
+        """Count a step that a peer has caused, and return the milliseconds that it is to rest.
+
+        The result is 0 only if this node is idle, so that the peer may also take large steps.
+        """
+        rest_ms = round(1000 * (self.spend(work_s, now) - now))
+        return max(rest_ms, 1) if self._budget.has_clients(now) else 0
+
+
+def end_of_rest(rest_ms: int, now: float) -> float:
+    """Return when a rest that a peer has asked for (`Lane.spend_for_peer`) is over."""
+    return now + min((rest_ms - 1) / 1000, MAX_REST_S)
