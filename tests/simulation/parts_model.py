@@ -13,10 +13,13 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING
 
+import cbor2
+
 from tiercluster.cluster.large.channels import NotOpened, Timeouts
 from tiercluster.cluster.large.tickets import MAGIC, read_ticket
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
+    ColdCheckParts,
     ColdCreatePart,
     ColdCutChannels,
     ColdFailed,
@@ -84,6 +87,10 @@ class PartsModel:
             self._hang_up(command.token)
         elif isinstance(command, ColdMovePart):
             self._start(command.token, self._transfer(command))
+        elif isinstance(command, ColdCheckParts):
+            names = [read_part(packed).name for packed in cbor2.loads(command.parts)]
+            missing = bytes([name not in self._disk.files for name in names])
+            self._answer(command, self._cold.failure(writes=False) or missing)
         elif isinstance(command, ColdSyncParts):
             self._start(command.token, self._sync(command))
         else:

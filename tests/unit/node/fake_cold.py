@@ -15,6 +15,7 @@ from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, record_at
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
     ColdBlocks,
+    ColdCheckParts,
     ColdClose,
     ColdCommand,
     ColdCommit,
@@ -46,6 +47,8 @@ from tiercluster.node.store.entries.store import Found, NeedsFetch
 from tiercluster.node.store.tables.batches import Commit
 from tiercluster.store.parts import read_part
 
+ROT = b"this piece does not match its checksum"
+
 
 @dataclass
 class FakeCold:
@@ -76,7 +79,7 @@ class FakeCold:
         return None if self.silent else answer
 
     def _failure(self, command: ColdCommand) -> Failure | None:
-        is_read = isinstance(command, ColdRead | ColdListParts | ColdLoad) or (
+        is_read = isinstance(command, ColdRead | ColdListParts | ColdCheckParts | ColdLoad) or (
             isinstance(command, ColdMovePart) and not command.is_write
         )
         opens = isinstance(command, ColdOpen | ColdProbe) and not is_routine(command)
@@ -165,6 +168,10 @@ class FakeCold:
             case ColdRemoveParts():
                 for name in command.names.split():
                     self.files.pop(name, None)
+            case ColdCheckParts():
+                parts = map(read_part, cbor2.loads(command.parts))
+                missing = [len(self.files.get(part.name, b"")) < part.size_bytes for part in parts]
+                return ColdPartDone(command.token, bytes(missing))
             case ColdListParts():
                 return ColdPartDone(command.token, " ".join(self.files).encode())
         return ColdPartDone(command.token)
@@ -177,7 +184,7 @@ class FakeCold:
         if order.is_write:
             memoryview(file)[order.start : order.end] = order.data
             return ColdPartDone(order.token)
-        if self.failing is FailureKind.CORRUPT:
+        if self.failing is FailureKind.CORRUPT or file.startswith(ROT, order.start):
             return FailureKind.CORRUPT
         return ColdPartDone(order.token, bytes(file[order.start : order.end]))
 

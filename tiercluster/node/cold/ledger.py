@@ -352,7 +352,7 @@ class LedgerTables:
 
 
 class LedgerFile:
-    """The ledger in a store's directory. One thread may call `block` while another calls the rest.
+    """The ledger in a store's directory. A second thread may call `block` and `check`.
 
     A file beside the database has the number of the last commit. It is written after the commit,
     so it can be behind but never ahead. SQLite takes a damaged or missing write-ahead log for a
@@ -457,11 +457,15 @@ class LedgerFile:
                 self._writing.executescript("PRAGMA incremental_vacuum")
                 self._writing.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
         self.last_commit = commit.number
+        self.check()
+        write_all(self._counter, _COUNTER.pack(commit.number), 0)
+        return committed
+
+    def check(self) -> None:
+        """Raise `Damaged` unless the next process would find the files that are open."""
         if self._inodes_now() != self._inodes:
             os.stat(os.path.join(self._directory, NAME))  # else the whole disk is away
             raise Damaged("a file of the ledger was removed or replaced")
-        write_all(self._counter, _COUNTER.pack(commit.number), 0)
-        return committed
 
     def _limit_log(self, log_bytes: int) -> None:
         """Have the log reused if it has grown beyond its limit. SQLite does that only after a

@@ -1,7 +1,7 @@
 """The cold process's work on the files of parts. It runs in threads, so blocks never wait for it.
 
     one thread           creates, unlinks and lists files, in the order of the commands
-    one                  syncs the files that the ledger is to record as durable
+    one                  syncs the files that the ledger is to record as durable, and checks sizes
     one for a transfer   moves pieces between a file and a channel, with a buffer of one piece
     the watchdog         fails a transfer whose read, write or flush does not return
 
@@ -22,6 +22,8 @@ from functools import lru_cache
 from socket import socket
 from typing import TYPE_CHECKING
 
+import cbor2
+
 from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts, connect
 from tiercluster.cluster.large.tickets import MAGIC, read_ticket
 from tiercluster.common.files import sync_directory
@@ -29,6 +31,7 @@ from tiercluster.errors import ProtocolError
 from tiercluster.node.common.cold_messages import (
     MAX_TRANSFERS,
     ColdAnswer,
+    ColdCheckParts,
     ColdCreatePart,
     ColdCutChannels,
     ColdFailed,
@@ -42,7 +45,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.store.tiers.injected_faults import Faults
 from tiercluster.platforms.files import drop_cached, sync_file
-from tiercluster.store.part_files import DamagedFile, PartFile
+from tiercluster.store.part_files import DamagedFile, PartFile, file_bytes
 from tiercluster.store.parts import RELAYED_PIECES, SUFFIX, bytes_of, pieces, read_part
 
 from .directory import NAME
@@ -82,7 +85,8 @@ class PartWorkers:
             self._cut(command)
             return
         if not isinstance(command, ColdMovePart):
-            thread = self._syncing if isinstance(command, ColdSyncParts) else self._in_order
+            may_wait = isinstance(command, ColdSyncParts | ColdCheckParts)
+            thread = self._syncing if may_wait else self._in_order
             thread.submit(self._change_directory, command)
             return
         transfer = _Transfer(self, command, connection)
@@ -113,7 +117,7 @@ class PartWorkers:
             self.flusher.check()
 
     def _change_directory(self, command: ColdPartCommand) -> None:
-        names = ""
+        data = b""
         try:
             self.faults.before_io(writes=isinstance(command, ColdCreatePart))
             match command:
@@ -126,10 +130,13 @@ class PartWorkers:
                     self._sync(command.names.split())
                 case ColdListParts():
                     names = " ".join(filter(_FILE_NAME.fullmatch, os.listdir(self.directory)))
+                    data = names.encode()
+                case ColdCheckParts():
+                    data = bytes(map(self._is_missing, cbor2.loads(command.parts)))
         except OSError as error:
             self.send(ColdFailed(command.token, from_oserror(error), 0.0))
         else:
-            self.send(ColdPartDone(command.token, names.encode()))
+            self.send(ColdPartDone(command.token, data))
 
     def _create(self, command: ColdCreatePart) -> None:
         part = read_part(command.part)
@@ -143,6 +150,16 @@ class PartWorkers:
             raise
         finally:
             os.close(descriptor)
+
+    def _is_missing(self, packed: bytes) -> bool:
+        """Whether the part's file is gone or truncated; OSError if the whole disk is away."""
+        part = read_part(packed)
+        try:
+            return os.stat(os.path.join(self.directory, part.name)).st_size < file_bytes(part)
+        except OSError as error:
+            if self.failure_of(error, is_write=False).kind is not FailureKind.CORRUPT:
+                raise
+            return True
 
     def _sync(self, names: list[str]) -> None:
         for name in names:
@@ -252,7 +269,8 @@ class _Transfer:
         with ExitStack() as stack:
             try:
                 self._open_channel(stack)
-                self._move(self._open_file(stack))
+                work = self._verify if self._order.is_scrub else self._move
+                work(self._open_file(stack))
             except _DiskError as error:
                 self._answer(error.args[0])
             except (OSError, ProtocolError) as error:
@@ -294,6 +312,16 @@ class _Transfer:
         self._answer(ColdPartDone(order.token, b"" if channel or order.is_write else bytes(buffer)))
         if channel and order.is_write:
             channel.send(MAGIC)
+
+    def _verify(self, file: PartFile) -> None:
+        """Read from the disk, and leave nothing in the page cache to displace what clients read."""
+        order = self._order
+        buffer = memoryview(bytearray(bytes_of(1)))
+        drop_cached(file.descriptor)
+        for start in pieces(order.start, order.end):
+            self._read(file, start, buffer[: order.end - start])
+        drop_cached(file.descriptor)
+        self._answer(ColdPartDone(order.token))
 
     def _read(self, file: PartFile, start: int, piece: memoryview) -> None:
         with self._at_disk():

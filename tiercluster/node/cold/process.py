@@ -91,6 +91,7 @@ class ColdWorker:
         self._gauge = SpaceGauge(directory, lambda size: self._send_unless_gone(ColdSpace(size)))
         self._packer = Packer()
         self._gone: Failure | None = None
+        self._ledger_gone: Failure | None = None
         self._next_check = 0.0
 
     def run(self) -> None:
@@ -330,6 +331,14 @@ class ColdWorker:
             self._send(ColdFailed(UNASKED, self._gone, 0.0))
         if self._store.check_open() is None:
             self._gauge.poll()
+            self._check_ledger()
+
+    def _check_ledger(self) -> None:
+        """Report a removed ledger once. An idle node has no commit that would."""
+        was_gone = self._ledger_gone
+        self._ledger_gone = self._store.check_ledger()
+        if self._ledger_gone is not None and was_gone is None:
+            self._send(ColdFailed(UNASKED, self._ledger_gone, 0.0))
 
 
 def _plan_of(fault: ColdFault) -> FaultPlan | None:

@@ -307,6 +307,11 @@ class ColdStore:
         """GONE if the directory is no longer the one that was opened (unmounted, moved)."""
         return self._caught(self._directory.check) if self._directory else None
 
+    def check_ledger(self) -> Failure | None:
+        """CORRUPT if a file of the open ledger was removed. Reads would not notice that."""
+        failure = self._caught(self._ledger.check) if self._ledger else None
+        return failure if failure and failure.kind is FailureKind.CORRUPT else None
+
     def check_open(self) -> Failure | None:
         """Like `check`, but a closed store is GONE, too."""
         return self._caught(lambda: self._opened()[0].check())

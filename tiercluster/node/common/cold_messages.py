@@ -134,6 +134,7 @@ class ColdMovePart:
         to: The address of the member to which to open the channel.
         descriptor: Otherwise its socket, in the shard; a copy travels beside the command.
         identity: With that, the certificate and key for TLS.
+        is_scrub: The pieces are only verified, on the disk itself and not in the page cache.
     """
 
     token: int
@@ -146,6 +147,7 @@ class ColdMovePart:
     to: str = ""
     descriptor: int = -1
     identity: _Copied = field(default=b"", repr=False)
+    is_scrub: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +171,15 @@ class ColdListParts:
     """Name the files of all parts, separated by spaces, in the ``data`` of the answer."""
 
     token: int
+
+
+@dataclass(frozen=True, slots=True)
+class ColdCheckParts:
+    """Look for the files of a CBOR list of parts (`Part.pack`). The ``data`` of the answer has a
+    byte for each, which is 1 if its file is missing or too short."""
+
+    token: int
+    parts: _Copied = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +212,7 @@ ColdPartCommand = (
     | ColdCutChannels
     | ColdRemoveParts
     | ColdListParts
+    | ColdCheckParts
     | ColdSyncParts
 )
 ColdLedgerCommand = ColdCommit | ColdLoad
@@ -315,8 +327,8 @@ UNASKED = -1
 
 @dataclass(frozen=True, slots=True)
 class ColdFailed:
-    """A command failed. With the token UNASKED, the store's directory was found missing while no
-    command was running."""
+    """A command failed. With the token UNASKED, the store's directory or ledger was found missing
+    while no command was running."""
 
     token: int
     failure: Failure

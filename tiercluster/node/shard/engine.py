@@ -83,6 +83,7 @@ from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
 from tiercluster.node.store.probes import Probes, ReadOnlyProber, RoutineProbes
 from tiercluster.node.store.reclaim import Reclaimer
+from tiercluster.node.store.scrub import DeepScrub, LightScrub
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tiers.cold import WholeDisk
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
@@ -201,11 +202,12 @@ class ShardEngine:
         self.startup: Startup = Startup(
             view, store, queue, self.locks, self.wall, outbox, replication, self.ledger, token
         )
+        files = PartFiles(view, store, queue, recovery, lambda: self.startup.is_undecided)
         self.parts = parts = PartService(
             settings,
             view,
             store,
-            PartFiles(view, store, queue, recovery, lambda: self.startup.is_undecided),
+            files,
             peers,
             outbox,
             self.replica_state.owner_of,
@@ -226,6 +228,16 @@ class ShardEngine:
             self.ledger,
         )
         self._routine = RoutineProbes(store, queue, recovery, settings)
+        self._light_scrub = LightScrub(store, queue, files, self.background.lane())
+        self._deep_scrub = DeepScrub(
+            store,
+            queue,
+            files,
+            self.background.lane(),
+            self.wall,
+            lambda: self._routine.is_idle,
+            now,
+        )
         self._readonly = ReadOnlyProber(store, queue, recovery, settings)
         self.sweep = ExpirySweep(store)
         self._drains = Drains(
@@ -408,8 +420,13 @@ class ShardEngine:
             and (not self.store.ledger.is_used or self.ledger.is_idle)
             and not (self.store.accounts and self.quotas.is_working)
             and self._reclaimer.is_idle
+            and not self._is_scrub_hurried
         )
         return not is_idle or self.shutdown.is_begun or self._census.is_hurried
+
+    @property
+    def _is_scrub_hurried(self) -> bool:
+        return self._light_scrub.is_hurried or self._deep_scrub.is_hurried
 
     def is_ready(self, now: float) -> bool:
         """True if background work waits only for the next turn."""
@@ -450,6 +467,8 @@ class ShardEngine:
             self.quotas.tick(now)
         self.parts.tick(now)
         self._orphans.tick(now)
+        self._light_scrub.tick(now)
+        self._deep_scrub.tick(now)
         self._reclaimer.tick(now)
         self._drains.tick(now)
         self._second_chance.tick(now)
@@ -534,6 +553,9 @@ class ShardEngine:
             ("entries", self.store.held),
             *(counter for component in components for counter in component.counters()),
             *self._copy_counters(),
+            ("scrub_hurries", int(self._is_scrub_hurried)),
+            ("scrubbed_bytes", self._deep_scrub.read_bytes),
+            ("rows_damaged", self.store.ledger.counts["rows_damaged"]),
             ("second_chances", self._second_chance.kept),
             ("compacted", self._second_chance.compacted),
             ("prefix_marks", self.store.clears.count),

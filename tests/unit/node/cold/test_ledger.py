@@ -117,6 +117,15 @@ def test_a_damaged_key_is_never_read(store: ColdStore, tmp_path: Path) -> None:
     assert (blocks, failure.kind) == ((None,), FailureKind.CORRUPT)
 
 
+def test_a_removed_file_is_noticed_without_a_commit(store: ColdStore, tmp_path: Path) -> None:
+    assert store.check_ledger() is None
+    (tmp_path / "cold").rename(tmp_path / "away")
+    assert store.check_ledger() is None
+    (tmp_path / "away").rename(tmp_path / "cold")
+    (tmp_path / "cold" / LEDGER).unlink()
+    assert store.check_ledger().kind is FailureKind.CORRUPT
+
+
 def test_a_commit_to_a_removed_file_fails(store: ColdStore, tmp_path: Path) -> None:
     (tmp_path / "cold" / f"{LEDGER}-wal").unlink()
     assert commit(store, 2).kind is FailureKind.CORRUPT

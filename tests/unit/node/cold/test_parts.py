@@ -17,6 +17,7 @@ from random import Random
 from typing import Any
 from unittest.mock import Mock
 
+import cbor2
 import pytest
 
 from tests.harness.small_parts import small_parts
@@ -29,6 +30,7 @@ from tiercluster.node.cold.directory import NAME
 from tiercluster.node.cold.parts import PartWorkers
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
+    ColdCheckParts,
     ColdCreatePart,
     ColdCutChannels,
     ColdFailed,
@@ -189,6 +191,24 @@ def test_files_are_listed_and_removed_but_never_reused(disk: Disk) -> None:
     assert disk.ask(ColdListParts(1)).data == PART.name.encode()
     assert disk.ask(ColdRemoveParts(1, f"00-0.part {PART.name}")) == DONE
     assert disk.ask(ColdListParts(1)).data == b""
+
+
+@only_plain
+def test_the_scrub_tells_damage_to_a_file_from_a_disk_that_is_away(disk: Disk) -> None:
+    light = ColdCheckParts(1, cbor2.dumps([PART.pack()]))
+    deep = replace(READ, is_scrub=True)
+    disk.store()
+    assert (disk.ask(light).data, disk.ask(deep)) == (b"\0", DONE)
+    rotted = bytearray(disk.file.read_bytes())
+    rotted[PART.size_bytes - 1] ^= 1
+    disk.file.write_bytes(rotted)
+    assert (disk.ask(light).data, disk.ask(deep)) == (b"\0", FailureKind.CORRUPT)
+    disk.file.write_bytes(rotted[:-1])
+    assert disk.ask(light).data == b"\1"
+    disk.file.unlink()
+    assert disk.ask(light).data == b"\1"
+    disk.file.with_name(NAME).unlink()
+    assert disk.ask(light) == disk.ask(deep) == FailureKind.GONE
 
 
 # --- the other side fails, which is not held against the disk -------------------------------------

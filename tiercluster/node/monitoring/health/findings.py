@@ -607,6 +607,9 @@ def _of_copies(view: View, member: Member) -> Iterator[Finding]:
     elif status and status.count("rows_to_copy"):
         text = f"{node} is checking or making the replicas of its costly and much-read values"
         yield Finding(FindingKind.LACKS_COPIES, node, text, _HOLD_ON)
+    elif status and status.count("scrub_hurries"):
+        text = f"{node} is searching its disk for missing or damaged copies"
+        yield Finding(FindingKind.LACKS_COPIES, node, text, _HOLD_ON)
     if at_risk := view.values_at_risk(node):
         yield _at_risk(view, node, at_risk)
     if member.out_of_sync:

@@ -210,6 +210,7 @@ def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
 # Among a shard's counters, but they fall as well as rise.
 _DISK_LEVELS = {
     "parts_held": "Parts of large values stored on this node",
+    "scrub_hurries": "1 while this node searches its disk for missing or damaged copies",
     "parts_to_copy": "Parts whose other copies this node has yet to find or make",
     "parts_without_room": "Parts that lack a copy because its node is full",
     "rows_to_copy": "Costly or much-read persistent entries whose new holders are being asked",

@@ -50,6 +50,7 @@ from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tables.batches import ROW_BITS, ROW_MASK
 from tiercluster.node.store.tables.ledger_table import address_of
 from tiercluster.node.store.tables.worths import band_in, bytes_in, hits_in, with_hits
+from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.store.ranking import Amount, is_valuable
 from tiercluster.tiermap import Tier
@@ -70,7 +71,6 @@ YOUNG_S = 0.5  # for which a row may be newer than the one that another holder h
 MAX_UNDECIDED = 8192  # young rows; further ones stay, and count as lacking a copy
 
 _LACKING = bytes((RowState.LACKING,))
-_NOT_TO_FOLLOW = 0, True  # in place of `DiskBudget.standing`
 _ACK = OK, Ack(), b""
 _Disk = tuple[str, str, int]  # a member, its incarnation, and the generation of its cold tier
 
@@ -240,7 +240,7 @@ class Reconciler:
             if is_missed and self._intake.without_need(key, slot, worth, now) is None:
                 lacking.append(key)
         if note.node in self._view.others_up:
-            self._say_evicted(note.node, lacking, _NOT_TO_FOLLOW)
+            self._say_evicted(note.node, lacking, NOT_TO_FOLLOW)
 
     def _note_read_without_row(self, key: bytes, slot: int, hits: int) -> None:
         """An owner without the row, as one whose disk is out, cannot tell the holders that lack it
@@ -271,7 +271,7 @@ class Reconciler:
     def _say_too_large(self) -> None:
         keys, self._ledger.too_large = [*self._ledger.too_large.items()], {}
         for node, its in self._by_other_holder(keys).items():
-            self._say_evicted(node, its, _NOT_TO_FOLLOW)
+            self._say_evicted(node, its, NOT_TO_FOLLOW)
 
     def _say_evicted(self, node: str, keys: list[bytes], standing: tuple[int, bool]) -> None:
         def message(some: slice) -> Fields:

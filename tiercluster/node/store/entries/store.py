@@ -20,7 +20,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.changes import Batch, Invalidation
-from tiercluster.node.store.tables.key_hashes import KeyHashes
+from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
 from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
 from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.part_table import PartTable
@@ -544,14 +544,18 @@ class EntryStore:
         self.left["dropped_too_large"] += 1
         self.completeness.thin((slot,))
 
-    def discard(self, slot: int, address: int) -> None:
-        """Give up a packed entry that cannot be read."""
+    def discard(self, slot: int, address: int, words: range = ALL_WORDS) -> None:
+        """Give up a packed entry that cannot be read. ``words`` shorten the search for a row."""
         if address > 0:
             self.lose((slot,), "unreadable", self.packed.release(address))
         elif self.ledger.is_evicting and self.tier_health.live[COLD] != NOT_LIVE:
-            self.left["evicted"] += self.ledger.discard(slot, address)
+            self.left["evicted"] += self.ledger.discard(slot, address, words)
         else:
-            self.lose((slot,), "unreadable", self.ledger.discard(slot, address))
+            self.discard_damaged(slot, address, words)
+
+    def discard_damaged(self, slot: int, address: int, words: range) -> None:
+        """Give up a row of the ledger, so that it is fetched again."""
+        self.lose((slot,), "unreadable", self.ledger.discard_damaged(slot, address, words))
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
         """Give up what the ledger has in slots whose index cannot be read back."""

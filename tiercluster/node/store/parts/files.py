@@ -6,7 +6,8 @@ does not.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -40,8 +41,11 @@ from .tasks import Done
 # only for a process that has stopped answering.
 DIRECTORY_S, TRANSFER_S = 30.0, 3600.0
 LISTING_AGAIN_S = 5.0
+LISTED_NAMES = 1024  # compared with the table in one turn
 SYNCED_PARTS = 16  # by one command
 ABANDONED_S = 10.0  # without a write; then the reservation of a part ends
+
+_NAME = re.compile(rb"(?P<id>[0-9a-f]+)-(?P<number>[0-9]+)\S*")
 
 
 class Moving(NamedTuple):
@@ -56,7 +60,8 @@ class PartFiles:
     """Keeps the table of parts and the files on the disk in step.
 
     ``is_starting``: whether it is still open what the disk holds. ``moving``: the transfers
-    under way, by token."""
+    under way, by token. ``needs_check``: files may be missing, so the scrub is to look for all.
+    ``on_damage`` gets the ids of the values of which parts were given up."""
 
     def __init__(
         self,
@@ -71,6 +76,9 @@ class PartFiles:
         self.is_starting = is_starting
         self._placement: Placement | None = None
         self._list_at, self._is_syncing = 0.0, False
+        self._listed: Iterator[re.Match[bytes]] | None = None  # names that are not compared yet
+        self.needs_check = False
+        self.on_damage: Callable[[list[bytes]], None] = lambda ids: None
         self.moving: dict[int, Moving] = {}
         self.unlinking = 0  # orders that are under way
 
@@ -91,6 +99,10 @@ class PartFiles:
         me = self._view.me
         is_member = me is not None and bool(self._view.incarnation) and takes_parts(me)
         return is_member and self._tier.is_usable and self.is_readable and not self.is_starting()
+
+    @property
+    def is_listing(self) -> bool:
+        return self._listed is not None
 
     def state_of(self, part: Part) -> PartState:
         held = self._table.held.get(part)
@@ -182,10 +194,21 @@ class PartFiles:
         self, held: HeldPart, failure: Failure, operation: FailedOperation, now: float
     ) -> None:
         """The part goes first, so that a full disk is not credited with the room that it lacked."""
-        if not held.is_stored or failure.kind is FailureKind.CORRUPT:
-            self._table.counts["parts_lost"] += held.is_stored
+        if not held.is_stored:
             self._table.remove(held)
+        elif failure.kind is FailureKind.CORRUPT:
+            self.give_up([held])
         self._recovery.failed(COLD, failure, now, operation)
+
+    def give_up(self, damaged: Iterable[HeldPart]) -> None:
+        """Remove stored parts whose files are missing or corrupt, so that they are sent again."""
+        parts = [held for held in damaged if held in self._table]
+        for held in parts:
+            self._table.remove(held)
+        if parts:
+            self._table.counts["parts_lost"] += len(parts)
+            self.needs_check = True
+            self.on_damage([*dict.fromkeys(held.part.id for held in parts)])
 
     # --- the directory ----------------------------------------------------------------------------
 
@@ -196,10 +219,13 @@ class PartFiles:
         self.unlink(now)
         self._sync(now)
         if not self.is_readable:  # anything may happen to the files meanwhile
+            self._listed = None
             table.needs_listing = True
         elif table.needs_listing and now >= self._list_at and not self.is_starting():
             table.needs_listing, self._list_at = False, now + LISTING_AGAIN_S
             self._list(now)
+        elif self.is_listing:
+            self._remove_strays()
 
     def unlink(self, now: float) -> None:
         """Have the files of all removed parts unlinked, also on a disk that is out: it may be out
@@ -236,19 +262,25 @@ class PartFiles:
         self._queue.submit(lambda token: ColdSyncParts(token, names), finish, now, TRANSFER_S)
 
     def _list(self, now: float) -> None:
-        """Remove the files that the table lacks, and the parts whose files are missing."""
-        table = self._table
-        arriving, before = set(table.arriving), list(table.held.values())
+        """Begin to remove the files that the table lacks, and the parts whose files are missing."""
 
         def finish(outcome: ColdResult, now: float) -> None:
-            if not isinstance(outcome, ColdPartDone):
-                table.needs_listing = True
-                return
-            names = set(outcome.data.decode().split())
-            for held in before:
-                if held.part.name not in names and held not in arriving and held in table:
-                    table.counts["parts_lost"] += 1
-                    table.remove(held)
-            table.unlinked += sorted(names - {part.name for part in table.held})
+            if isinstance(outcome, ColdPartDone):
+                self._listed = _NAME.finditer(outcome.data)
+                self._remove_strays()
+            else:
+                self._table.needs_listing = True
 
+        self.needs_check = True
         self._queue.submit(ColdListParts, finish, now, DIRECTORY_S)
+
+    def _remove_strays(self) -> None:
+        """Have those of the next listed files unlinked that belong to no part."""
+        names = [*islice(self._listed or (), LISTED_NAMES)]
+        if len(names) < LISTED_NAMES:
+            self._listed = None
+        for name in names:
+            digits = name["id"].decode()
+            value = None if len(digits) % 2 else self._table.values.get(bytes.fromhex(digits))
+            if value is None or int(name["number"]) not in value.parts:
+                self._table.unlinked.append(name[0].decode())

@@ -225,6 +225,10 @@ class Replicator:
             if (held := self._unmarked.pop()).is_stored and held in self._table:
                 self._table.unverified[held] = None
 
+    def doubt(self, value: LargeValue) -> None:
+        """Count the value's parts as lacking a copy until they are verified again."""
+        self._table.unverified |= {held: None for held in value.parts.values() if held.is_stored}
+
     def recheck(self, value: LargeValue) -> None:
         """Look for the other copies of the value's parts again, and tell them of its hits."""
         if self._view.others_up:

@@ -33,6 +33,7 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
 from tiercluster.node.store.tables.part_table import LargeValue, room_for
+from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
 from tiercluster.store.parts import Part
 from tiercluster.store.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank, highest_lesser
 
@@ -240,7 +241,7 @@ class Room:
         if self._view.map.copies == 1:
             self._drop_everywhere(ids)
         else:
-            self._tell(ids, is_final=False)
+            self._tell(ids, self._budget.standing, is_final=False)
 
     def _evict(self, victims: list[LargeValue]) -> None:
         self._table.counts["large_values_evicted"] += len(victims)
@@ -251,13 +252,15 @@ class Room:
         """A member that misses this learns it when it next looks for a part of the value."""
         for id in ids:
             self._table.end(id)
-        self._tell(ids, is_final=True)
+        self._tell(ids, self._budget.standing, is_final=True)
 
-    def _tell(self, ids: list[bytes], is_final: bool) -> None:
+    def tell_damaged(self, ids: list[bytes]) -> None:
+        """Have the other members send their copies of these values' parts again."""
+        self._tell(ids, NOT_TO_FOLLOW, is_final=False)
+
+    def _tell(self, ids: list[bytes], standing: tuple[int, bool], is_final: bool) -> None:
         for at in range(0, len(ids), MAX_FOUND_PARTS):
-            drop = DropValues(
-                tuple(ids[at : at + MAX_FOUND_PARTS]), is_final, *self._budget.standing
-            )
+            drop = DropValues(tuple(ids[at : at + MAX_FOUND_PARTS]), is_final, *standing)
             for node in self._view.others_up:
                 self._outbox.append(ToPeer(node, Kind.DROP_VALUES, drop, b"", 0))
 

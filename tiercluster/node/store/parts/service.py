@@ -45,6 +45,7 @@ from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tables.part_table import HeldPart, LargeValue
+from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
 from tiercluster.store.parts import PART_PIECES, RELAYED_PIECES, Part, bytes_of, read_part
 
 from .collector import Collector
@@ -105,6 +106,7 @@ class PartService:
         self._room = Room(
             view, store, self.collector, outbox, settings.cold.capacity_bytes, self._are_moving
         )
+        files.on_damage = self._room.tell_damaged
         self._offer = ChannelOffer()
         self._tickets: dict[bytes, _Ticket] = {}  # the oldest first
         self._issued = 0
@@ -153,6 +155,8 @@ class PartService:
 
     @property
     def is_idle(self) -> bool:
+        if self._files.is_listing:
+            return False
         return self._room.is_idle and (not self._table.held or self.replicator.is_idle)
 
     def tick(self, now: float) -> None:
@@ -208,6 +212,8 @@ class PartService:
         budget = self._store.budget
         if drop.is_final or (value and budget.follows(value.band, drop.limit_bytes, drop.is_short)):
             self._table.end(id)
+        elif value and (drop.limit_bytes, drop.is_short) == NOT_TO_FOLLOW:
+            self.replicator.doubt(value)
         elif value:
             self.replicator.recheck(value)
 

@@ -409,6 +409,14 @@ class LedgerTable:
             self.displace(key)
         return not key
 
+    def discard_damaged(self, slot: int, address: int, words: range) -> bool:
+        """Like `discard`, for a row that cannot be read. It may just have been deleted."""
+        row = self.index.row_at(slot, id_at(address) & ROW_MASK, words)
+        if row is None:
+            return False
+        self.counts["rows_damaged"] += 1
+        return self.discard(slot, address, words)
+
     def doubt(self, slots: Iterable[int]) -> set[int]:
         """Make the rows of these slots unchecked, and return the slots that may have any."""
         doubted = (self.index.leaves.keys() | self.unloaded) & set(slots)

@@ -149,14 +149,20 @@ class PackedIndex:
                     return leaf.cut(at, at + 1).expiries[0] + self.shift_s
         return UNCHECKED
 
-    def hide(self, slot: int, address: int, words: range = ALL_WORDS) -> bool:
-        """Make the row with this address unchecked; False if it was, or there is none."""
+    def row_at(self, slot: int, address: int, words: range) -> tuple[Leaf, int] | None:
+        """Return where the row with this address is; None if it is unchecked, or there is none."""
         for leaf, start, stop in self._spans(slot, words):
             for at, location in enumerate(leaf.locations[start:stop], start):
                 if not (location - address) & _ADDRESS_MASK and leaf.expiries[at] != UNCHECKED:
-                    leaf.earliest = leaf.expiries[at] = UNCHECKED
-                    return True
-        return False
+                    return leaf, at
+        return None
+
+    def hide(self, slot: int, address: int, words: range = ALL_WORDS) -> bool:
+        """Make the row with this address unchecked; False if it was, or there is none."""
+        if row := self.row_at(slot, address, words):
+            leaf, at = row
+            leaf.earliest = leaf.expiries[at] = UNCHECKED
+        return row is not None
 
     def load(self, slot: int, columns: Sequence[bytes]) -> None:
         """Add a slot that has no rows yet, from the bytes of its sorted columns, if any."""

@@ -28,6 +28,7 @@ MAX_HEADROOM_BYTES = 64 * 2**20
 LEAST_SHARE = 16  # of the tier stays with the log, and with the ledger, however large a value is
 NEAR_SHARE = 0.75  # of the limit
 SPARE_SHARE = 4  # see `follows`
+NOT_TO_FOLLOW = 0, True  # in place of `DiskBudget.standing`, for a copy that is wanted back
 
 
 class DiskBudget:

@@ -149,6 +149,7 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"counters": {"values_at_risk": 1}}), "at_risk n2", True),
     (view(says={"counters": {"rows_to_copy": 1}}), "lacks_copies n2", True),
     (view(says={"counters": {"slots_lost": 1, "large_values_lost": 1}}), "lost n2, lost n2", False),
+    (view(says={"counters": {"scrub_hurries": 1}}), "lacks_copies n2", True),
     (view(says={"counters": {"parts_to_copy": 1}}), "lacks_copies n2", True),
     (view(says={"counters": {"redis_unknown:HSET": 1}}), "unknown_commands", False),
     (view(says={"counters": {"redis_unknown:SLOWLOG": 1, "redis_unknown:(other)": 1}}), "", False),
