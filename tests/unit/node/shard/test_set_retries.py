@@ -26,14 +26,18 @@ from tests.unit.node.shard_world import put
 from tiercluster.cluster.protocol.messages import (
     IDEMPOTENCY_KEY_BYTES,
     Delete,
+    Kind,
     Mode,
+    Ping,
     Replicate,
+    Request,
     Status,
     Store,
     Stored,
 )
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.shard import retries
+from tiercluster.node.shard.events import Event, PeerReplied, Requested
 from tiercluster.node.store.changes import BY_KEY
 
 ONE, OTHER = key_of("n3", "n1"), key_of("n3", "n1", 1)
@@ -128,19 +132,64 @@ def test_a_key_that_left_came_back_and_was_deleted_stays_deleted(is_applied: boo
     assert status(again) is Status.UNKNOWN_OUTCOME
 
 
+class Unheard(World):
+    """n3 answers no ping."""
+
+    def step(self, event: Event) -> None:
+        if not (isinstance(event, PeerReplied) and event.node == "n3"):
+            super().step(event)
+
+    def ping_from_n3(self, incarnation: str = "i3", version: int = 1) -> None:
+        ping = Ping("n3", incarnation, 0, version, "", leaving=False)
+        request = Request(Kind.PEER_PING, 0, version, 0, b"peer-n3-", retry=False, fields=ping)
+        self.step(Requested(b"n3", request))
+
+    def take_over(self) -> None:
+        taken_over(self)
+        self.now += 4  # n3 may have a lease that n1 does not know of
+        run_until_stable(self)
+
+
+@pytest.mark.parametrize("message", ["a write", "a ping"])
 @pytest.mark.parametrize(
     ("began", "answer"), [(100.05, Status.UNKNOWN_OUTCOME), (100.15, Status.OK)]
 )
 def test_a_replica_vouches_for_the_time_since_its_owners_first_message(
-    began: float, answer: Status
+    began: float, answer: Status, message: str
 ) -> None:
-    world = World()
+    world = Unheard()
     world.now += 0.1
-    replicated(world, ONE, b"B", b"")
-    taken_over(world)
+    if message == "a write":
+        replicated(world, ONE, b"B", b"")
+    else:
+        world.ping_from_n3()
+    world.take_over()
     again = world.begin(1, put(ONE), b"A", prior=70, began=began)
     world.confirm()
     assert status(again) is answer
+
+
+@pytest.mark.parametrize(("incarnation", "version"), [("i3", 0), ("i3", 2), ("earlier", 1)])
+def test_a_ping_under_another_map_or_incarnation_vouches_for_nothing(
+    incarnation: str, version: int
+) -> None:
+    world = Unheard()
+    world.ping_from_n3(incarnation, version)
+    world.now += 0.1
+    world.take_over()
+    assert status(world.begin(1, put(ONE), b"A", prior=70)) is Status.UNKNOWN_OUTCOME
+
+
+@pytest.mark.parametrize("mode", [Mode.SET, Mode.ADD])
+def test_the_first_write_to_an_owner_that_then_dies_is_applied_by_its_replica(mode: Mode) -> None:
+    world = World()
+    run_until_stable(world)
+    began = world.now + 0.01
+    world.now += 0.1
+    taken_over(world)
+    again = world.begin(1, replace(batch(ONE), mode=int(mode)), b"A", prior=70, began=began)
+    assert read(world, ONE) == [b"A"]
+    assert status(again) is Status.OK
 
 
 def test_a_batch_that_was_forgotten_is_not_stored_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,6 +17,7 @@ import math
 from collections import defaultdict
 from contextlib import suppress
 from heapq import nsmallest
+from itertools import islice
 from zlib import crc32
 
 from tiercluster.cluster.protocol.messages import (
@@ -65,7 +66,7 @@ from .serving_lease import ServingLease, grants_needed
 from .slots import SlotOwnership
 from .timeout_multiplier import MANY, MAX_MULTIPLIER
 
-MAX_ASKED = 16  # members at one heartbeat, by a node that waits for all to be fully synced
+MAX_ASKED = 16  # members at one heartbeat, by a node that waits to hear from many
 MAX_CALLED = 16  # missing members at one heartbeat; more take turns
 IN_TURN_S = 1.0  # between two pings to members that nothing waits for: their clocks drift
 COMPARED = 8  # members that get our latencies
@@ -216,6 +217,8 @@ class Heartbeats:
         # A silent member may be starting, and must learn that the cluster runs (`resumption`).
         silent = sorted(self.withheld.intersection(self._view.others_up)) if self.withheld else ()
         needed = [*self._grantors, *self._out_of_sync, *late, *self._grants.awaited, *silent]
+        # An owner without writes sends its replicas nothing else that would open their windows.
+        needed += islice(self._replica_state.dedup_window.closed(), MAX_ASKED)
         watched = self._sender.contact.watched(needed)
         is_large = len(self._view.others_up) > MANY
         due = self._renewals.due(watched, timeout_multiplier, next_beat, is_large)
@@ -403,8 +406,13 @@ class Heartbeats:
         return lease_s
 
     def _heard(self, message: Ping | Pong, now: float) -> None:
-        """Advance the lease handoff with what pings and pongs both say: which map the sender has
-        applied, and whether the sender confirms that map as a grantor."""
+        """Advance the lease handoff and the deduplication window with a ping or a pong.
+
+        Both say which map the sender has applied, and whether it confirms that map as a grantor."""
+        member = self._view.members.get(message.node)
+        is_known = member is not None and member.incarnation == message.incarnation
+        if is_known and self._replica_state.has_table_of(message.map_version):
+            self._replica_state.dedup_window.message_from(message.node, now)
         self._grants.heard(message.node, message.incarnation, message.map_version, now)
         self._confirm(now)
         if not message.awaits and message.node in self._view.members:

@@ -235,7 +235,7 @@ class ReplicationReceiver:
         and their holders are the same in its map and in the owner's map of ``version``."""
         state = self._replica_state
         is_kept = all(self._node in state.table[slot][1:] for slot in slots)
-        return is_kept and state.since_version <= version <= self._view.version
+        return is_kept and state.has_table_of(version)
 
     def _refusal(self, message: Replicate, version: int, mine: str) -> str:
         """Why the message must not be applied; "" if it may be. ``version``: of the sender's map.

@@ -366,6 +366,10 @@ class ReplicaState:
             while now - next(iter(self._began.values())) >= NEW_S:
                 self._began.popitem(last=False)
 
+    def has_table_of(self, version: int) -> bool:
+        """Whether the map of this version is known to name the same holders as ours."""
+        return self.since_version <= version <= self._map.version
+
     def is_new(self, slots: Sequence[int], now: float) -> bool:
         """Whether any of these slots has had an event so recently that a client may still retry a
         write from before it, of which this node knows nothing."""
@@ -451,10 +455,10 @@ class DeduplicationWindow:
     ``since`` has that time, in monotonic seconds. A write first sent later either reached this node
     or was never visible to any client, so an unknown retry of it is safe to apply.
 
-    A new replica counts from the owner's first message, not from the map: the owner may apply that
-    map later, and its earlier writes arrive by backfill, without idempotency keys. Only the last
-    change of owner is covered, because an owner that regains a slot may expose writes that it never
-    replicated.
+    A new replica counts from the first message, ping or pong which shows that the owner has the
+    same table of holders. It cannot count from the map: the owner may apply that map later, and its
+    earlier writes arrive by backfill, without idempotency keys. Only the last change of owner is
+    covered, because an owner that regains a slot may expose writes that it never replicated.
     """
 
     def __init__(self, node: str) -> None:
@@ -462,7 +466,7 @@ class DeduplicationWindow:
         self.since = [math.inf] * SLOTS
         self._table: Choices = ((),) * SLOTS
         self._moved_at = [-math.inf] * SLOTS  # when each slot last changed owner
-        self._heard: set[str] = set()  # owners whose next message would change nothing
+        self._closed: dict[str, list[int]] | None = None  # see `closed`; None if outdated
         self._sole_since = [math.inf] * SLOTS  # since when only the present owner can serve
         # Since when only the previous owner could serve, and this node had its stream.
         self._sure_since = [math.inf] * SLOTS
@@ -497,7 +501,7 @@ class DeduplicationWindow:
         """Close the slot's window, because the copy may now hold writes that this node has not
         seen. The next message from the slot's owner opens a new window."""
         self.since[slot] = math.inf
-        self._heard.clear()
+        self._closed = None
 
     def use_table(self, table: Choices, now: float) -> None:
         """Shorten the windows of slots whose owner has changed, so that no window covers more than
@@ -511,16 +515,22 @@ class DeduplicationWindow:
                     self._sure_since[slot] = max(self.since[slot], self._sole_since[slot])
                     self._sole_since[slot], self._is_agreed = math.inf, False
             self._table = table
-            self._heard.clear()
+            self._closed = None
         self.message_from(self._node, now)
 
+    def closed(self) -> dict[str, list[int]]:
+        """Return the kept slots whose windows are closed, by the owner who can open them."""
+        if self._closed is None:
+            self._closed = {}
+            for slot, kept_by in enumerate(self._table):
+                if self.since[slot] == math.inf and self._node in kept_by:
+                    self._closed.setdefault(kept_by[0], []).append(slot)
+        return self._closed
+
     def message_from(self, owner: str, now: float) -> None:
-        """Open the closed windows of this owner's slots, after accepting a message from the owner.
-        The message proves that the owner uses the same table of holders, and so sends this node
+        """Open the closed windows of this owner's slots.
+
+        Its message must prove that the owner uses the same table of holders, and so sends this node
         every write from now on."""
-        if owner in self._heard:
-            return
-        self._heard.add(owner)
-        for slot, kept_by in enumerate(self._table):
-            if self.since[slot] == math.inf and self._node in kept_by and kept_by[0] == owner:
-                self.since[slot] = now
+        for slot in self.closed().pop(owner, ()):
+            self.since[slot] = now
