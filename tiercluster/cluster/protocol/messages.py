@@ -78,6 +78,7 @@ class OpKind(IntEnum):
     TOUCH = 2
     ANSWER = 3  # changes nothing: the value is the answer to the transaction that it ends
     COPY = 4  # a PUT of an entry that the owner has had before; a full disk may decline it
+    RESENT = 5  # a PUT from an uncommitted suffix, which the replica may have already
 
 
 _LAST_OP_KIND = max(OpKind)

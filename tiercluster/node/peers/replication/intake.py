@@ -67,16 +67,15 @@ class Intake:
     def take(self, record: Record, slot: int, expires: float, now: float) -> None:
         """Store a copy that a backfill has brought, or decline it."""
         store, key = self._store, record.key
-        wish = self._wishes.pop(key, None)
+        wish = self._wishes.get(key)
         usual = self._rule.evicts(self._view.node, slot, now)
         evicts = max(wish.evicts, usual) if wish else usual
         replaced = store.ledger.worth(key, slot)
-        hits = max(wish.hits if wish else 0, hits_in(replaced))
+        hits = wish.hits if wish else 0
         if replaced or self._admits(record, hits, evicts) or store.place_of(key, slot, now) != GONE:
-            self._tiering.place_copy(record, slot, expires, now)
-            if hits:
-                store.ledger.note_hits(key, slot, hits)
+            self.place(record, slot, expires, now)
             return
+        self._wishes.pop(key, None)
         self.declined += 1
         store.forget(key, slot)
         if evicts == Evicts.NEVER:
@@ -84,6 +83,17 @@ class Intake:
             store.completeness.postpone((slot,), now + SHORT_OUTAGE_S)
         elif record.flags & COST or store.directory.owned[slot] or self._view.map.old_ring:
             store.completeness.thin((slot,))
+
+    def place(self, record: Record, slot: int, expires: float, now: float) -> None:
+        """Store an entry that is no new write, with the reads that this node knows of.
+
+        Its row is replaced even if it has the same version: only the disk knows that version."""
+        ledger = self._store.ledger
+        wish = self._wishes.pop(record.key, None)
+        hits = max(wish.hits if wish else 0, hits_in(ledger.worth(record.key, slot)))
+        self._tiering.place_copy(record, slot, expires, now)
+        if hits:
+            ledger.note_hits(record.key, slot, hits)
 
     def tick(self, now: float) -> None:
         """Have slots backfilled again once the outage is over, or has become long."""

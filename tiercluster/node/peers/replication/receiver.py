@@ -74,7 +74,7 @@ RESTART_S = 90.0  # how long a member is expected back after a clean stop
 BACKFILLED_S = 900.0  # the same, for a member that has rejoined and is backfilling
 UNCHECKED_S = 900.0  # without a step of any backfill; then unchecked entries are given up
 
-_PUT, _DROP, _TOUCH, _ANSWER, _COPY = map(int, OpKind)
+_PUT, _DROP, _TOUCH, _ANSWER, _COPY, _RESENT = map(int, OpKind)
 _BEHIND = "this node has not applied that map yet"
 _OLD_MAP = "the slot assignment has changed since this was sent"
 _OTHER_INCARNATION = "the message is from or for another incarnation"
@@ -336,6 +336,8 @@ class ReplicationReceiver:
                     tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
                 elif kind == _COPY:
                     self._intake.take(Record(key, version, flags, value), slot, expires, now)
+                elif kind == _RESENT:
+                    self._intake.place(Record(key, version, flags, value), slot, expires, now)
                 elif kind == _DROP:
                     self._store.forget(key, slot)
                 elif kind == _TOUCH:

@@ -41,7 +41,7 @@ POLL_S = 0.005  # between two empty messages to a peer under pressure
 # How much one replica may have and another lack. Above it, writes are shed.
 MAX_UNREPLICATED_BYTES = 64 * 2**20
 
-_PUT, _DROP, _TOUCH, _ANSWER, _COPY = map(int, OpKind)
+_PUT, _DROP, _TOUCH, _ANSWER, _COPY, _RESENT = map(int, OpKind)
 _slot_of = attrgetter("slot")
 # An owner's questions to this node as its replica. Our own streams do not concern their answers.
 _OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS))
@@ -85,7 +85,6 @@ class ReplicationSender:
         self._streams: dict[str, Stream] = {}
         self._epoch = 0  # of the newest stream; a receiver refuses messages of older ones
         self.uncommitted = UncommittedSuffix()
-        self._resent_copies: set[int] = set()  # the versions of those from the suffix
         self._position = 0  # bytes queued in slots with more than one replica
         self._replicated = 0  # of those, the ones before every unconfirmed message
         self._pressure: dict[str, int] = {}  # of the peers that report any
@@ -153,14 +152,12 @@ class ReplicationSender:
         """Send the uncommitted suffix of the slots that this node has taken over. The other
         replicas of the previous owner may lack those changes."""
         clears, ops = self.uncommitted.pop(self.owned.replicas)
-        self._resent_copies &= self.unconfirmed_versions()
-        self._resent_copies |= {op.version for op in ops if op.kind == _COPY}
         for clear in clears:
             self.clear(*clear)
         for slot, its in groupby(sorted(ops, key=_slot_of), _slot_of):
             with self.together(slot):  # they may be of one transaction
                 for op in its:
-                    self._queue(op)
+                    self._queue(op._replace(kind=_RESENT) if op.kind == _PUT else op)
 
     def unreplicated(self) -> list[Change]:
         """What a clean stop must save for the next incarnation: the changes that another holder may
@@ -269,10 +266,9 @@ class ReplicationSender:
 
     def unconfirmed_versions(self) -> set[int]:
         """The versions of the changes that some replica may not have yet. The copy in a backfill
-        is no change: its receiver knows that it lacks entries until that is confirmed. A copy from
-        the uncommitted suffix is one, because it may stand for a write of the previous owner."""
+        is no change: its receiver knows that it lacks entries until that is confirmed."""
         ops = (op for message in self._unconfirmed() for op in message.ops)
-        return {op.version for op in ops if op.kind != _COPY or op.version in self._resent_copies}
+        return {op.version for op in ops if op.kind != _COPY}
 
     def _unconfirmed(self) -> list[Message]:
         return [message for stream in self._streams.values() for message in stream.unconfirmed]

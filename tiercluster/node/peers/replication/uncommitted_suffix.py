@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol.messages import OpKind
 
 from .stream import Clear, Op
 
-_PUT, _DROP, _TOUCH, _ANSWER, _COPY = map(int, OpKind)
+_PUT, _DROP, _TOUCH, _ANSWER, _COPY, _RESENT = map(int, OpKind)
 
 
 @dataclass(slots=True, eq=False)
@@ -83,11 +83,10 @@ class UncommittedSuffix:
         """Merge a change with the key's remembered one. A touch must not displace the value that it
         applies to, and an answer is kept without its body.
 
-        A copy stays a copy, because a put would make the other holders forget how often the value
-        was read. But it must not turn a write into something that they may decline."""
+        Every value is remembered as a put: even a copy may stand for an unconfirmed write."""
         if op.kind == _TOUCH and op.key in self._ops:
             return self._ops[op.key][0]._replace(expires=op.expires)
-        if op.kind == _COPY and op.key in self._ops and self._ops[op.key][0].kind != _COPY:
+        if op.kind in (_COPY, _RESENT):
             return op._replace(kind=_PUT)
         return op._replace(value=b"") if op.kind == _ANSWER else op
 
@@ -183,7 +182,7 @@ class UncommittedSuffix:
         if op.key not in self._ops:
             return False
         known, _ = self._ops[op.key]
-        return {op.kind, known.kind} <= {_PUT, _COPY} and op[1:4] == known[1:4]
+        return op.kind in (_PUT, _COPY, _RESENT) and known.kind == _PUT and op[1:4] == known[1:4]
 
     def slots_of_divergent_writes(self) -> set[int]:
         return {op.slot for op, changeset in self._ops.values() if not changeset}

@@ -318,6 +318,18 @@ def test_a_row_keeps_its_hits_when_a_new_owner_resends_the_copy_that_it_has_just
     assert hits_in(cluster["n3"].shard.store.ledger.worth(name, slot_of(name))) == 10
 
 
+def test_a_row_keeps_its_hits_when_its_write_is_resent_but_not_when_it_is_overwritten() -> None:
+    cluster = Cluster(replicas=3)
+    (name,) = write(cluster, cluster.keys_of("n1", "n2", "n3", count=1))
+    read(cluster, [name], times=10)
+    cluster.tick(0.3, 5)  # until the replicas have heard of the reads
+    ledger = cluster["n3"].shard.store.ledger
+    cluster.change("n1", state=NodeState.DOWN)
+    assert hits_in(ledger.worth(name, slot_of(name))) == 10
+    write(cluster, [name])
+    assert hits_in(ledger.worth(name, slot_of(name))) == 0
+
+
 def test_an_entry_that_waits_in_memory_for_its_disk_keeps_the_hits_that_it_is_told_of() -> None:
     cluster = Cluster()
     cluster.fail("n2", Tier.COLD)
