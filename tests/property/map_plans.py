@@ -20,6 +20,7 @@ from tiercluster.tiermap import (
     DiskUnplaced,
     Drain,
     Drained,
+    DrainStalled,
     Health,
     LimitNamespace,
     MapState,
@@ -130,6 +131,13 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
         is_read_only=flags,
     ),
     st.builds(DiskPlaced, **envelope, node=nodes, known=st.integers(0, 40)),
+    st.builds(
+        DrainStalled,
+        **envelope,
+        node=nodes,
+        incarnation=incarnations.filter(bool),
+        known=st.integers(0, 200),
+    ),
     st.builds(Drain, **envelope, node=nodes, tiers=tiers, force=flags),
     st.builds(
         Drained,
@@ -228,6 +236,10 @@ def aimed(tier_map: TierMap, command: Command) -> Command:
             accused = reported[0]
             by, node = accused.unreachable_by[-1], accused.id
             return replace(command, by=by, node=node, incarnation=accused.incarnation)
+        case DrainStalled():
+            refs = [r for r, record in tier_map.refs() if record.is_forced]
+            node = refs[0].node if refs else command.node
+            return replace(command, node=node, incarnation=incarnation(node))
         case Drained():
             refs = [r for r, record in tier_map.refs() if record.admin is AdminState.DRAINING]
             node = refs[0].node if refs else command.node

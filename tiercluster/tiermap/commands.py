@@ -343,6 +343,17 @@ class Drain(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DrainStalled(CommandHeader):
+    """The node's forced drains make no progress, and so give up what no other node has taken.
+
+    ``known`` is the version of the proposer's map. A drain that was forced later goes on."""
+
+    node: NodeId
+    incarnation: Id
+    known: Count
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Drained(CommandHeader):
     """The node has moved the entries that it could, and no longer reads from these tiers."""
 
@@ -475,6 +486,7 @@ Command = (
     | DiskPlaced
     | DiskReadOnly
     | Drain
+    | DrainStalled
     | Drained
     | Restore
     | NodeBackfilled

@@ -34,6 +34,7 @@ from .commands import (
     Command,
     Drain,
     Drained,
+    DrainStalled,
     HandedOver,
     NodeBackfilled,
     NodeJoined,
@@ -73,7 +74,7 @@ TRANSITIONS = (
     Transition({SERVING}, NodeStopping | StopCluster | Drain | TierFailed, {LEAVING}),
     Transition({LEAVING}, Restore | TierRecovered, {SERVING}),
     Transition({*HOLDING, NO_TIER}, HandedOver, {HANDED_OVER}),
-    Transition(HOLDING, Drain, {HANDED_OVER}),  # a forced drain
+    Transition(HOLDING, Drain | DrainStalled, {HANDED_OVER}),  # a forced drain gives up
     Transition(HOLDING, TierFailed | Drained, {NO_TIER}),
     Transition({NO_TIER, HANDED_OVER}, TierRecovered, {BACKFILLING}),
     # Any command may make room under the guard, and so let earlier reports take effect.

@@ -40,6 +40,7 @@ from .commands import (
     DiskUnplaced,
     Drain,
     Drained,
+    DrainStalled,
     HandedOver,
     LimitNamespace,
     NodeBackfilled,
@@ -73,6 +74,7 @@ from .types import (
     DEFAULT_MAX_UNAVAILABLE,
     FORCED,
     FORCED_RECONFIGURATION_GAP,
+    GIVEN_UP,
     MAX_EVENTS,
     MAX_GRANTORS,
     MAX_MEMBERS,
@@ -119,6 +121,7 @@ _OWNERS_CHANGED = "keys changed owner in version {}"
 _MOVE_KEYS = (
     Drain,
     Drained,
+    DrainStalled,
     DiskUnplaced,
     DiskPlaced,
     NodeBackfilled,
@@ -210,6 +213,8 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return disk_placed(tier_map, command)
         case Drain():
             return drain(tier_map, command)
+        case DrainStalled():
+            return drain_stalled(tier_map, command)
         case Drained():
             return drained(tier_map, command)
         case Restore():
@@ -1078,7 +1083,7 @@ def drain(tier_map: TierMap, command: Drain) -> Verdict:
         member = present_member(after, node)
         if isinstance(member, Verdict):
             return member
-        if (draining := _draining(member, command)) != member:
+        if (draining := _draining(tier_map, member, command)) != member:
             after = with_member(after, draining)
             changed.append(draining)
     if not changed:
@@ -1089,10 +1094,33 @@ def drain(tier_map: TierMap, command: Drain) -> Verdict:
     return done(after)
 
 
-def _draining(member: Member, command: Drain) -> Member:
-    """The member with the drain begun. Forcing out its last usable tier skips the handover."""
+def _draining(tier_map: TierMap, member: Member, command: Drain) -> Member:
+    """The member with the drain begun. A forced one gives up at once if nobody can take over."""
     changed = _with_each_tier(member, command.tiers, lambda record: _drain(record, member, command))
-    if changed.is_going and command.force:
+    others = [m for m in tier_map.up if m.id not in (command.node, *command.along)]
+    if command.tiers == (Tier.COLD,):
+        has_taker = any(map(has_working_disk, others))
+    else:
+        has_taker = any(other.has_usable for other in others)
+    return _given_up(changed, command.tiers) if command.force and not has_taker else changed
+
+
+def drain_stalled(tier_map: TierMap, command: DrainStalled) -> Verdict:
+    """End the wait of a member's forced drains for other copies."""
+    member = _up_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    tiers = tuple(r.tier for r in member.tiers if r.is_forced and r.since_version <= command.known)
+    if not tiers:
+        return stale(f"no forced drain of {member.id} has waited since version {command.known}")
+    return done(with_member(tier_map, _given_up(member, tiers)))
+
+
+def _given_up(member: Member, tiers: tuple[Tier, ...]) -> Member:
+    """The member once the forced drains of these tiers wait no longer, nor does its handover."""
+    forced = [record for record in member.tiers if record.tier in tiers and record.is_forced]
+    changed = with_records(member, *(replace(record, reason=GIVEN_UP) for record in forced))
+    if forced and changed.is_going:
         return replace(changed, handed_over=True)  # entries that only this node has are lost
     return changed
 
@@ -1111,7 +1139,7 @@ def _refusal_of_drain(before: TierMap, after: TierMap, changed: list[Member]) ->
 
 def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
     """One tier after a Drain: DRAINING, or OUT at once if its node is not UP."""
-    if record.admin is AdminState.DRAINING and command.force:
+    if record.admin is AdminState.DRAINING and command.force and record.reason != GIVEN_UP:
         return replace(record, reason=FORCED)
     if record.admin is not AdminState.IN:
         return record

@@ -50,7 +50,10 @@ DEFAULT_MAX_UNAVAILABLE = 1 / 3
 DEFAULT_REPLICAS = 2
 MIN_MEMBERS_FOR_COPIES = 3  # members
 ON_ETCD = "etcd"  # in place of the consensus port, if the map is kept there
-FORCED = "drain forced"  # reason of a DRAINING tier that waits for no other copies
+# The reasons of a DRAINING tier that waits for other copies only while they are being made, and of
+# one that no longer does.
+FORCED = "drain forced"
+GIVEN_UP = "drain forced; no other node takes what is left"
 READ_ONLY = "its disk is read-only"  # in place of the reason of such a tier
 FORCED_RECONFIGURATION_GAP = 10_000  # more versions than lost voters can have committed unseen
 CLUSTER = "cluster"  # in place of a node, in the events of a cluster stop and resumption
@@ -275,6 +278,11 @@ class TierRecord:
     def is_usable(self) -> bool:
         """Whether new work may be placed here (if its node is UP)."""
         return self.health is Health.UP and self.admin is AdminState.IN
+
+    @property
+    def is_forced(self) -> bool:
+        """Whether the tier is in a forced drain that still waits for other copies."""
+        return self.admin is AdminState.DRAINING and self.reason == FORCED
 
     @property
     def is_readable(self) -> bool:

@@ -70,7 +70,11 @@ def _row(node: dict[str, object]) -> tuple[object, ...]:
 
 @node.command()
 @click.argument("id_", metavar="NAME")
-@click.option("--force", is_flag=True, help="Drain even if the safety check fails.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Drain even if values may be lost. The other nodes still take what they can.",
+)
 @wait_flags
 @reach_cluster
 @json_flag

@@ -91,7 +91,11 @@ def _row(tier: dict[str, Any]) -> tuple[object, ...]:
 @tier.command()
 @click.argument("ref")
 @click.option("--dry-run", is_flag=True, help="Show what would move, without changing anything.")
-@click.option("--force", is_flag=True, help="Skip the safety check and do not wait for replicas.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Drain even if values may be lost. The other nodes still take what they can.",
+)
 @wait_flags
 @reach_cluster
 @json_flag
@@ -112,8 +116,9 @@ def drain(
     stays DRAINING until the other nodes have all the replicas they need (for at most 30 s if the
     tier has failed). That includes the copies of a cold tier, which the next nodes take. The
     cluster refuses (exit code 6) if too little would remain in service, or if the last copy of a
-    costly value would be lost. --force overrides these rules.
-    Draining a drained tier does nothing and exits with 0.
+    costly value would be lost. --force overrides the refusal, and gives up what the other nodes
+    have not taken after 60 s without progress. Draining a drained tier does nothing and exits
+    with 0.
 
     --wait reports progress and any entries left behind, and returns once the tier is DRAINED. It is
     then safe to remove the disk.

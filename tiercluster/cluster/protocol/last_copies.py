@@ -66,8 +66,6 @@ def loss_by(command: Command, tier_map: TierMap, status_of: StatusOf) -> str:
     leaving = [m for m in named if m.tier(Tier.COLD).admin is not AdminState.OUT]
     if Tier.COLD not in command.tiers:
         return ""
-    if command.force:
-        return _unless_handed_over(leaving, count)
     return _of_drain(leaving, after.map, count)
 
 

@@ -80,6 +80,7 @@ from .admin_requests import AdminRequests, recover
 from .autopilot import Autopilot
 from .disk_placement import DiskPlacement
 from .failure_detector import FailureDetector
+from .handovers import ForcedDrains, HandoverDeadline
 from .identity import Identity
 from .lifecycle import JoinStage, Lifecycle
 from .quorum import NextVoters, QuorumStatus, split_brain_proposals
@@ -130,6 +131,7 @@ class Coordinator:
         self._replicas = ReplicaHealth(settings.id)
         self._placement = DiskPlacement()
         self._rebalance = Rebalancer(settings.id)
+        self._forced_drains = ForcedDrains()
         self._next_voters = NextVoters(settings.id)
         self._autopilot = Autopilot(settings)
         self._proposer = Proposer(new_id)
@@ -334,7 +336,12 @@ class Coordinator:
 
     def _note_sole_parts(self, node: str, count: int, now: float) -> None:
         self._rebalance.sole_parts[node] = count
-        self._lifecycle.note_sole_parts(node, count, now)
+        for deadline in self._handover_deadlines():
+            deadline.note_sole_parts(self._state.map.member(node), count, now)
+
+    def _handover_deadlines(self) -> list[HandoverDeadline]:
+        """The deadlines of this node's stop and of its drains, if those are under way."""
+        return list(filter(None, (self._lifecycle.deadline, self._forced_drains.deadline)))
 
     def _ping_received(self, ping: PingReceived) -> None:
         """Pass a member's ping to all components that track members; compare its map with ours."""
@@ -343,7 +350,8 @@ class Coordinator:
         self._rebalance.note(
             ping.node, ping.incarnation, ping.map_version, ping.fully_synced, ping.leaving
         )
-        self._lifecycle.ping_received(ping)
+        for deadline in self._handover_deadlines():
+            deadline.ping_received(ping)
         self._note_sole_parts(ping.node, ping.sole_parts, ping.at)
         self._resumption.ping_received(ping, self._quorum.has_quorum)
         # Without a quorum no member counts as behind: it could not be marked DOWN, and this node
@@ -446,6 +454,7 @@ class Coordinator:
             if me is not None:
                 has_all = self._replicas.has_all(me, map_)
                 proposals += self._placement.proposals(map_, me, self._turn, has_all, now)
+                proposals += self._forced_drains.proposals(me, map_.version, now)
             proposals += self._rebalance.proposals(map_)
             proposals += self._rebalance.hand_over_proposals(map_, self._lifecycle.may_leave(now))
             proposals += self._next_voters.proposals(map_, self._quorum.is_voting)
@@ -479,6 +488,8 @@ class Coordinator:
             self._lifecycle.held_up(paused_s)
             self._resumption.held_up(paused_s)
             self._quorum.held_up(paused_s)
+            for deadline in self._handover_deadlines():
+                deadline.at += paused_s
 
     def _resumption_proposals(self, now: float) -> list[Proposal]:
         """The proposals that detect an uncommitted cluster stop, or resume a stopped cluster.

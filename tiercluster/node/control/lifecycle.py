@@ -27,7 +27,6 @@ from tiercluster.node.common.messages import (
     ColdReady,
     Dismiss,
     HandOver,
-    PingReceived,
     ShardTurn,
     StopServing,
     StoreClosed,
@@ -53,12 +52,12 @@ from tiercluster.tiermap import (
 )
 
 from .actions import Action, BecomeReady, Finish, TellShard, log
+from .handovers import HandoverDeadline
 
 REJOIN_PAUSE_S = 1.0  # between two joins of one process
 FREE_LOSSES = 2  # a node may be lost this often within LATELY_S, and still rejoin at once
 LATELY_S = 300.0
 READY_TIMEOUT_S = 2.0  # after joining, announce readiness by then even if the shard does not serve
-HAND_OVER_S = 60.0  # a handover times out if no other member completes a slot for this long
 LOG_EACH_S = 10.0  # between two log lines about a wait
 ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
 SILENT_SHARD_S = 30.0  # a stopping shard that reports no turn for this long counts as hung
@@ -128,10 +127,7 @@ class Lifecycle:
         self._joined_at: float | None = None
         self.is_ready = False
         self._is_abandoned = False  # a forced reconfiguration left it out since its last join
-        self._hand_over_by: float | None = None  # once asked to stop: the handover deadline
-        # For each member: its map version, and the fewest slots that it has lacked under that map.
-        self._lacking: dict[str, tuple[int, int]] = {}
-        self._sole_parts: dict[str, int] = {}  # the fewest that each stopping member has reported
+        self.deadline: HandoverDeadline | None = None  # set once the node is asked to stop
         self._log_at = 0.0
         self.stop_orders: list[StopServing | Dismiss] = []
         self._map = TierMap()
@@ -154,7 +150,7 @@ class Lifecycle:
     @property
     def is_stopping(self) -> bool:
         """Whether a stop has begun. The node may still be serving, during its handover."""
-        return self._hand_over_by is not None or self._stop_by is not None
+        return self.deadline is not None or self._stop_by is not None
 
     @property
     def takes_part(self) -> bool:
@@ -169,8 +165,6 @@ class Lifecycle:
         self._asked_at += seconds
         self._gathers_until += seconds
         self._needed_at += seconds
-        if self._hand_over_by is not None:
-            self._hand_over_by += seconds
         if self._stop_by is not None:
             self._stop_by += seconds
         if self._leave_by is not None:
@@ -468,34 +462,10 @@ class Lifecycle:
         """Begin a clean stop with the handover. Further calls do nothing."""
         if self.is_stopping:
             return []
-        self._hand_over_by, self._log_at = now + HAND_OVER_S, now + LOG_EACH_S
+        self.deadline = HandoverDeadline(now)
+        self._log_at = now + LOG_EACH_S
         self._asked_at = now
         return [TellShard(HandOver()), log("info", "asked_to_stop")]
-
-    def ping_received(self, ping: PingReceived) -> None:
-        """Extend the handover's deadline if the ping shows progress.
-
-        Progress means that a member lacks fewer slots than ever before under its current map. So a
-        full member that keeps gaining and losing slots cannot delay the stop for ever.
-        """
-        if self._hand_over_by is None:
-            return
-        version, fewest = self._lacking.get(ping.node, (-1, 0))
-        if ping.map_version > version:
-            self._lacking[ping.node] = ping.map_version, ping.lacking
-        elif ping.map_version == version and ping.lacking < fewest:
-            self._lacking[ping.node] = version, ping.lacking
-            self._hand_over_by = max(self._hand_over_by, ping.at + HAND_OVER_S)
-
-    def note_sole_parts(self, node: str, count: int, now: float) -> None:
-        """Extend the handover's deadline if a stopping member has fewer parts to pass on than ever
-        before. This node may be waiting for it, because shards of one machine leave together."""
-        if self._hand_over_by is None:
-            return
-        member = self._map.member(node)
-        if member and member.stopping and count < self._sole_parts.setdefault(node, count):
-            self._sole_parts[node] = count
-            self._hand_over_by = max(self._hand_over_by, now + HAND_OVER_S)
 
     def hand_over(
         self,
@@ -509,17 +479,17 @@ class Lifecycle:
         ``others_lack`` says that this node still has keys to hand over. The wait ends after
         HAND_OVER_S without progress, or ELECTION_S without a quorum.
         """
-        if self._hand_over_by is None or self._stop_by is not None:
+        if self.deadline is None or self._stop_by is not None:
             return []
         actions: list[Action] = []
         can_commit = quorum_lost_s <= ELECTION_S
         if can_commit and not self.may_leave(now):
             return []
         if others_lack and self.stage is JoinStage.JOINED and not tier_map.is_stopped:
-            slots = {node: fewest for node, (_, fewest) in self._lacking.items() if fewest}
+            slots = self.deadline.lacking
             if disks := self._drained_disks(tier_map, slots):
-                self._hand_over_by = now + HAND_OVER_S
-            if can_commit and now < self._hand_over_by:
+                self.deadline.postpone(now)
+            if can_commit and now < self.deadline.at:
                 if now < self._log_at:
                     return []
                 self._log_at = now + LOG_EACH_S
@@ -528,7 +498,7 @@ class Lifecycle:
                     return [log("warning", "waits_for_copies", slots=slots, remedy=remedy)]
                 return [log("info", "waits_for_copies", slots=slots)]
             actions.append(log("warning", "others_lack_copies", slots=slots, quorum=can_commit))
-            if parts := self._sole_parts.get(self._settings.id):
+            if parts := self.deadline.sole_parts.get(self._settings.id):
                 actions.append(log("warning", "others_may_lack_parts", parts=parts))
         grace_s = self._settings.stop_grace_s
         self._stop_by = now + SILENT_SHARD_S

@@ -3,10 +3,11 @@
     DRAINING in the map --> moving --> waiting for other copies --> closing --> closed, DrainDone
 
 Entries that are not moved, which includes all of cold, survive only as copies on other members. So
-a drain that is not forced waits until all other serving members are fully synced. A draining disk
-has left the placement, so by then the next members have taken its copies. Two members must not rely
-on each other's copies, so drains take turns: each waits for earlier drains and for leaving members.
-During its turn, this node no longer reports itself as fully synced.
+a drain waits until all other serving members are fully synced, or until the map says that a forced
+one has given up (`control/handovers.py`). A draining disk has left the placement, so by then the
+next members have taken its copies. Two members must not rely on each other's copies, so drains take
+turns: each waits for earlier drains and for leaving members. During its turn, this node no longer
+reports itself as fully synced.
 
 A failed tier may also have the only copies, and may recover. Its drain waits in the same way, but
 for at most OUTAGE_S, or a dead disk could never be replaced. Entries that are given up are reported
@@ -40,7 +41,7 @@ from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
-from tiercluster.tiermap import FORCED, TIERS, AdminState, relied_on
+from tiercluster.tiermap import GIVEN_UP, TIERS, AdminState, relied_on
 
 DRAIN_BYTES_PER_S = 32 * 2**20
 DRAIN_STEP_BYTES = 2**20  # at most, per tick
@@ -259,23 +260,23 @@ class Drains:
         return drain.place != COLD or not (self._parts.pending or is_stuck)
 
     def _close_if_due(self, drain: _Drain, now: float) -> None:
-        """Close the tier if that is safe, is forced, or the tier has been unreadable for OUTAGE_S.
+        """Close the tier if that is safe, it was given up, or it has been unreadable for OUTAGE_S.
 
         In the report, the remaining entries count as moved after a handover, or if they are cold's
         and safe on replicas. Otherwise they are left behind, as are those lost during the drain.
         """
         record = self._tier_health.tiers[drain.place].record
-        is_forced = record is not None and record.reason == FORCED
+        is_given_up = record is not None and record.reason == GIVEN_UP
         is_safe = not self._needs_copies(drain) or self._others_have_all(drain)
         if drain.place == COLD and self._rows.lacking:  # a complete slot may lack an evicted row
             is_safe = False
         if not (
             (is_safe and self._are_parts_moved(drain))
-            or is_forced
+            or is_given_up
             or now > drain.readable_at + OUTAGE_S
         ):
             return
-        is_handed_over = self._view.me is not None and self._view.me.handed_over and not is_forced
+        is_handed_over = self._view.me is not None and self._view.me.handed_over and not is_given_up
         if is_handed_over and now < drain.began + AFTER_HAND_OVER_S:
             return
         moved, left = drain.work.moved if drain.work else 0, self._store.count(drain.place)

@@ -28,7 +28,8 @@ from tiercluster.node.control.actions import (
     SubscribeToFeed,
     UseVoters,
 )
-from tiercluster.node.control.lifecycle import ELECTION_S, HAND_OVER_S, SILENT_SHARD_S
+from tiercluster.node.control.handovers import HAND_OVER_S
+from tiercluster.node.control.lifecycle import ELECTION_S, SILENT_SHARD_S
 from tiercluster.node.control.quorum import QuorumStatus
 from tiercluster.tiermap import (
     Barrier,

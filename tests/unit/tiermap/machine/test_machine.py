@@ -13,6 +13,7 @@ from tiercluster.tiermap import (
     TIERS,
     Barrier,
     Drain,
+    DrainStalled,
     MapState,
     Member,
     NodeJoined,
@@ -91,6 +92,10 @@ def test_only_the_last_readable_tier_of_a_node_moves_the_ring() -> None:
     state, moved = WORLD, []
     for tier in TIERS:
         state = apply(state, replace(DRAIN, id=f"drain {tier}", tiers=(tier,), force=True))
+        stalled = DrainStalled(
+            id=tier, by=DRAIN.node, node=DRAIN.node, incarnation="i", known=state.map.version
+        )
+        state = apply(state, stalled)
         moved.append(state.map.ring_version == state.map.version)
     assert moved == [False, False, True]
 

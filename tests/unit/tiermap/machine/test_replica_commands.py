@@ -11,6 +11,7 @@ from tiercluster.tiermap import (
     TIERS,
     Command,
     Drain,
+    DrainStalled,
     HandedOver,
     MapState,
     Member,
@@ -294,9 +295,26 @@ def test_a_drained_node_owns_its_keys_until_others_have_them() -> None:
     assert state.map.ring_version == state.map.version
 
 
-def test_a_forced_drain_waits_for_nobody() -> None:
-    assert not member(cluster(drain(force=True)), "n2").serves
-    assert not member(cluster(drain(), drain(force=True)), "n2").serves
+def stalled(state: MapState, known: int) -> MapState:
+    incarnation = member(state, "n2").incarnation
+    command = DrainStalled(id="stalled", by="n2", node="n2", incarnation=incarnation, known=known)
+    return apply(state, command)
+
+
+def test_a_forced_drain_hands_over_until_it_has_stalled() -> None:
+    for state in cluster(drain(force=True)), cluster(drain(), drain(force=True)):
+        assert member(state, "n2").serves
+        assert member(stalled(state, state.map.version - 1), "n2").serves
+        assert not member(stalled(state, state.map.version), "n2").serves
+
+
+def test_a_drain_that_is_not_forced_never_gives_up() -> None:
+    state = cluster(drain())
+    assert code(stalled(state, state.map.version)) is OutcomeCode.STALE
+
+
+def test_a_forced_drain_does_not_wait_if_nobody_can_take_over() -> None:
+    assert not cluster(replace(drain(force=True), along=("n1", "n3"))).map.serving
 
 
 def of_two() -> MapState:

@@ -21,6 +21,7 @@ from tiercluster.node.store.entries.block_reads import PORTION_BYTES
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import (
     FORCED,
+    GIVEN_UP,
     STOPPED,
     TIERS,
     AdminState,
@@ -252,10 +253,13 @@ def left_behind(cluster: Cluster, node: str) -> set[int]:
 
 
 @pytest.mark.slow
-def test_a_forced_drain_does_not_wait_and_says_what_it_gave_up() -> None:
+def test_a_forced_drain_waits_until_it_gives_up_and_says_what_it_left() -> None:
     cluster, _ = backfilled()
     cluster.fail("n2", Tier.COLD)
     cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING, reason=FORCED)
+    cluster.run_until_stable()
+    assert not drained(cluster)
+    cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING, reason=GIVEN_UP)
     cluster.run_until_stable()
     assert drained(cluster) == ["n1"]
     assert left_behind(cluster, "n1") == {cluster["n1"].counter("tier_lost")} != {0}

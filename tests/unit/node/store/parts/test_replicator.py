@@ -22,6 +22,7 @@ from tiercluster.node.store.parts.files import ABANDONED_S
 from tiercluster.node.store.parts.service import ChannelOffer
 from tiercluster.tiermap import (
     Drain,
+    DrainStalled,
     NodeState,
     NodeStopping,
     ReportUnreachable,
@@ -332,6 +333,8 @@ def test_a_drain_waits_with_parts_that_nobody_takes_until(make: Make, way_out: s
         three.set("k", 1)
     else:
         drain(three, "n1", force=True)
+        known = three.cluster.map.version
+        commit(three, DrainStalled, "n1", node="n1", incarnation="n1-a", known=known)
     three.wait(3)
     assert [one.left_behind for one in three.cluster["n1"].drained] == [
         PARTS * (way_out == "force")

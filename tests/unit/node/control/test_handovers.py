@@ -1,0 +1,54 @@
+"""A forced drain waits for as long as the other members take its values, and no longer."""
+
+from __future__ import annotations
+
+import pytest
+
+from tiercluster.node.control import handovers
+from tiercluster.tiermap import GIVEN_UP, Drain, DrainStalled, Restore, Tier
+
+from .coordinator_world import World
+
+LIMIT_S = 2.0
+
+
+@pytest.fixture
+def world(monkeypatch: pytest.MonkeyPatch) -> World:
+    monkeypatch.setattr(handovers, "HAND_OVER_S", LIMIT_S)
+    return World("n2", "n3")
+
+
+def drain(world: World, *, force: bool) -> None:
+    world.commit(Drain(id=f"d{force}", by="op", node="n1", tiers=(Tier.COLD,), force=force))
+    world.run(0.2)
+
+
+@pytest.mark.parametrize("what", ["slots", "parts"])
+def test_a_forced_drain_gives_up_only_when_its_progress_ends(world: World, what: str) -> None:
+    world.lacking["n2"] = 9
+    drain(world, force=True)
+    for left in (9, 8, 7, 6, 5):
+        if what == "slots":
+            world.lacking["n2"] = left
+        else:
+            world.sole_parts = left
+        world.run(0.6 * LIMIT_S)
+    assert world.tier().is_forced
+    world.run(0.6 * LIMIT_S)
+    assert world.tier().reason == GIVEN_UP
+
+
+def test_forcing_a_drain_that_is_stuck_ends_it_at_once(world: World) -> None:
+    drain(world, force=False)
+    world.run(2 * LIMIT_S)
+    assert not world.of(DrainStalled)
+    drain(world, force=True)
+    assert world.tier().reason == GIVEN_UP
+
+
+def test_a_cancelled_drain_does_not_shorten_the_next(world: World) -> None:
+    drain(world, force=False)
+    world.run(2 * LIMIT_S)
+    world.commit(Restore(id="r", by="op", node="n1", tiers=(Tier.COLD,)))
+    drain(world, force=True)
+    assert world.tier().is_forced
