@@ -26,7 +26,7 @@ from tiercluster.memoize.code.origins import (
     label_script_classes,
     script_of,
 )
-from tiercluster.memoize.keys.arguments import is_generator, signature_of
+from tiercluster.memoize.keys.arguments import is_generator, require_class, signature_of
 from tiercluster.memoize.reach.reach import Tracked, Tracking
 from tiercluster.store.steps import Compute
 from tiercluster.values.classes import SCRIPT, module_of
@@ -202,6 +202,12 @@ class _Cached(Tracked):
             return self
         return self._view((instance,), self._verb)
 
+    def _all_args(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Return the positional arguments of the call that `invalidate` and the like refer to."""
+        if not self._bound_args:
+            require_class(self, args)
+        return self._bound_args + args
+
     def _view(self, bound_args: tuple[Any, ...], verb: str) -> Self:
         """Return a copy that shares all other state, so that it follows `_become`."""
         view = object.__new__(type(self))
@@ -303,7 +309,7 @@ class CachedFunction(_Cached, Generic[P, T]):
 
         The result replaces that of any call that started earlier, even one that is still
         running."""
-        return self._view(self._bound_args, "refresh")(*args, **kwargs)
+        return self._view((), "refresh")(*self._all_args(args), **kwargs)
 
     def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments, even if it is still being computed.
@@ -314,7 +320,7 @@ class CachedFunction(_Cached, Generic[P, T]):
             True if a result was cached or being computed. With ``on_error="miss"``, also False if
             the cluster has failed; the deletion is then retried in the background.
         """
-        return bool(self._run(self._run.calls.invalidate(self._bound_args + args, kwargs)))
+        return bool(self._run(self._run.calls.invalidate(self._all_args(args), kwargs)))
 
     def clear(self) -> None:
         """Invalidate the results for all arguments, and of all versions of the code.
@@ -333,7 +339,7 @@ class CachedFunction(_Cached, Generic[P, T]):
 
     def explain(self, /, *args: P.args, **kwargs: P.kwargs) -> Explanation:
         """Tell whether this call would hit, and why not, without running the function."""
-        told: Explanation = self._run(self._run.calls.explain(self._bound_args + args, kwargs))
+        told: Explanation = self._run(self._run.calls.explain(self._all_args(args), kwargs))
         return told
 
     def results(self) -> list[CachedResult]:
@@ -344,7 +350,7 @@ class CachedFunction(_Cached, Generic[P, T]):
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the cache key for these arguments, without contacting the cluster. To remove a
         result, use `invalidate`: without ``key=``, a call may have several keys."""
-        return self._run.at_once(self._run.calls.key_for, self._bound_args + args, kwargs)
+        return self._run.at_once(self._run.calls.key_for, self._all_args(args), kwargs)
 
 
 class AsyncCachedFunction(_Cached, Generic[P, T]):
@@ -390,7 +396,7 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
 
         The result replaces that of any call that started earlier, even one that is still
         running."""
-        return await self._view(self._bound_args, "refresh")(*args, **kwargs)
+        return await self._view((), "refresh")(*self._all_args(args), **kwargs)
 
     async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments, even if it is still being computed.
@@ -401,7 +407,7 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
             True if a result was cached or being computed. With ``on_error="miss"``, also False if
             the cluster has failed; the deletion is then retried in the background.
         """
-        return bool(await self._run(self._run.calls.invalidate(self._bound_args + args, kwargs)))
+        return bool(await self._run(self._run.calls.invalidate(self._all_args(args), kwargs)))
 
     async def clear(self) -> None:
         """Invalidate the results for all arguments, and of all versions of the code.
@@ -420,9 +426,7 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
 
     async def explain(self, /, *args: P.args, **kwargs: P.kwargs) -> Explanation:
         """Tell whether this call would hit, and why not, without running the function."""
-        told: Explanation = await self._run(
-            self._run.calls.explain(self._bound_args + args, kwargs)
-        )
+        told: Explanation = await self._run(self._run.calls.explain(self._all_args(args), kwargs))
         return told
 
     async def results(self) -> list[CachedResult]:
@@ -432,4 +436,4 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the cache key for these arguments, without contacting the cluster."""
-        return self._run.at_once(self._run.calls.key_for, self._bound_args + args, kwargs)
+        return self._run.at_once(self._run.calls.key_for, self._all_args(args), kwargs)

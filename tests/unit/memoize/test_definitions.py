@@ -150,3 +150,30 @@ def test_bound_methods_are_equal_if_function_and_instance_are_the_same(cache: Cl
     first = model()
     assert {first.a} == {first.a}
     assert first.a not in (first.b, model().a, model.a, doubled)
+
+
+class Loader:
+    @classmethod
+    def load(cls, number: int = 0) -> int:
+        return number
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+def test_a_class_method_without_its_class_is_refused(
+    cache: Client, monkeypatch: pytest.MonkeyPatch, is_local: bool
+) -> None:
+    class Local:
+        @classmethod
+        def load(cls, number: int = 0) -> int:
+            return number
+
+    owner: Any = Local if is_local else Loader
+    assert not cache.cached(owner.load).invalidate(1)  # this has its class already
+    cached = cache.cached(vars(owner)["load"].__func__)
+    monkeypatch.setattr(owner, "load", classmethod(cached))
+    assert owner.load(1) == 1
+    # Since Python 3.13, these are what `owner.load.invalidate` and the like give.
+    for method in cached.invalidate, cached.refresh, cached.explain, cached.key_for:
+        with pytest.raises(TypeError, match=rf"load.invalidate\({owner.__name__}, "):
+            method(1)
+    assert cached.invalidate(owner, 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from inspect import Parameter
@@ -41,6 +42,39 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool) -> inspe
 
 def is_generator(function: Callable[..., Any]) -> bool:
     return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
+def require_class(cached: Any, args: Sequence[Any]) -> None:
+    """Check that the arguments of a cached class method begin with its class.
+
+    Since Python 3.13, `classmethod` binds only the call itself. ``Model.load.invalidate(1)`` gets
+    no class, and would look for the result of a call that was never made.
+
+    Raises:
+        TypeError: The class is missing.
+    """
+    owner, _, name = getattr(cached, "__qualname__", "").rpartition(".")
+    classes = args[0].__mro__ if args and isinstance(args[0], type) else ()
+    if not owner or any(kind.__qualname__ == owner for kind in classes):
+        return
+    if _is_class_method(cached, owner, name):
+        owner = owner.rpartition(".")[2]
+        raise TypeError(
+            f"{owner}.{name} is a classmethod, and Python passes the class only to its calls: "
+            f"name the class first, as in {owner}.{name}.invalidate({owner}, ...)"
+        )
+
+
+def _is_class_method(cached: Any, owner: str, name: str) -> bool:
+    """Ask the class, or go by the parameter ``cls`` if the class cannot be found by its name."""
+    if owner.endswith("<locals>"):
+        return False
+    found: Any = sys.modules.get(cached.__module__)
+    for step in (*owner.split("."), name):
+        found = inspect.getattr_static(found, step, None)
+    if found is not None:
+        return isinstance(found, classmethod) and found.__func__ is cached
+    return list(signature_of(cached, follow_wrapped=True).parameters)[:1] == ["cls"]
 
 
 class Parameters:
