@@ -20,7 +20,7 @@ from tiercluster.cli.run import preflight
 from tiercluster.cli.run.config import ConfigError, load
 from tiercluster.common.addresses import port_problem
 from tiercluster.common.credentials import VARIABLE, is_line
-from tiercluster.errors import TierclusterError
+from tiercluster.errors import ProtocolError, TierclusterError
 from tiercluster.node.monitoring.health.findings import RULES, FindingKind, Level, Runbook, findings
 from tiercluster.node.monitoring.health.machines import machines
 from tiercluster.node.monitoring.health.view import View
@@ -192,6 +192,8 @@ def _reach_cluster(invocation: Invocation, admin: AdminLike) -> Iterator[Diagnos
         events = admin.events(0)
     except TierclusterError as error:
         advice = advice_on(error).removeprefix("; ") or START_OR_NAME
+        if isinstance(error, ProtocolError):
+            advice = "install the same version of tiercluster here and on the nodes"
         yield Diagnosis(FAIL, "cluster", str(error), advice)
         return
     tier_map = view.map

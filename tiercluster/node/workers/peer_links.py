@@ -12,6 +12,7 @@ would grow with the cluster. The kernel ends the others when what they carry is 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
@@ -27,15 +28,19 @@ from tiercluster.cluster.protocol.messages import (
     MAX_HEADER_BYTES,
     Fields,
     Kind,
+    OtherProtocol,
     Reply,
     Request,
     WireError,
 )
+from tiercluster.common.codec import other_protocol
 from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.peers.membership.timeout_multiplier import MANY
 from tiercluster.tiermap import TierMap, first_member_of, process_of
 
 from .poller import Poller
+
+log = logging.getLogger(__name__)
 
 SEND_MESSAGES = 256  # per connection; above it a send fails
 RECEIVE_MESSAGES = 10_000  # per connection; above it the sender waits
@@ -76,6 +81,7 @@ class PeerLinks:
         self._map = TierMap()
         self._links: dict[str, _Link] = {}
         self._incarnations: dict[str, str] = {}  # by member
+        self._other_protocols: dict[str, int] = {}  # by member, the version that was logged
         self._quick: set[str] = set()  # members whose links have quick heartbeats
         self.receivers: dict[object, Callable[[], bool]] = {}  # by socket; see `_receive`
         self._on_reply = on_reply
@@ -174,11 +180,20 @@ class PeerLinks:
                 return reply
         except zmq.Again:
             pass
+        except OtherProtocol as error:
+            self._log_other_protocol(node, error.version)
+            self._on_bad_reply()
         except WireError:
             self._on_bad_reply()
         else:
             self._links[node].dialer.reconnect()
         return None
+
+    def _log_other_protocol(self, node: str, version: int) -> None:
+        """Say which of the two to upgrade, once for each member and version."""
+        if self._other_protocols.get(node) != version:
+            self._other_protocols[node] = version
+            log.error("no link: %s", other_protocol(node, version, "this node"))
 
     def close(self) -> None:
         for node in list(self._links):

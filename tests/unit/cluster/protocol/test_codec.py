@@ -395,10 +395,12 @@ def test_wire_keys_of_different_keys_differ(a: bytes, b: bytes, c: bytes, d: byt
 
 def test_another_version_is_an_error_that_says_which_side_to_upgrade() -> None:
     frames = [cbor2.dumps([PROTOCOL + 1, "whatever"])]
-    with pytest.raises(WireError, match="this node 1: upgrade this node"):
+    with pytest.raises(WireError, match=f"this node {PROTOCOL}: upgrade this node"):
         decode_request(frames)
-    with pytest.raises(WireError, match="this client 1: upgrade this client"):
+    with pytest.raises(WireError, match=f"this client {PROTOCOL}: upgrade this client"):
         decode_reply(frames)
+    with pytest.raises(WireError, match="upgrade the node"):
+        decode_reply([cbor2.dumps([PROTOCOL - 1, "whatever"])])
 
 
 @pytest.mark.parametrize(

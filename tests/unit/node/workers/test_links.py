@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from unittest.mock import Mock, call, patch
 
+import cbor2
 import pytest
 import zmq
 
@@ -15,6 +16,7 @@ from tests.harness.ports import free_ports
 from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Reply, Status, StatusQuery
+from tiercluster.common.codec import PROTOCOL
 from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.workers import peer_links
 from tiercluster.node.workers.peer_links import PeerLinks
@@ -53,6 +55,27 @@ def test_a_reply_counts_only_if_it_is_from_the_node_that_was_asked(
     links.close()
     poller.close()
     node.close(0)
+
+
+def test_a_member_with_an_older_protocol_is_named_once(
+    context: zmq.Context[zmq.Socket[bytes]], caplog: pytest.LogCaptureFixture
+) -> None:
+    node = context.socket(zmq.ROUTER)
+    port = node.bind_to_random_port("tcp://127.0.0.1")
+    poller = Poller()
+    links = PeerLinks(context, poller, "n1", None, Mock(), Mock())
+    links.use_map(TierMap(members=(Member("n2", f"127.0.0.1:{port}"),)))
+    wait_until(lambda: links.send("n2", Kind.STATUS, 1, 1, StatusQuery()), "connected")
+    sender, *_ = node.recv_multipart()
+    [socket] = links.receivers
+    for _ in range(2):
+        node.send_multipart([sender, cbor2.dumps([PROTOCOL - 1, "whatever"])])
+        assert socket.poll(60_000)
+        links.receivers[socket]()
+    links.close()
+    poller.close()
+    node.close(0)
+    assert caplog.text.count("upgrade n2") == 1
 
 
 def test_a_member_that_has_restarted_is_dialled_at_once(

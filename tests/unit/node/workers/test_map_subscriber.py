@@ -55,7 +55,7 @@ def test_a_member_of_another_version_is_named_and_not_believed(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     world.send_another_protocol()
-    text = "speaks protocol 2, this node 1: upgrade this node"
+    text = f"speaks protocol {PROTOCOL + 1}, this node {PROTOCOL}: upgrade this node"
     wait_until(lambda: text in caplog.text, "it is logged")
     assert world.delivered == []
 

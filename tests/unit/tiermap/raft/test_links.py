@@ -173,7 +173,8 @@ def test_a_peer_that_speaks_another_version_gets_no_link_and_is_named_once(
         b.links.receive("a", cbor2.dumps([PROTOCOL + 1, "hello", "whatever"]))
     assert (b.log, b.links.refused) == ([], 3)
     (record,) = caplog.records
-    assert record.message == "no link: a speaks protocol 2, this node 1: upgrade this node"
+    versions = f"protocol {PROTOCOL + 1}, this node {PROTOCOL}"
+    assert record.message == f"no link: a speaks {versions}: upgrade this node"
 
 
 def test_a_quiet_link_is_kept_warm(a: End, b: End) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from tests.harness.bomb import Bomb
 from tiercluster.common import codec
+from tiercluster.common.codec import PROTOCOL
 from tiercluster.tiermap.raft import pysyncobj_setup
 from tiercluster.tiermap.raft.messages import (
     OtherRaftProtocol,
@@ -60,25 +61,25 @@ def test_a_hello_comes_back_as_it_was() -> None:
 
 
 def test_another_version_is_named() -> None:
-    with pytest.raises(OtherRaftProtocol, match="protocol 2, this node speaks 1"):
-        decode(cbor2.dumps([2, "raft", 5, 6, "response_vote", 1]))
+    with pytest.raises(OtherRaftProtocol, match=f"{PROTOCOL + 1}, this node speaks {PROTOCOL}"):
+        decode(cbor2.dumps([PROTOCOL + 1, "raft", 5, 6, "response_vote", 1]))
 
 
 @pytest.mark.parametrize(
     "message",
     [
-        [1, "raft", 5, 6, "timeout_now", 1],
-        [1, "raft", 5, 6, "append", 1, 2, [[b"", 3, 1]], 2, 1],  # an empty command
-        [1, "raft", 5, 6, "append", 1, 2, [5], 2, 1],
-        [1, "raft", 5, 6, "append", 1, 2, [[b"x", 3, 1], [b"x", 5, 1]], 2, 1],  # a gap
-        [1, "raft", 5, 6, "response_vote", True],
-        [1, "raft", 5, 6, "response_vote", 2**63],
-        [1, "raft", 5, 6, "response_vote"],
-        [2, "raft", 5, 6, "response_vote", 1],
+        [PROTOCOL, "raft", 5, 6, "timeout_now", 1],
+        [PROTOCOL, "raft", 5, 6, "append", 1, 2, [[b"", 3, 1]], 2, 1],  # an empty command
+        [PROTOCOL, "raft", 5, 6, "append", 1, 2, [5], 2, 1],
+        [PROTOCOL, "raft", 5, 6, "append", 1, 2, [[b"x", 3, 1], [b"x", 5, 1]], 2, 1],  # a gap
+        [PROTOCOL, "raft", 5, 6, "response_vote", True],
+        [PROTOCOL, "raft", 5, 6, "response_vote", 2**63],
+        [PROTOCOL, "raft", 5, 6, "response_vote"],
+        [PROTOCOL + 1, "raft", 5, 6, "response_vote", 1],
         [0, "raft", 5, 6, "response_vote", 1],
-        [2, "hello", "c", "n1", 5, 6, 7, 8, 9, ""],
-        [1, "hello", "c", "n1", 5, 6, 7, 8, 9, "", 1, 2],
-        [1, "hello", "c", "n" * 300, 5, 6, 7, 8, 9, ""],
+        [PROTOCOL + 1, "hello", "c", "n1", 5, 6, 7, 8, 9, ""],
+        [PROTOCOL, "hello", "c", "n1", 5, 6, 7, 8, 9, "", 1, 2],
+        [PROTOCOL, "hello", "c", "n" * 300, 5, 6, 7, 8, 9, ""],
         "text",
         [],
     ],
