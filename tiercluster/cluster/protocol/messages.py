@@ -408,12 +408,13 @@ class PartMoved(Result):
     """``state``: a `PartState`. ``written``: the bytes that the node has of a part that is being
     written. ``ticket``: for a channel (`large.tickets`); empty if the node offers none. A piece
     that was read by RELAY is in the body. ``evicted``: the live values that have just made
-    way for the part; 0 if the request has also brought a piece."""
+    way for the part; 0 if the request has also brought a piece. ``rest_ms``: as in `Confirmed`."""
 
     state: Unsigned
     written: Unsigned = 0
     ticket: bytes = b""
     evicted: Unsigned = 0
+    rest_ms: Unsigned = 0
 
 
 @message
@@ -480,7 +481,8 @@ class Pong(Result):
 class Confirmed(Result):
     """This incarnation of the node has applied the messages of this epoch up to ``applied``.
     ``why``: the reason if it refused the message that this answers. ``pressure``: see
-    `Pressure`. ``is_of_query``: it answers a `Replicate` with QUERY_SEQ."""
+    `Pressure`. ``is_of_query``: it answers a `Replicate` with QUERY_SEQ. ``rest_ms``: after a
+    message with copies, how long the next are to wait; 0 if the node has no clients."""
 
     incarnation: str
     epoch: Unsigned
@@ -488,6 +490,7 @@ class Confirmed(Result):
     why: str
     pressure: Unsigned = 0
     is_of_query: bool = False
+    rest_ms: Unsigned = 0
 
 
 @message
@@ -677,7 +680,7 @@ class MovePart(Fields):
     the room for the whole part. By RELAY the pieces are in the body.
     ``cost``: the seconds that each byte of the value took to compute.
     ``value_bytes``: the size of the value, as far as its writer knows it. ``hits``, from a holder:
-    how often the value was read."""
+    how often the value was read. ``is_copy``: a holder sends it, and no client waits."""
 
     part: bytes
     start: Unsigned
@@ -688,6 +691,7 @@ class MovePart(Fields):
     cost: Annotated[float, Range(0, MAX_COST_S)] = 0.0
     value_bytes: Unsigned = 0
     hits: Annotated[int, Range(0, 2**31 - 1)] = 0
+    is_copy: bool = False
 
 
 @message
@@ -1031,12 +1035,14 @@ class WantRows(Fields):
 class ReplicaGet(Fields):
     """From an owner that lacks entries: the replica's entries of these keys, with all metadata.
     ``heads``: without their values. ``is_backfill``: one in a tier that is out is not absent,
-    while backfills wait for that tier. ``must_be_sure``: nor at any later time."""
+    while backfills wait for that tier. ``must_be_sure``: nor at any later time.
+    ``step_bytes``: for background work, after how much to leave out the rest; 0: a client waits."""
 
     keys: Keys
     heads: bool = False
     is_backfill: bool = False
     must_be_sure: bool = False
+    step_bytes: Unsigned = 0
 
 
 @message

@@ -291,11 +291,16 @@ class LedgerTables:
         expired = "WHERE expires < 9e999 AND expires <= :before"
         self._remove(expired, before=commit.expired_before)
         spared = set(commit.spared)
+        withheld_bytes = 0
+        if commit.max_swept_bytes is not None:
+            withheld_bytes = max(self._bytes_left - commit.max_swept_bytes, 0)
+        self._bytes_left -= withheld_bytes
         for (slot,) in self._run("SELECT slot FROM gaps").fetchall():
             if slot not in spared and self._may_remove:
                 self._remove(f"WHERE {_IN_SLOT} AND {_IS_UNCHECKED}", slot=slot)
                 if self._may_remove:
                     self._run("DELETE FROM gaps WHERE slot = ?", (slot,))
+        self._bytes_left += withheld_bytes
 
     def _evict(self, commit: Commit, puts: list[Put], max_bytes: int) -> float:
         """Evict down to this size, as far as no part ranks lower. Return the clock after that."""

@@ -35,6 +35,7 @@ from tiercluster.node.common.messages import DrainDone
 from tiercluster.node.peers.replication.backfill import OUTAGE_S
 from tiercluster.node.peers.replication.reconciler import Reconciler
 from tiercluster.node.peers.replication.sender import ReplicationSender
+from tiercluster.node.store.background import Lane, work_of
 from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.store import EntryStore
@@ -43,8 +44,6 @@ from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.tiermap import GIVEN_UP, TIERS, AdminState, relied_on
 
-DRAIN_BYTES_PER_S = 32 * 2**20
-DRAIN_STEP_BYTES = 2**20  # at most, per tick
 REPORT_AGAIN_S = 2.0
 # Delay after a handover: each drained tier makes a new map, which would slow the new owners.
 AFTER_HAND_OVER_S = 1.0
@@ -61,7 +60,6 @@ class _Drain:
         place: The tier, as an index into TIERS.
         generation: The generation of the tier that is being drained.
         work: Moves the entries; None for cold.
-        last: When entries were last moved, for the rate limit.
         reported_at: When ``done`` was last sent to the control worker.
     """
 
@@ -69,7 +67,6 @@ class _Drain:
     generation: int
     work: Evacuation | None
     began: float
-    last: float
     readable_at: float  # when the tier was last readable, or the drain began
     done: DrainDone | None = None  # the result; set when the tier begins to close
     reported_at: float | None = None
@@ -89,6 +86,7 @@ class Drains:
         parts: Replicator,
         rows: Reconciler,
         outbox: Outbox,
+        lane: Lane,
     ) -> None:
         self._parts = parts
         self._rows = rows
@@ -100,6 +98,8 @@ class Drains:
         self._queue = queue
         self._replicas = replicas
         self._outbox = outbox
+        self._lane = lane
+        self._is_moving = False  # whether the last step has moved entries
         self._drains: dict[int, _Drain] = {}
         self._closed_with = 0  # the number of entries that tiers still held when closed
         # The part of `_lost` that predates the drains, or that they have reported; None without a
@@ -111,6 +111,10 @@ class Drains:
     @property
     def is_idle(self) -> bool:
         return not (self._drains or self._is_forgetting)
+
+    def is_ready(self, now: float) -> bool:
+        """Whether a drain can take a step now, so that the shard should not sleep."""
+        return self._is_moving and self._lane.allows(now)
 
     def update(self, now: float) -> None:
         """Begin the drains that the map asks for, and drop those that it has ended.
@@ -135,7 +139,7 @@ class Drains:
                 if known and known.done and self._lost_reported is not None:
                     self._lost_reported -= known.done.left_behind  # never committed: report again
                 work = self._evacuation(place)
-                self._drains[place] = _Drain(place, record.generation, work, now, now, now)
+                self._drains[place] = _Drain(place, record.generation, work, now, now)
 
     @property
     def _lost(self) -> int:
@@ -163,6 +167,7 @@ class Drains:
     def tick(self, now: float) -> None:
         """Advance all drains. Also close tiers that the map shows as drained, empty closed tiers,
         and reopen those whose drain was cancelled."""
+        self._is_moving = False
         for drain in list(self._drains.values()):
             self._advance(drain, now)
         self._is_forgetting = False
@@ -190,10 +195,20 @@ class Drains:
 
     def _move(self, drain: _Drain, now: float) -> None:
         """Move the next batch of entries, limited in size so that requests are still served."""
-        if drain.work and self._tier_health.tiers[drain.place].is_draining:
-            allowance = min((now - drain.last) * DRAIN_BYTES_PER_S, DRAIN_STEP_BYTES)
-            drain.last = now
-            drain.work.step(int(allowance), now)
+        if drain.work is None or self._is_moved(drain) or not self._lane.allows(now):
+            return
+        step = self._lane.step(now)
+        if drain.place == WARM:  # its blocks leave whole, and only when the disk has answered
+            drain.work.step(step.size_bytes, now)
+            self._lane.spend(work_of(step.size_bytes), now)
+            return
+        hot = self._store.hot.policy
+        had_bytes = hot.size_bytes
+        had_entries = hot.count
+        entry_bytes = had_bytes // had_entries if had_entries else step.size_bytes
+        drain.work.step(min(step.size_bytes, step.entries * entry_bytes), now)
+        self._lane.spend(work_of(had_bytes - hot.size_bytes, had_entries - hot.count), now)
+        self._is_moving = hot.count < had_entries
 
     def _is_moved(self, drain: _Drain) -> bool:
         """Whether the move is complete, or impossible for now."""
@@ -420,9 +435,9 @@ class WarmEvacuation:
         return self._writer.written - self._written_before
 
     def step(self, allowance: int, now: float) -> None:
-        """Offer all blocks to the writer, including the open one. ``allowance`` is not used."""
+        """Offer the oldest blocks to the writer, and in the end the open one."""
         self._blocks.seal()
-        self._writer.write(self._blocks.size_bytes, now)
+        self._writer.write(min(self._blocks.size_bytes, allowance), now)
 
     @property
     def is_done(self) -> bool:

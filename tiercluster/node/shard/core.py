@@ -124,6 +124,7 @@ class ShardCore:
         self._reported_turn: object = None
         self._is_dismissed = False
         self.has_work = False  # this turn has left something to do at its end
+        self._is_continued = False  # this turn has brought what background work may wait for
         self._is_working = False  # whether the shard was at work at the end of the last turn
         self.due = 0.0  # the latest time for the next turn
 
@@ -145,8 +146,11 @@ class ShardCore:
                 self._end_turn(now, event)
         elif type(event) is events.TurnBegan:
             self.engine.wall.adjust(event.wall, now - event.age_s, now)
-        else:
+        elif type(event) is events.PeerReplied:
             self.has_work = True
+            self._peer_replied(event.node, event.reply, now)
+        else:
+            self.has_work = self._is_continued = True
             self._handle(event, now)
         return self._drain(now)
 
@@ -191,7 +195,8 @@ class ShardCore:
         """Run the timers if they are due, flush the turn's writes, and schedule the next turn.
         Answers from the disk or from peers let background work continue at once."""
         self.has_work = False
-        is_due = now >= self.due or (turn.is_answered and self._is_working)
+        is_due = now >= self.due or (self._is_working and turn.is_answered and self._is_continued)
+        self._is_continued = False
         if is_due and not turn.is_long:
             self._tick(now)
         else:
@@ -291,6 +296,7 @@ class ShardCore:
             case Route.NEAR_CACHE if request.kind is Kind.NEAR_LEASE:
                 self._requests.renew_near(origin, request, now)
             case Route.NEAR_CACHE:
+                self._background.note_request(now)
                 self._requests.serve_watched(origin, request, now, has_room)
             case Route.CONTROL:
                 self._pass_to_control(origin, request, now)
@@ -328,8 +334,6 @@ class ShardCore:
 
     def _handle(self, event: events.Event, now: float) -> None:
         match event:
-            case events.PeerReplied():
-                self._peer_replied(event.node, event.reply, now)
             case ColdStarted():
                 self.engine.startup.process_started(self._settings.cold_open_s, now)
             case ColdSpace(size_bytes):
@@ -365,8 +369,11 @@ class ShardCore:
             case ClusterInfo() as theirs:
                 self._heartbeats.info_received(theirs, node)
             case Confirmed() as confirmed:
+                # Each write is confirmed. During a repair, a tick for each would slow them all.
+                self._is_continued |= self._sender.is_pressed
                 self._sender.confirmed(node, confirmed, now)
             case _:
+                self._is_continued = True
                 self.engine.peers.finish(reply.rid, reply, now)
 
     def _not_sent(self, effect: Effect, now: float) -> None:

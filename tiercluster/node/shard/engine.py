@@ -47,7 +47,6 @@ from tiercluster.node.common.latency import IDLE
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ShardStats, TierStats
 from tiercluster.node.common.peer_requests import PeerRequests
-from tiercluster.node.common.stand_in_rate import StandInRate
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.recovery import Recovery, Sized
 from tiercluster.node.failover.tier_health import TierHealth
@@ -108,7 +107,7 @@ class ShardEngine:
         self.view = view = MapView(settings.id, token, now)
         self.outbox = outbox = Outbox()
         self.wall = WallClock()
-        self.background = BackgroundBudget()
+        self.background = background = BackgroundBudget()
         cold_s, pace_s = settings.cold.deadline_s, settings.slowness.pace_window_s
         self.tier_health = health = TierHealth(settings, view, outbox)
         self._recovery = recovery = Recovery(settings, health, outbox)
@@ -139,7 +138,7 @@ class ShardEngine:
         self._second_copies = SecondCopies(view)
         intake = Intake(view, store, tiering, self._second_copies)
         self._backfill = Backfill(
-            store, tiering, lookup, walk, replicas, sender, self._checks, StandInRate(view), intake
+            store, tiering, lookup, walk, replicas, sender, self._checks, background, intake
         )
         self.receiver = ReplicationReceiver(
             settings.id,
@@ -154,6 +153,7 @@ class ShardEngine:
             self.sender.uncommitted,
             self._checks,
             intake,
+            background,
         )
         self.reconciler = Reconciler(
             view,
@@ -168,6 +168,7 @@ class ShardEngine:
             peers,
             outbox,
             self.receiver.put_off,
+            background.lane(),
         )
         self._as_replica = ReplicaAnswers(
             lookup,
@@ -177,6 +178,7 @@ class ShardEngine:
             self.outbox,
             self.receiver.may_answer,
             self._backfill.gives_up,
+            background,
         )
         self._returns = Returns(view, store, self.replica_state, peers)
         self.auditor = Auditor(view, store, self.replica_state, peers)
@@ -197,6 +199,7 @@ class ShardEngine:
             cold_s,
             self._headers.make,
             lambda: self.startup.is_undecided,
+            background,
         )
         self.ledger.on_evicted = self.reconciler.note_evicted
         self.startup: Startup = Startup(
@@ -213,6 +216,7 @@ class ShardEngine:
             self.replica_state.owner_of,
             lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
             self._second_copies,
+            background,
         )
         self._orphans = Orphans(settings.id, token, store, self._reads, parts.collector, peers)
         self._reclaimer = Reclaimer(store, parts, writer, self._second_chance, self.ledger)
@@ -241,7 +245,16 @@ class ShardEngine:
         self._readonly = ReadOnlyProber(store, queue, recovery, settings)
         self.sweep = ExpirySweep(store)
         self._drains = Drains(
-            view, store, tiering, writer, queue, sender, parts.replicator, self.reconciler, outbox
+            view,
+            store,
+            tiering,
+            writer,
+            queue,
+            sender,
+            parts.replicator,
+            self.reconciler,
+            outbox,
+            background.lane(),
         )
         self.shutdown = Shutdown(
             store,
@@ -433,7 +446,7 @@ class ShardEngine:
         is_due = bool(self._reads.ready) or self._purge.is_ready or self.tiering.is_overfull
         if self.store.accounts and self.quotas.is_ready:
             return True
-        return is_due or self._backfill.is_ready(now)
+        return is_due or self._backfill.is_ready(now) or self._drains.is_ready(now)
 
     def tick(self, now: float) -> None:
         """Run what is due: deadlines, a slice of the sweep, of each drain and of each walk."""

@@ -34,8 +34,8 @@ REQUEST_S = 0.01  # for which a client is taken to wait, beside the work that it
 BUSY_LOAD = 0.5  # if clients wait for this share of the time, only MIN_SHARE is left
 LOAD_S = 1.0  # over which that share is averaged
 QUIET_S = 2.0  # after the last request; then the node is idle
-SMALL_STEP_ENTRIES = 16
-SMALL_STEP_BYTES = 128 * 2**10
+SMALL_STEP_ENTRIES = 24
+SMALL_STEP_BYTES = 256 * 2**10
 CREDIT_S = 0.02  # by which a lane may catch up, because a rest ends only at a tick
 MAX_REST_S = 10.0
 
@@ -117,7 +117,7 @@ class BackgroundBudget:
 
     def rest_s(self, lane: Lane, work_s: float, now: float) -> float:
         """Return how long the lane has to rest for this work."""
-        in_use = [other for other in self._lanes if other is lane or other.due > now - CREDIT_S]
+        in_use = [other for other in self._lanes if other is lane or other.due > now]
         return work_s * len(in_use) * (1 / self.share(now) - 1)
 
 
@@ -140,12 +140,16 @@ class Lane:
         """Return how much the next step may do."""
         return step_of(is_small=self._budget.has_clients(now))
 
+    def rest_s(self, work_s: float, now: float) -> float:
+        """Return the rest that this work would need now."""
+        return self._budget.rest_s(self, work_s, now)
+
     def spend(self, work_s: float, now: float) -> float:
         """Count a step (see `work_of`), and return when its worker may take the next.
 
         Several workers of one lane take turns if each waits for that time, instead of `allows`.
         """
-        rest_s = self._budget.rest_s(self, work_s, now)
+        rest_s = self.rest_s(work_s, now)
         self.due = min(max(self.due, now - CREDIT_S) + rest_s, now + MAX_REST_S)
         return self.due
 

@@ -50,6 +50,18 @@ def store(tmp_path: Path) -> Iterator[ColdStore]:
     store.release()
 
 
+def test_a_commit_sweeps_only_as_many_unchecked_rows_as_it_may(store: ColdStore) -> None:
+    puts = [Put(id, id, 1, 1, inf, 1, 0, 0.0, b"\0%d" % id, 1, 0, VALUE) for id in (10, 12)]
+    commit(store, 2, puts=puts)
+    results = [
+        commit(store, 3, gaps=[0], max_swept_bytes=0),
+        commit(store, 4, max_swept_bytes=1),
+        commit(store, 5),
+    ]
+    done = [result for result in results if isinstance(result, Committed)]
+    assert [(len(result.swept), result.gaps) for result in done] == [(0, [0]), (1, [0]), (2, [])]
+
+
 def crashed(tmp_path: Path) -> Path:
     """The directory as a killed process leaves it."""
     return shutil.copytree(tmp_path / "cold", tmp_path / "crashed")

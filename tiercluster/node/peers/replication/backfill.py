@@ -5,9 +5,9 @@
     a repair, which goes first:  the valuable keys that a holder has asked for (`reconciler`)
 
 Keys and entries are looked up as for a client, so an owner that is incomplete itself passes on what
-its other replicas have. Writes made meanwhile reach a replica through the same stream. The receiver
-sets the pace: a page waits while too much is unconfirmed, or the receiver's disk is busy. Only
-the stand-ins of a disk get their copies at a fixed rate.
+its other replicas have. Writes made meanwhile reach a replica through the same stream. A page waits
+while too much is unconfirmed, or the receiver's disk is busy. If either node has clients, only one
+small step is in the stream at a time, and the next waits for both nodes' budgets (`background`).
 
 A tier that is out is waited for, and then passed over. Its entries stay, and the other holders are
 backfilled again if it returns with them (`returns`).
@@ -26,8 +26,7 @@ from itertools import islice
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.stand_in_rate import StandInRate
-from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
+from tiercluster.node.store.background import QUIET_S, BackgroundBudget, Step, step_of, work_of
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.store import (
@@ -52,6 +51,8 @@ from .sender import ReplicationSender
 
 MAX_AHEAD_BYTES = 4 * 2**20  # unconfirmed in the stream, so that writes do not wait long
 OUTAGE_S = 30.0  # a tier that is out may have the only copies, and is waited for this long
+OWN_LOOK_S = 0.25  # between two looks at this node's incomplete slots, unless it loses more
+PAGE_S = 0.0005  # the work of listing a page, beside that for each key
 PAUSE_S = 0.05  # after a page that could not be read
 REPAIRS_S = 0.2  # for which a backfill waits after a repair, as more are likely to come
 
@@ -97,7 +98,7 @@ class Backfill:
         replicas: ReplicaReads,
         sender: ReplicationSender,
         checks: Checks,
-        rate: StandInRate,
+        background: BackgroundBudget,
         intake: Intake,
     ) -> None:
         self._store = store
@@ -108,11 +109,14 @@ class Backfill:
         self._replicas = replicas
         self._sender = sender
         self._checks = checks
-        self._rate = rate
+        self._background = background
+        self._lane = background.lane()
         self._intake = intake
         self._repairs: dict[str, _BackfillJob] = {}
         self._jobs: dict[str, _BackfillJob] = {}
         self._no_outage_at = 0.0  # when no tier with entries was out
+        self._own_look_at = 0.0
+        self._own_ticket = 0  # of the last look
         self.entries = self.bytes = 0
 
     def begin(self, node: str, slots: tuple[int, ...], ticket: int) -> None:
@@ -143,6 +147,7 @@ class Backfill:
         will ask again."""
         self._jobs.clear()
         self._repairs.clear()
+        self._own_look_at = 0.0
 
     @property
     def is_idle(self) -> bool:
@@ -165,9 +170,24 @@ class Backfill:
 
     def _is_due(self, job: _BackfillJob, now: float) -> bool:
         """Whether the job may take a step: its last one has ended, and the receiver keeps up."""
-        is_waiting = job.is_busy or now < job.due or self._pressure(job) & Pressure.BUSY
-        keeps_up = not is_waiting and self._sender.backlog(job.node) < MAX_AHEAD_BYTES
-        return keeps_up and self._rate.allows(job.node, now)
+        sender = self._sender
+        if job.is_busy or now < job.due or now < sender.rests_until(job.node):
+            return False
+        if sender.has_copies_ahead(job.node) and self._meets_clients(job, now):
+            return False
+        is_pressed = self._pressure(job) & Pressure.BUSY
+        return not is_pressed and sender.backlog(job.node) < MAX_AHEAD_BYTES
+
+    def _meets_clients(self, job: _BackfillJob, now: float) -> bool:
+        """Whether this node or the job's receiver has clients."""
+        has_asked_to_rest = now < self._sender.rests_until(job.node) + QUIET_S
+        return has_asked_to_rest or self._background.has_clients(now)
+
+    def _step(self, job: _BackfillJob, now: float) -> Step:
+        return step_of(is_small=self._meets_clients(job, now))
+
+    def _spend(self, job: _BackfillJob, work_s: float, now: float) -> None:
+        job.due = max(job.due, self._lane.spend(work_s, now))
 
     def tick(self, now: float) -> None:
         """Take one step of each backfill. Drop those that are done, whose stream has ended, or
@@ -191,13 +211,14 @@ class Backfill:
         if backfill := self._jobs.get(job.node):
             backfill.due, backfill.check = now + REPAIRS_S, None
         is_cut = job.node and not self._sender.epoch(job.node)
-        if is_cut or not (job.wanted or job.is_busy):
+        if is_cut or not (job.wanted or job.is_busy or now < job.due):
             del self._repairs[job.node]
         elif self._is_due(job, now):
-            most = self._rate.portion(job.node, PORTION)
-            keys = [(key, slot_of(key)) for key in islice(job.wanted, most)]
+            step = self._step(job, now)
+            keys = [(key, slot_of(key)) for key in islice(job.wanted, step.entries)]
             act, job.is_busy = partial(self._repaired, job, keys), True
-            query = Query(keys, act, None, now + 2 * TIMEOUT_S, max_bytes=PORTION_BYTES)
+            query = Query(keys, act, None, now + 2 * TIMEOUT_S, max_bytes=step.size_bytes)
+            query.is_background = True
             query.doubts_absence = True
             self._lookup.run(query, now)
 
@@ -212,11 +233,17 @@ class Backfill:
                 del job.wanted[key]
             is_ours = self._store.directory.owned[slot]
             if is_ours and isinstance(one, Found) and (job.node or one.place == REMOTE):
-                self._copy(job.node, key, slot, one, now)
+                self._copy(job, key, slot, one, now)
         self._tiering.make_room(now)
 
     def _begin_own(self, now: float) -> None:
-        """Start to fetch from the replicas what this node lacks in the slots that it owns."""
+        """Start to fetch from the replicas what this node lacks in the slots that it owns. That
+        takes a look at every incomplete slot, so clients do not wait for it at each tick."""
+        is_recent = now < self._own_look_at and self._own_ticket == self._completeness.ticket
+        if is_recent and self._background.has_clients(now):
+            return
+        self._own_look_at = now + OWN_LOOK_S
+        self._own_ticket = self._completeness.ticket
         owned = [
             slot for slot in self._completeness.incomplete if self._store.directory.owned[slot]
         ]
@@ -237,15 +264,17 @@ class Backfill:
             job.position, job.check = 0, None
         job.page = sorted(slot for slot in job.tickets if slot >= job.position >> WORD_BITS)
         check = job.check
+        step = self._step(job, now)
         if not job.node:
-            self._replicas.keys(b"", job.page, job.position, partial(self._listed, job, {}), now)
+            listed = partial(self._listed, job, {})
+            self._replicas.keys(b"", job.page, job.position, listed, now, step.entries)
         elif check is None or not check.slots.issuperset(job.page):
             self._checks.ask(job.node, job.page, job.position, partial(self._offered, job), now)
         elif check.position < check.end:
             self._checks.compare(check, partial(self._compared, job, check), now)
         else:
-            most = self._rate.portion(job.node, PORTION)
-            listing = Listing(b"", job.page, job.position, False, most, most)
+            listing = Listing(b"", job.page, job.position, heads=False, most_bytes=step.size_bytes)
+            listing.enough = listing.most = step.entries
             listing.gives_up = self.gives_up(now)
             listing.until, listing.skips = check.end, check.kept
             self._walk.keys(listing, partial(self._listed, job, listing.fetched), now)
@@ -260,6 +289,7 @@ class Backfill:
         job.is_busy = False
         if self._jobs.get(job.node) is job:
             self._checks.vouch(check, same)
+            self._spend(job, work_of(checks=len(same)), now)
 
     def _listed(
         self, job: _BackfillJob, seen: Fetched, page: tuple[list[bytes], int] | None, now: float
@@ -269,6 +299,7 @@ class Backfill:
             job.is_busy, job.due = False, now + PAUSE_S
             return
         keys, job.position = page
+        self._spend(job, PAGE_S + work_of(checks=len(keys)), now)
         job.page = [slot for slot in job.page if slot << WORD_BITS < job.position]
         job.keys = [(key, slot_of(key)) for key in keys]
         job.seen = {address: one for address, one in seen.items() if isinstance(one, Record)}
@@ -281,7 +312,9 @@ class Backfill:
             job.keys = [(key, slot) for key, slot in job.keys if self._lacks(key, slot, now)]
         act, seen, job.seen = partial(self._deliver, job), job.seen, {}
         query = Query(job.keys, act, None, now + 2 * TIMEOUT_S, fetched=seen)
-        query.max_bytes, query.shows_out = PORTION_BYTES, True
+        query.max_bytes = self._step(job, now).size_bytes
+        query.shows_out = True
+        query.is_background = True
         self._lookup.run(query, now)
 
     def _lacks(self, key: bytes, slot: int, now: float) -> bool:
@@ -309,8 +342,9 @@ class Backfill:
                 job.keys.append((key, slot))
             elif one is not None and check and check.has(slot, one.version):
                 same.append((slot, one.version, one.expires))
+                self._spend(job, work_of(len(one.value)), now)
             elif one is not None and (job.node or one.place == REMOTE):
-                self._copy(job.node, key, slot, one, now)
+                self._copy(job, key, slot, one, now)
         if check:
             self._checks.vouch(check, same)
         self._tiering.make_room(now)
@@ -319,16 +353,16 @@ class Backfill:
         elif len(job.keys) == len(keys):
             job.due = now + PAUSE_S
 
-    def _copy(self, node: str, key: bytes, slot: int, found: Found, now: float) -> None:
-        """Send one entry to the replica ``node``, or store the entry here if ``node`` is _SELF."""
+    def _copy(self, job: _BackfillJob, key: bytes, slot: int, found: Found, now: float) -> None:
+        """Send one entry to the job's replica, or store the entry here if its node is _SELF."""
         self.entries += 1
         self.bytes += len(found.value)
-        if node:
+        self._spend(job, work_of(len(found.value), entries=1), now)
+        if job.node:
             # The replica knows the worth of a row, but not that of an entry in its log.
             is_popular = found.place == HOT and self._store.directory.was_read(key, slot)
             is_optional = bool(found.flags & PERSISTENT) or not is_popular
-            self._sender.send_backfill(node, slot, key, *found[:4], is_optional)
-            self._rate.spend(node, len(found.value), now)
+            self._sender.send_backfill(job.node, slot, key, *found[:4], is_optional)
         else:
             self._intake.take(found.record(key), slot, found.expires, now)
 

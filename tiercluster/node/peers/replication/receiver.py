@@ -46,6 +46,7 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import NOT_KEPT, Answer, Outbox, Remembered, ToPeer
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.common.map_view import MapView
+from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.changes import (
     BY_KEY,
     NO_IDEMPOTENCY_KEY,
@@ -114,6 +115,7 @@ class ReplicationReceiver:
         uncommitted: UncommittedSuffix,
         checks: Checks,
         intake: Intake,
+        background: BackgroundBudget,
     ) -> None:
         self._node = node
         self._store = store
@@ -126,6 +128,8 @@ class ReplicationReceiver:
         self._uncommitted = uncommitted
         self._checks = checks
         self._intake = intake
+        self._background = background
+        self._lane = background.lane()
         self._checks_due = math.inf  # when unchecked entries are given up
         self._min_epochs = list(replica_state.min_epochs)  # as of the last `use_min_epochs`
         self.temporary_replicas = TemporaryReplicas(node)
@@ -228,7 +232,15 @@ class ReplicationReceiver:
         if why:
             self._refused += 1
         pressure, is_query = self._tiering.pressure, message.seq == QUERY_SEQ
-        return OK, Confirmed(mine, message.epoch, applied, why, pressure, is_query), b""
+        rest_ms = self._count_copies(message, now) if _COPY in message.kinds and not why else 0
+        return OK, Confirmed(mine, message.epoch, applied, why, pressure, is_query, rest_ms), b""
+
+    def _count_copies(self, message: Replicate, now: float) -> int:
+        """Take note of a backfill's step, and return the milliseconds until its next."""
+        self._checks_due = now + UNCHECKED_S
+        ops = zip(message.kinds, message.sizes, strict=True)
+        sizes = [size for kind, size in ops if kind == _COPY]
+        return self._lane.spend_for_peer(work_of(sum(sizes), len(sizes)), now)
 
     def may_answer(self, slots: Sequence[int], version: int) -> bool:
         """Whether this node may answer an owner's question about these slots: it replicates them,
@@ -274,6 +286,8 @@ class ReplicationReceiver:
         # Only a client's write has an idempotency key; those of a backfill are all zeros.
         if message.idempotency_keys != bytes(len(message.idempotency_keys)):
             self._replica_state.dedup_window.written_at = now
+            if now >= self._background.waits_until:
+                self._background.note_request(now)
         sent_at = min(message.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
         columns, clear = self._apply_ops(message, body, sent_at, now), None
         for keep in keeps_in(message, sent_at) if message.kept else ():

@@ -41,6 +41,7 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import Answer, Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.store.background import Lane, work_of
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.reads import RecentReads
@@ -63,6 +64,7 @@ from .sender import ReplicationSender
 
 TURN_ROWS = 8192  # looked at in one turn, and the rest of their slot
 OFFERED_BYTES = 16 * 2**20  # of the values in one offer
+OFFERED_STEPS = 4  # an offer has the rows for so many steps of a repair
 POLL_S = 0.05  # between two offers of rows that are on their way
 PATIENCE_S = 2.0  # for the next of those to arrive
 MIN_PAUSE_S, MAX_PAUSE_S = 0.5, 300.0  # between two passes
@@ -106,6 +108,7 @@ class Reconciler:
         peers: PeerRequests,
         outbox: Outbox,
         put_off: Callable[[float], Container[int]],
+        lane: Lane,
     ) -> None:
         self._view = view
         self._store = store
@@ -117,7 +120,7 @@ class Reconciler:
         self._intake = intake
         self._outbox = outbox
         self._put_off = put_off
-        self._offers = _Offers(view, store, reads, peers, rule, self._evict)
+        self._offers = _Offers(view, store, reads, peers, rule, self._evict, lane)
         self._young_after = self._last_row = 0  # numbers of rows
         self._aged_at = -inf
 
@@ -349,6 +352,7 @@ class _Offers:
         peers: PeerRequests,
         rule: SecondCopies,
         evict: Callable[[bytes, int], None],
+        lane: Lane,
     ) -> None:
         self._view = view
         self._store = store
@@ -357,6 +361,7 @@ class _Offers:
         self._peers = peers
         self._rule = rule
         self._evict = evict
+        self._lane = lane
         self._undecided: dict[int, float] = {}  # see `evict_if_refused`; when to offer each
         self._expected: set[str] = set()  # by that rule, when the last pass began
         self._disks: list[tuple[_Disk, ...]] = [()] * SLOTS  # that should have each slot's rows
@@ -470,6 +475,7 @@ class _Offers:
         ids = (id for band in sorted(by_band, reverse=True) for id in by_band[band])
         left = Counter[int]()
         for batch in self._batches(ids):
+            yield from self._pass.until(lambda: self._lane.allows(self._now))
             left.update((yield from self._place((yield from self._keys_of(batch)))))
             if left:
                 self.copies = _Copies.LACKING
@@ -486,7 +492,8 @@ class _Offers:
         for id in ids:
             batch.append(id)
             size_bytes += bytes_in(self._ledger.worths.get(id))
-            if len(batch) >= MAX_OFFERED_ROWS or size_bytes >= OFFERED_BYTES:
+            most = min(OFFERED_STEPS * self._lane.step(self._now).entries, MAX_OFFERED_ROWS)
+            if len(batch) >= most or size_bytes >= OFFERED_BYTES:
                 yield batch
                 batch, size_bytes = [], 0
         if batch:
@@ -561,10 +568,17 @@ class _Offers:
             wanted = {key: rows[key] for key in left if RowState.WANTED in states[key]}
             if len(wanted) < len(rows):
                 until = self._now + PATIENCE_S
-            rows, again_at = wanted, self._now + POLL_S
-            while rows and self._now < again_at:
+            rows = wanted
+            again_at = self._now + self._poll_s(rows)
+            while rows and self._now < max(again_at, self._lane.due):
                 yield [self._pass.next_tick]
         return left
+
+    def _poll_s(self, rows: dict[bytes, int]) -> float:
+        """Return the time until the next offer of these rows: when about half may have arrived."""
+        size_bytes = sum([bytes_in(self._ledger.worths.get(id)) for id in rows.values()])
+        takes_s = self._lane.rest_s(work_of(size_bytes, len(rows)), self._now)
+        return max(min(takes_s, PATIENCE_S) / 2, POLL_S)
 
     def _ask(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
         """What the other holders say of each row. One that does not answer may lack it. A last copy
@@ -578,6 +592,7 @@ class _Offers:
         for node, keys in by_node.items():
             offer = OfferRows(tuple(keys), tuple([worths.get(rows[key]) for key in keys]), is_last)
             calls.append(ask(self._peers, node, Kind.OFFER_ROWS, offer))
+            self._lane.spend(work_of(checks=len(keys)), self._now)
         replies = yield calls
         # The answers may evict rows, so `tick` must first see that the ledger is still usable.
         yield [self._pass.next_tick]

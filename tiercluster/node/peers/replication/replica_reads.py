@@ -37,6 +37,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query
@@ -137,7 +138,10 @@ class ReplicaReads:
         self._sender.watch(entries, [key for _, asked in batches for key in asked])
         for node, asked in batches:
             must_be_sure = query.shows_out and query.doubts_absence
-            fields = ReplicaGet(tuple(asked), query.heads, query.shows_out, must_be_sure)
+            step_bytes = query.max_bytes if query.is_background else 0
+            fields = ReplicaGet(
+                tuple(asked), query.heads, query.shows_out, must_be_sure, step_bytes
+            )
             done = partial(finish, node, asked)
             timeout_s = min((query.until - now) / 2, TIMEOUT_S)
             if not self._peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, timeout_s):
@@ -262,6 +266,7 @@ class ReplicaAnswers:
         outbox: Outbox,
         may_answer: Callable[[Sequence[int], int], bool],
         gives_up: Callable[[float], bool],
+        background: BackgroundBudget,
     ) -> None:
         self._lookup = lookup
         self._walk = walk
@@ -270,6 +275,7 @@ class ReplicaAnswers:
         self._outbox = outbox
         self._may_answer = may_answer
         self._gives_up = gives_up
+        self._lane = background.lane()
 
     def get(self, request: Request, origin: Origin, now: float) -> Answer | None:
         """Answer an owner's request for entries, marking the divergent ones; None if the answer
@@ -292,6 +298,8 @@ class ReplicaAnswers:
                 elif isinstance(one, Found):
                     value = head_of(one.value, one.flags) if asked.heads else one.value
                     gathering.fill(index, one._replace(value=value))
+            if asked.step_bytes:
+                self._lane.spend(work_of(sum(map(len, gathering.values)), checks=count), now)
             return gathering.answer(now, MAX_VALUE_BYTES)
 
         if not self._may_answer(slots, request.map_version):
@@ -299,6 +307,8 @@ class ReplicaAnswers:
         keys, until = list(zip(asked.keys, slots, strict=True)), now + TIMEOUT_S / 2
         heads = asked.heads and not any(divergent_writes)
         query = Query(keys, answer, origin, until, heads, max_bytes=PORTION_BYTES)
+        if asked.step_bytes:
+            query.max_bytes = min(asked.step_bytes, self._lane.step(now).size_bytes)
         query.shows_out = asked.must_be_sure or (asked.is_backfill and not self._gives_up(now))
         return self._lookup.run(query, now)
 

@@ -28,6 +28,7 @@ from tiercluster.cluster.protocol.messages import Confirmed, Kind, OpKind, Press
 from tiercluster.cluster.protocol.routing import Choices, slots_of
 from tiercluster.node.common.effects import Answer, Origin, Outbox, ToPeer
 from tiercluster.node.common.invariants import require
+from tiercluster.node.store.background import end_of_rest
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY, Batch
 from tiercluster.node.store.entries.store import ReplicaEntries
 from tiercluster.node.store.tiers.entry import NEVER
@@ -412,6 +413,17 @@ class ReplicationSender:
             self._queue(
                 Op(kind, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY), (node,)
             )
+            self._streams[node].copied_in = self._streams[node].seq
+
+    def has_copies_ahead(self, node: str) -> bool:
+        """Whether a write to this replica would now be queued behind copies of a backfill."""
+        stream = self._streams.get(node)
+        return stream is not None and stream.copied_in > stream.seq - len(stream.unconfirmed)
+
+    def rests_until(self, node: str) -> float:
+        """Return the end of the last rest from copies for which this replica has asked."""
+        stream = self._streams.get(node)
+        return stream.rests_until if stream is not None else -NEVER
 
     def keep(self, node: str, keeps: Sequence[Keep]) -> None:
         """Tell one replica, as part of its backfill, which of the entries on its disk are
@@ -507,6 +519,8 @@ class ReplicationSender:
             return
         messages = stream.confirm(reply, now)
         self.refused += bool(reply.why)
+        if reply.rest_ms:
+            stream.rests_until = end_of_rest(reply.rest_ms, now)
         if reply.pressure or node in self._pressure:
             self._set_pressure(node, reply.pressure)
         if messages:

@@ -151,6 +151,8 @@ class Stream:
     - ``seq``: the number of the newest message.
     - ``position``: the sender's count of queued bytes, as of its last flush.
     - ``is_pinned``: the open message may exceed the usual limits, to keep a transaction together.
+    - ``copied_in``: the number of the newest message with copies of a backfill.
+    - ``rests_until``: when the replica's clients last left room for further copies, or will.
     """
 
     __slots__ = (
@@ -158,6 +160,8 @@ class Stream:
         "_query_at",
         "_query_s",
         "epoch",
+        "copied_in",
+        "rests_until",
         "is_pinned",
         "waiting_since",
         "node",
@@ -175,6 +179,8 @@ class Stream:
         self.seq = self.position = 0
         self.open: Message | None = None
         self.is_pinned = False
+        self.copied_in = 0
+        self.rests_until = -NEVER
         self.unconfirmed: deque[Message] = deque()
         self.size = self.ops = 0
         self._phase = _SENDING

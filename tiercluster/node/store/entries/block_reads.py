@@ -92,7 +92,7 @@ class BlockReads:
             if len(batch) >= BATCH or batch_bytes >= BATCH_BYTES:
                 self._read_from_disk(reading, batch, batch_bytes, now)
                 batch, batch_bytes = {}, 0
-            if total >= PORTION_BYTES:
+            if total >= PORTION_BYTES or total >= reading.max_bytes:
                 break
         if batch:
             self._read_from_disk(reading, batch, batch_bytes, now)
@@ -160,7 +160,8 @@ class BlockReads:
     def _end(self, reading: Reading, now: float) -> None:
         left = [below.address for below in reading.wanted[reading.begun :]]
         reading.fetched.update(dict.fromkeys(left, FAILED if reading.is_failed else LATER))
-        self.shed += len(left)
+        if left and reading.held_bytes < reading.max_bytes:  # else it has all that it asked for
+            self.shed += len(left)
         self._waiting -= len(reading.wanted)
         self._held_bytes -= reading.held_bytes
         reading.then(now)

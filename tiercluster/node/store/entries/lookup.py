@@ -53,7 +53,8 @@ class Query:
     """``act`` gets the outcome for each key, and the time; its result answers ``origin``. The wait
     for disk and replicas ends at ``until``, and happens at most ``rounds`` times.
     ``shows_out``: an entry in a tier that is out does not count as absent.
-    ``doubts_absence``: the replicas are asked for an absent key even if its slot is complete."""
+    ``doubts_absence``: the replicas are asked for an absent key even if its slot is complete.
+    ``is_background``: no client waits, and ``max_bytes`` holds for the replicas, too."""
 
     keys: Keys
     act: Callable[[list[Outcome], float], Answer | None]
@@ -64,6 +65,7 @@ class Query:
     max_bytes: int = MAX_HELD_BYTES
     shows_out: bool = False
     doubts_absence: bool = False
+    is_background: bool = False
     fetched: Fetched = field(default_factory=dict)
     from_replicas: ReplicaEntries = field(default_factory=dict)
 

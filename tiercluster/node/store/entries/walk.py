@@ -33,8 +33,8 @@ _Row = tuple[int, bytes | int, float]  # word; a key of hot, or an address and i
 @dataclass(slots=True)
 class Listing:
     """A page of ``slots`` (ascending), from the position ``first`` up to ``end``. It ends after the
-    slot in which it has ``enough`` entries, or at ``most``. ``hot`` and ``below`` are its entries
-    at one moment, including garbage; ``fetched`` is what was read of the latter."""
+    slot in which it has ``enough`` entries, or at ``most`` or ``most_bytes``. ``hot`` and ``below``
+    are its entries at one moment, including garbage; ``fetched`` is what was read of the latter."""
 
     prefix: bytes
     slots: Sequence[int]
@@ -44,6 +44,7 @@ class Listing:
     most: int = PAGE
     gives_up: bool = True  # goes on without a tier that is out; else the page is not known
     until: int = END  # the latest end
+    most_bytes: int = field(default_factory=lambda: PORTION_BYTES)
     skips: Container[object] = ()  # addresses
     with_copied: bool = False  # also the ledger's rows of the entries in hot
     end: int = END
@@ -114,7 +115,9 @@ class Walk:
             packed: Iterable[_Row] = store.packed.index.rows(slot, span)
             persistent: Iterable[_Row] = ledger.rows(slot, span, with_copied)
             for word, which, expires in merge(hot, packed, persistent, key=itemgetter(0)):
-                is_full = word != last and (count >= listing.most or size_bytes >= PORTION_BYTES)
+                is_full = word != last and (
+                    count >= listing.most or size_bytes >= listing.most_bytes
+                )
                 if is_full or base + word >= listing.until:
                     listing.end = base + word
                     return

@@ -37,7 +37,8 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
-from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
+from tiercluster.node.store.background import MIN_SHARE, BackgroundBudget, step_of, work_of
+from tiercluster.node.store.entries.block_reads import PORTION
 from tiercluster.node.store.entries.cold_queue import (
     SLOWEST_BYTES_PER_S,
     SYNC_S,
@@ -67,6 +68,8 @@ ROW_S = 0.0005  # added to a commit's deadline for each row
 PAUSE_S = 0.1  # after a failure
 TRIP_FAILURES = 3  # in a row; reads and probes may succeed on a disk whose syncs do not
 SWEEP_S = 5.0  # for which rows that may be removed wait for others
+SWEPT_BYTES = 2**19  # of given-up rows in one commit, while clients wait
+ROOMY_SHARE = 0.85  # of its room; a larger ledger sweeps at full speed
 COMMIT_SHARE = 32  # a commit adds 1 / COMMIT_SHARE of a disk that is short of space
 MAX_COMMIT_SHARE = 10  # and this share of any other
 CLOCK_STEP_S = 0.5  # of the wall clock; a larger one is recorded at once
@@ -143,6 +146,7 @@ class LedgerWriter:
         deadline_s: float,
         header: Callable[[float], tuple[TierMap, bytes] | None],
         is_starting: Callable[[], bool],
+        background: BackgroundBudget,
     ) -> None:
         self._view = view
         self._store = store
@@ -157,6 +161,10 @@ class LedgerWriter:
         self._deadline_s = deadline_s + SYNC_S
         self._header = header
         self._is_starting = is_starting
+        self._background = background
+        self._homing = background.lane()
+        self._sweeping = background.lane()
+        self._has_backlog = False  # of entries that were displaced while the disk took no rows
         # A new ledger numbers its commits unlike any other, so that the number identifies it.
         self._table.commit = xxh32_intdigest(token.encode()) << 30 | 1
         self._durable = 0  # the number of the last commit that is known to be
@@ -413,7 +421,7 @@ class LedgerWriter:
             and not self._store.is_sealed
             and (
                 result.earliest + table.index.shift_s < now - GRACE_S - SWEEP_S
-                or not self._store.unchecked.issuperset(result.gaps)
+                or (self._has_rows_to_sweep and self._sweeping.allows(now))
                 or abs(self._wall.offset_s - self._offset_s) > CLOCK_STEP_S
             )
         )
@@ -476,6 +484,7 @@ class LedgerWriter:
             max_rows=table.max_rows,
             is_retry=table.commit > self._durable + 1,
             shrinks=self.is_shrinking,
+            max_swept_bytes=self._allot_sweep(now),
         )
         table.commit += 1
         table.read = dict(islice(table.read.items(), len(commit.read), None))
@@ -485,6 +494,24 @@ class LedgerWriter:
         rows, data = len(puts) + len(commit.expiries) + len(commit.read), cbor2.dumps(commit)
         more_s = rows * ROW_S + len(data) / SLOWEST_BYTES_PER_S
         self._send(partial(ColdCommit, data=data), commit.number, now, more_s)
+
+    def _allot_sweep(self, now: float) -> int | None:
+        """Return `Commit.max_swept_bytes`. Removing a stand-in's copies costs as much as storing
+        them did. It never waits if their room is needed, or live values would go in their place."""
+        size_bytes = self._budget.ledger_bytes + self._table.pending_bytes
+        is_roomy = size_bytes < ROOMY_SHARE * self._max_bytes(is_growing=True)
+        if self.is_shrinking or not (is_roomy and self._background.has_clients(now)):
+            return None
+        if not self._sweeping.allows(now):
+            return 0
+        swept_bytes = round(SWEPT_BYTES * self._background.share(now) / MIN_SHARE)
+        if self._has_rows_to_sweep:
+            self._sweeping.spend(work_of(swept_bytes), now)
+        return swept_bytes
+
+    @property
+    def _has_rows_to_sweep(self) -> bool:
+        return not self._store.unchecked.issuperset(self._result.gaps)
 
     def _next_header(self, now: float) -> bytes:
         if not self._rules.writes_header:
@@ -578,16 +605,20 @@ class LedgerWriter:
 
     def _fetch_displaced(self, now: float) -> None:
         table = self._table
-        if table.pending_bytes > MAX_LAG_BYTES:
+        # Entries that a burst of writes has displaced are the clients' own work.
+        is_paced = self._has_backlog and not self._store.is_sealed
+        if table.pending_bytes > MAX_LAG_BYTES or (is_paced and not self._homing.allows(now)):
             return
-        keys = [(key, slot_of(key)) for key in islice(table.displaced, PORTION)]
+        step = self._homing.step(now) if is_paced else step_of(is_small=False)
+        keys = [(key, slot_of(key)) for key in islice(table.displaced, step.entries)]
         act = partial(self._bring_home, keys)
         self._is_fetching = True
-        self._lookup.run(Query(keys, act, None, now + TIMEOUT_S, max_bytes=PORTION_BYTES), now)
+        self._lookup.run(Query(keys, act, None, now + TIMEOUT_S, max_bytes=step.size_bytes), now)
 
     def _prune_displaced(self, now: float) -> None:
         """Forget some keys whose entries have gone: in a long outage they would crowd out hot."""
         displaced = self._table.displaced
+        self._has_backlog = True
         self._fetch_at = now + PAUSE_S
         for key in [*islice(displaced, PORTION)]:
             hits = displaced.pop(key)
@@ -603,8 +634,12 @@ class LedgerWriter:
                 table.displaced[key] = hits
             if not (isinstance(one, Found) and one.flags & PERSISTENT):
                 continue
+            if self._has_backlog:
+                self._homing.spend(work_of(len(one.value), entries=1), now)
             if table.keep(one.record(key), slot, one.expires, one.place == HOT):
                 store.packed.forget(key, slot)
             table.note_hits(key, slot, hits)
+        if not table.displaced:
+            self._has_backlog = False
         if all(key in table.displaced for key, _ in keys):
             self._fetch_at = now + PAUSE_S

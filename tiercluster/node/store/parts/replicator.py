@@ -48,7 +48,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node.common.cold_messages import ColdMovePart
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
-from tiercluster.node.common.stand_in_rate import STAND_IN_PART_BYTES_PER_S, StandInRate
+from tiercluster.node.store.background import BackgroundBudget, end_of_rest, work_of
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tables.part_table import HeldPart, LargeValue, PartTable, room_for
 from tiercluster.store.parts import Part, bytes_of
@@ -59,7 +59,8 @@ from .tasks import Steps, Task, ask
 
 ROUND_PARTS = 64
 MARKED_PARTS = 1024  # as unverified in one turn, after a new map
-MAX_COPIES = 2  # under way; they compete with clients for the disk and the network
+MAX_COPIES = 2  # under way
+FILE_S = 0.002  # the work of copying a part, beside that for its bytes
 RETRY_S = 0.2  # after a round without progress
 WRITER_S = 0.5  # after a part has come: its writer is probably sending the other copies
 NEW_S = 2.0  # after which a part that is still unverified is reported
@@ -100,6 +101,11 @@ class _Repair:
 _UNTRIED = _Repair()
 
 
+def work_of_part(part: Part) -> float:
+    """Return what a copy of the part takes from the background budget, at either end."""
+    return FILE_S + work_of(part_bytes=part.size_bytes)
+
+
 class Replicator:
     """Looks for the other copies of this node's parts, in rounds, and sends those that are missing.
 
@@ -116,6 +122,7 @@ class Replicator:
         peers: PeerRequests,
         usual_holders: UsualHolders,
         rule: SecondCopies,
+        background: BackgroundBudget,
     ) -> None:
         self._view, self._table, self._files, self._peers = view, table, files, peers
         self._usual_holders = usual_holders
@@ -131,7 +138,8 @@ class Replicator:
         self._short: dict[HeldPart, LargeValue] = {}  # had too few copies; outlasts a new map
         self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
-        self._rate = StandInRate(view, STAND_IN_PART_BYTES_PER_S)
+        self._lane = background.lane()
+        self._rests_until = 0.0  # as the receivers of copies have asked
         self._version, self._ticked_at = 0, 0.0
 
     # --- what others want to know -----------------------------------------------------------------
@@ -245,7 +253,7 @@ class Replicator:
         self._mark_some()
         self._start_copies(now)
         is_copying = self._to_copy or not all(copier.is_idle for copier in self._copiers)
-        if is_copying or not self._task.is_idle or now < self._round_at:
+        if is_copying or not self._task.is_idle or now < max(self._round_at, self._lane.due):
             return
         table, self._round_at = self._table, now + RETRY_S
         if not self._view.others_up and not self._is_leaving:
@@ -258,6 +266,7 @@ class Replicator:
         queues, self._deferred = (self._deferred, due, self._rechecks), {}
         batch = dict.fromkeys(held for queue in queues for held in islice(queue, ROUND_PARTS))
         if batch and self._view.incarnation and not self._view.map.is_stopped:
+            self._lane.spend(work_of(entries=len(batch)), now)
             self._task.start(self._verify(list(batch)), now)
 
     def forget(self, held: HeldPart) -> None:
@@ -447,15 +456,12 @@ class Replicator:
                 copier.start(self._copy_all(copier), now)
 
     def _copy_all(self, task: Task) -> Steps[None]:
-        while self._to_copy:
+        while self._to_copy and task.now >= max(self._lane.due, self._rests_until):
             node, held = next(iter(self._to_copy))
-            if not self._rate.allows(node, task.now):
-                return
-            began = task.now
             evicts, version = self._to_copy.pop((node, held)), self._view.version
             state = yield from self._copy(task, node, held, evicts)
-            if state == PartState.STORED:
-                self._rate.spend(node, held.part.size_bytes, began)
+            work_s = work_of_part(held.part) if state == PartState.STORED else FILE_S
+            self._lane.spend(work_s, task.now)
             is_enough = self._is_leaving and not self._awaits_stand_ins
             if state in _FULL and held in self._table:
                 repair = self._repair_of(held)
@@ -482,13 +488,22 @@ class Replicator:
 
         def write(start: int, end: int, via: Via, body: bytes = b"") -> Steps[PartMoved]:
             fields = MovePart(
-                packed, start, end, via, is_write=True, evicts=evicts, cost=value.cost, hits=hits
+                packed,
+                start,
+                end,
+                via,
+                is_write=True,
+                evicts=evicts,
+                cost=value.cost,
+                hits=hits,
+                is_copy=True,
             )
             (reply,) = yield [ask(self._peers, node, Kind.MOVE_PART, fields, body)]
             answer = reply.fields if reply else None
             if not isinstance(answer, PartMoved):
                 return PartMoved(PartState.FAILED)
             self._table.counts["large_values_displaced"] += answer.evicted
+            self._rests_until = max(self._rests_until, end_of_rest(answer.rest_ms, task.now))
             return answer
 
         if not self._detours.is_needed(node, task.now):

@@ -41,6 +41,7 @@ from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.second_copies import SecondCopies
@@ -50,7 +51,7 @@ from tiercluster.store.parts import PART_PIECES, RELAYED_PIECES, Part, bytes_of,
 
 from .collector import Collector
 from .files import PartFiles
-from .replicator import WRITER_S, Replicator, UsualHolders
+from .replicator import WRITER_S, Replicator, UsualHolders, work_of_part
 from .room import Room
 
 TICKET_S = 6.0  # within which its connection must arrive; a far client needs seven round trips
@@ -97,10 +98,13 @@ class PartService:
         owner_of: Callable[[int], str],
         usual_holders: UsualHolders,
         rule: SecondCopies,
+        background: BackgroundBudget,
     ) -> None:
         self._settings, self._store, self._files, self._outbox = settings, store, files, outbox
         self._table = table = store.parts
-        self.replicator = Replicator(view, table, files, peers, usual_holders, rule)
+        self.replicator = Replicator(view, table, files, peers, usual_holders, rule, background)
+        self._background = background
+        self._lane = background.lane()  # for the copies that arrive
         table.on_removal = self.replicator.forget
         self.collector = Collector(table, files, self.replicator, peers, owner_of)
         self._room = Room(
@@ -253,6 +257,8 @@ class PartService:
         self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
     ) -> Answer | None:
         state, held = self._files.state_of(part), self._table.held.get(part)
+        if not args.is_copy:
+            self._background.note_request(now, work_of(args.end - args.start))
         if args.is_write:
             state = self._state_for_writer(args, state, held, now)
         if state not in ((PartState.ABSENT, PartState.ARRIVING) if args.is_write else _STORED):
@@ -287,14 +293,16 @@ class PartService:
         state = self._room.make(value, part, args.evicts, now)
         evicted = counts["large_values_evicted"] - before
         if state is not PartState.READY:
-            return _with_evicted(_moved(state), evicted)
+            return _with_costs(_moved(state), evicted)
         held = self._table.reserve(value, part, now)
+        work_s = work_of_part(part)
+        rest_ms = self._lane.spend_for_peer(work_s, now) if args.is_copy else 0
 
         def created(outcome: ColdPartDone | None, now: float) -> None:
             failed = _moved(PartState.FAILED)
             answer = self._transfer(args, held, body, sender, origin, now) if outcome else failed
             if answer:
-                self._answer_late(origin, _with_evicted(answer, evicted))
+                self._answer_late(origin, _with_costs(answer, evicted, rest_ms))
 
         self._files.create(held, created, now, sender)
         return None
@@ -371,10 +379,10 @@ def _note_writer(value: LargeValue, sender: Sender) -> None:
         value.writer = sender.application
 
 
-def _with_evicted(answer: Answer, count: int) -> Answer:
+def _with_costs(answer: Answer, evicted: int, rest_ms: int = 0) -> Answer:
     status, fields, body = answer
     assert isinstance(fields, PartMoved)
-    return status, replace(fields, evicted=count), body
+    return status, replace(fields, evicted=evicted, rest_ms=rest_ms), body
 
 
 def _moved(state: PartState, held: HeldPart | None = None, data: bytes = b"") -> Answer:

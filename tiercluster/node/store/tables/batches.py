@@ -60,6 +60,7 @@ class Commit(NamedTuple):
         max_rows: The most rows to change in each way in one transaction, beyond those added.
         is_retry: The last commit was not answered, so the result must name its removals, too.
         shrinks: Afterwards, give all free pages and the write-ahead log back to the file system.
+        max_swept_bytes: Of unchecked rows to remove; None: as many as a commit can.
     """
 
     number: int
@@ -81,6 +82,7 @@ class Commit(NamedTuple):
     max_rows: int
     is_retry: bool = False
     shrinks: bool = False
+    max_swept_bytes: int | None = None
 
 
 class Committed(NamedTuple):

@@ -10,7 +10,6 @@ from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, noise
 from tiercluster.cluster.protocol.messages import DeletePrefix, Kind, Scan, Status
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.common import stand_in_rate
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.messages import DrainDone
 from tiercluster.node.peers.replication.backfill import MAX_AHEAD_BYTES, OUTAGE_S
@@ -510,20 +509,6 @@ def test_an_owner_gets_back_a_write_that_it_lost_before_its_replica_had_it() -> 
     cluster.run_until_stable()
     assert cluster.answers[written][0] is Status.OK
     assert (cluster.lacking({name: b"new"}), cluster.incomplete) == ([], {})
-
-
-def test_a_stand_in_gets_its_copies_at_a_bounded_rate(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stand_in_rate, "STAND_IN_ENTRIES_PER_S", 2)
-    cluster = Cluster()
-    values = cluster.fill(cluster.keys_of("n1", "n2", count=8), 10)
-    monkeypatch.setattr(stand_in_rate, "STAND_IN_PORTION", 1)
-    members = [replace(m, unplaced_in=1) if m.id == "n2" else m for m in cluster.map.members]
-    cluster.use(tuple(members), is_new_ring=False)
-    cluster.tick(0.25, 8)
-    assert 3 <= len(cluster.lacking(values)) <= 5
-    monkeypatch.undo()
-    cluster.run_until_stable()
-    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tiercluster.node.store.background import MAX_REST_S
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
@@ -14,9 +15,9 @@ from tests.harness.memory_cluster import failed, joined
 from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_write, value
 from tiercluster.cluster.large.placement import Placement
 from tiercluster.cluster.protocol.messages import Kind
-from tiercluster.node.common import stand_in_rate
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
+from tiercluster.node.store.background import MIN_SHARE, QUIET_S
 from tiercluster.node.store.parts import collector, replicator
 from tiercluster.node.store.parts.files import ABANDONED_S
 from tiercluster.node.store.parts.service import ChannelOffer
@@ -513,17 +514,20 @@ def test_a_new_map_marks_a_few_parts_in_each_turn_and_a_handover_waits_for_all(
 
 
 @pytest.mark.slow
-def test_a_drain_of_a_disk_waits_for_the_stand_ins_which_get_parts_at_a_bounded_rate(
-    three: Nodes, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("busy", [("n1", "n2", "n3"), ("n1", "n3")], ids=["all", "receivers"])
+def test_a_drain_of_a_disk_waits_for_the_stand_ins_which_get_parts_within_the_budget(
+    three: Nodes, busy: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stand_in_rate, "STAND_IN_ENTRIES_PER_S", 1)
+    monkeypatch.setattr(replicator, "FILE_S", MIN_SHARE)
     three.set("k", WIDE)
-    three.wait(0.6)
+    three.wait(QUIET_S + 0.1)
+    for node in busy:
+        three.cluster[node].core.engine.background.note_request(three.now, work_s=1.0)
     drain(three, "n2")
     three.wait(0.8)
     assert three.count("parts_copied") <= 3 * replicator.MAX_COPIES
     assert not three.cluster["n2"].drained
     monkeypatch.undo()
-    three.wait(2 * SOON_S)
+    three.wait(MAX_REST_S + 2 * SOON_S)
     assert three.cluster["n2"].drained
     assert all({"n1", "n3"} <= {*three.having(part)} for part in three.sent_parts())
