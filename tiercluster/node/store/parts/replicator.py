@@ -19,7 +19,7 @@ changes. All other parts only take a place in a queue, so a new map creates no o
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -45,20 +45,22 @@ from tiercluster.cluster.protocol.messages import (
     Use,
     Via,
 )
+from tiercluster.cluster.protocol.routing import holders as holders_by_slot
 from tiercluster.node.common.cold_messages import ColdMovePart
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.background import BackgroundBudget, end_of_rest, work_of
 from tiercluster.node.store.second_copies import SecondCopies
-from tiercluster.node.store.tables.part_table import HeldPart, LargeValue, PartTable, room_for
+from tiercluster.node.store.tables.part_table import HeldPart, LargeValue, PartTable
 from tiercluster.store.parts import Part, bytes_of
 from tiercluster.store.ranking import Amount
+from tiercluster.tiermap import Tier
 
 from .files import PartFiles
 from .tasks import Steps, Task, ask
 
 ROUND_PARTS = 64
-MARKED_PARTS = 1024  # as unverified in one turn, after a new map
+MARKED_PARTS = 512  # as unverified in one turn, after a new map
 MAX_COPIES = 2  # under way
 FILE_S = 0.002  # the work of copying a part, beside that for its bytes
 RETRY_S = 0.2  # after a round without progress
@@ -130,12 +132,13 @@ class Replicator:
         self._task, self._round_at = Task(), 0.0
         self._copiers = [Task() for _ in range(MAX_COPIES)]
         self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}
-        self._unmarked: list[HeldPart] = []  # unverified since the last map, but not marked yet
+        self._to_mark: Iterator[HeldPart | None] = iter(())  # as unverified, since the last map
+        self._unmarked = 0  # about how many those are; 0 only if there are none
+        self._layout: object = None  # the holders and their disks in the last map
         self._rechecks: dict[HeldPart, None] = {}  # verified, but their turn has come again
         self._deferred: dict[HeldPart, None] = {}  # their targets were busy in this round
         self._repairs: dict[HeldPart, _Repair] = {}  # written by `_record`
         self.stranded = 0  # how many of those are STRANDED
-        self._short: dict[HeldPart, LargeValue] = {}  # had too few copies; outlasts a new map
         self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
         self._lane = background.lane()
@@ -169,7 +172,7 @@ class Replicator:
     def _unverified(self) -> int:
         """An upper bound on the number of unverified parts, which is exact once all are marked."""
         table = self._table
-        return min(len(table.unverified) + len(self._unmarked), len(table) - len(table.arriving))
+        return min(len(table.unverified) + self._unmarked, len(table) - len(table.arriving))
 
     @property
     def missing(self) -> int:
@@ -188,20 +191,14 @@ class Replicator:
     @property
     def at_risk(self) -> Amount:
         """The valuable values of which a part here has too few copies, and the room of those."""
-        table = self._table
-        short = self._short.items() if self._files.is_readable else ()
-        found = {
-            held: one for held, one in short if one in table.valuable and one not in table.ended
-        }
-        return Amount(len({*found.values()}), sum([room_for(held.part) for held in found]))
+        return self._table.at_risk.amount if self._files.is_readable else Amount(0, 0)
 
     @property
     def last_copies(self) -> Amount:
         """Like `at_risk`; but without replicas, all valuable values."""
         if self._view.map.copies > 1 or (self._is_leaving and self._files.is_readable):
             return self.at_risk
-        values = self._table.valuable.difference(self._table.ended)
-        return Amount(len(values), sum([value.size_bytes for value in values]))
+        return self._table.worth_keeping.amount
 
     @property
     def is_idle(self) -> bool:
@@ -219,18 +216,30 @@ class Replicator:
 
     def _start_over(self) -> None:
         """Verify all parts again. Those that are still unverified stay ahead, or frequent changes
-        would keep the last ones from their turn."""
+        would keep the last ones from their turn. Only if copies have to move, the best go first."""
+        tier_map = self._view.map
+        disks = [(member.id, member.tier(Tier.COLD).generation) for member in tier_map.members]
+        layout = holders_by_slot(tier_map), disks
+        if layout != self._layout:
+            self._layout = layout
+            self._table.unverified.clear()
         self._awaited = ()
         self._to_copy = {}
         self._repairs = {}
         self.stranded = 0
         self._round_at = 0.0
-        self._unmarked = self._table.held_by_worth()
+        self._to_mark = self._table.held_by_worth()
+        self._unmarked = len(self._table)
         self._mark_some()
 
     def _mark_some(self) -> None:
-        for _ in range(min(len(self._unmarked), MARKED_PARTS)):
-            if (held := self._unmarked.pop()).is_stored and held in self._table:
+        if not self._unmarked:
+            return
+        items = [*islice(self._to_mark, MARKED_PARTS)]
+        parts = [held for held in items if held is not None]
+        self._unmarked = max(self._unmarked - len(parts), 1) if len(items) == MARKED_PARTS else 0
+        for held in parts:
+            if held.is_stored and held in self._table:
                 self._table.unverified[held] = None
 
     def doubt(self, value: LargeValue) -> None:
@@ -273,7 +282,6 @@ class Replicator:
         """The part was removed from the table."""
         self._rechecks.pop(held, None)
         self._deferred.pop(held, None)
-        self._short.pop(held, None)
         self._record(held, None)
 
     def _repair_of(self, held: HeldPart) -> _Repair:
@@ -389,9 +397,9 @@ class Replicator:
         said = {states[node, part] for node in targets}
         is_new = PartState.ABSENT in said and held.is_active(self._task.now, NEW_S)
         if not self._is_short(part, placement, states):
-            self._short.pop(held, None)
+            self._table.note_copies(held, is_short=False)
         elif not is_new and said.isdisjoint((PartState.ARRIVING, PartState.BUSY)):
-            self._short[held] = self._table.values[part.id]
+            self._table.note_copies(held, is_short=True)
 
     def _targets(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
         """The other members that should have the part: its holders, as far as they take it. If none

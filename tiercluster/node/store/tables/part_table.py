@@ -14,7 +14,7 @@ import heapq
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import chain, takewhile
+from itertools import chain, repeat, takewhile
 from math import inf
 from operator import attrgetter
 
@@ -24,7 +24,7 @@ from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.store.part_files import file_bytes
 from tiercluster.store.parts import Part, bytes_of, read_part
-from tiercluster.store.ranking import LAST, Rank, Tally, band_of, gain_of, is_valuable
+from tiercluster.store.ranking import LAST, Amount, Rank, Tally, band_of, gain_of, is_valuable
 from tiercluster.values.keys import scope_of
 
 from .batches import PartRow
@@ -34,6 +34,8 @@ ROW_BYTES = 1200  # of memory for a part and its value
 MIN_PIECE_SHARE = 8
 WRITER_S = 5.0  # for which an unfinished value is safe from eviction after a sign of its writer
 MAX_TOMBSTONES = 4096
+SORTED_VALUES = 2048  # at once, by `held_by_worth`
+SORTED_PER_ITEM = 4
 
 
 @dataclass(slots=True, eq=False)
@@ -45,6 +47,7 @@ class LargeValue:
         namespace: That of the user to which the key belongs.
         cost: The seconds that each of its bytes took to compute.
         size_bytes: The room that its parts take here.
+        short_bytes: That of those with too few copies.
         stamp: With ``priority``, its `Rank`.
         is_finished: Its writer has no lease any more.
         previous: The id of the value that its key had before, which is about to end.
@@ -58,6 +61,7 @@ class LargeValue:
     namespace: bytes | None = None
     parts: dict[int, HeldPart] = field(default_factory=dict)
     size_bytes: int = 0
+    short_bytes: int = 0
     hits: int = 0
     stamp: int = 0
     priority: float = 0.0
@@ -88,13 +92,15 @@ class LargeValue:
 @dataclass(slots=True, eq=False)
 class HeldPart:
     """A part on this node. ``written``: its bytes that are in the file. ``writes``: those under
-    way; ``written_at``: when the last began or ended."""
+    way; ``written_at``: when the last began or ended. ``is_short``: it had too few copies when the
+    replicator last looked."""
 
     part: Part
     written_at: float
     has_file: bool = False
     written: int = 0
     writes: int = 0
+    is_short: bool = False
 
     @property
     def is_stored(self) -> bool:
@@ -109,6 +115,24 @@ def room_for(part: Part) -> int:
     return max(file_bytes(part), bytes_of(1) // MIN_PIECE_SHARE)
 
 
+class ValueSizes:
+    """A number of bytes for each of some values, and their running total."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[LargeValue, int] = {}
+        self._total_bytes = 0
+
+    def put(self, value: LargeValue, size_bytes: int) -> None:
+        """Replace the value's bytes. With 0 it no longer counts."""
+        self._total_bytes += size_bytes - self._sizes.pop(value, 0)
+        if size_bytes:
+            self._sizes[value] = size_bytes
+
+    @property
+    def amount(self) -> Amount:
+        return Amount(len(self._sizes), self._total_bytes)
+
+
 class PartTotals:
     """Sums over some parts, which are kept up to date because counting would take too long.
 
@@ -116,6 +140,9 @@ class PartTotals:
         by_band: The room of the parts, by the bands of their values.
         bytes_by_namespace: The same, by namespace.
         valuable: The values that are costly or much read.
+        ended: See `PartTable`.
+        worth_keeping: The room of the valuable values that have not ended.
+        at_risk: That of their parts with too few copies.
         largest: The last value that has outgrown the largest before it.
     """
 
@@ -123,6 +150,9 @@ class PartTotals:
         self.by_band = Tally()
         self.bytes_by_namespace = Counter[bytes | None]()
         self.valuable: set[LargeValue] = set()
+        self.ended: dict[LargeValue, None] = {}
+        self.worth_keeping = ValueSizes()
+        self.at_risk = ValueSizes()
         self.largest: LargeValue | None = None
 
     def add(self, value: LargeValue, size_bytes: int) -> None:
@@ -141,6 +171,9 @@ class PartTotals:
             self.valuable.add(value)
         else:
             self.valuable.discard(value)
+        counts = value in self.valuable and value not in self.ended
+        self.worth_keeping.put(value, value.size_bytes if counts else 0)
+        self.at_risk.put(value, value.short_bytes if counts else 0)
 
 
 class SavedParts:
@@ -227,7 +260,7 @@ class PartTable:
         self.arriving: dict[HeldPart, None] = {}
         self.unverified = saved.unverified
         self.unfinished = saved.unfinished
-        self.ended: dict[LargeValue, None] = {}
+        self.ended = saved.totals.ended
         self.unlinked: list[str] = []
         self.unrecorded: dict[Part, int] = {}
         self.unsynced: dict[HeldPart, None] = {}
@@ -237,6 +270,8 @@ class PartTable:
         self._heap: list[tuple[float, bytes]] = []  # the others' priorities, perhaps outdated; ids
         self._totals = saved.totals
         self.valuable = saved.totals.valuable
+        self.worth_keeping = saved.totals.worth_keeping
+        self.at_risk = saved.totals.at_risk
         self.bytes_by_namespace = saved.totals.bytes_by_namespace
         self._ranking.parts = saved.totals.by_band
         self._report_sizes()
@@ -253,10 +288,20 @@ class PartTable:
         """Of memory."""
         return len(self.held) * ROW_BYTES
 
-    def held_by_worth(self) -> list[HeldPart]:
-        """All parts; those of the values with the highest priorities come last."""
-        values = sorted(dict.values(self.values), key=attrgetter("priority"))
-        return [held for value in values for held in value.parts.values()]
+    def held_by_worth(self) -> Iterator[HeldPart | None]:
+        """Yield all parts, those of the values with the highest priorities first.
+
+        Sorting all at once would stall the shard. So the parts are preceded by a None for about as
+        much work as it takes to yield a part, and the caller can pause after any number of items.
+        """
+        values = list(dict.values(self.values))
+        priority = attrgetter("priority")
+        runs = []
+        for at in range(0, len(values), SORTED_VALUES):
+            runs.append(sorted(values[at : at + SORTED_VALUES], key=priority, reverse=True))
+            yield from repeat(None, len(runs[-1]) // SORTED_PER_ITEM)
+        for value in heapq.merge(*runs, key=priority, reverse=True):
+            yield from [*value.parts.values()]
 
     def has_ended(self, id: bytes) -> bool:
         return id in self._tombstones
@@ -322,6 +367,14 @@ class PartTable:
             self._rank(value)
             self._totals.note_worth(value)
 
+    def note_copies(self, held: HeldPart, *, is_short: bool) -> None:
+        """Record whether the part has too few copies."""
+        if held.is_short != is_short:
+            held.is_short = is_short
+            value = self.values[held.part.id]
+            value.short_bytes += room_for(held.part) if is_short else -room_for(held.part)
+            self._totals.note_worth(value)
+
     def end(self, id: bytes) -> None:
         """Nobody can begin to read this value any more. Its parts are refused from now on."""
         self._tombstones[id] = None
@@ -329,6 +382,7 @@ class PartTable:
             self._tombstones.popitem(last=False)
         if value := self.values.get(id):
             self.ended[value] = None
+            self._totals.note_worth(value)
 
     def remove_value(self, value: LargeValue) -> None:
         for held in list(value.parts.values()):
@@ -338,6 +392,7 @@ class PartTable:
         if held not in self:
             return
         part, value = held.part, self.values[held.part.id]
+        self.note_copies(held, is_short=False)
         del self.held[part], value.parts[part.number]
         self.arriving.pop(held, None)
         self.unverified.pop(held, None)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from tiercluster.node.store.background import MAX_REST_S
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,10 +16,11 @@ from tiercluster.cluster.large.placement import Placement
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.background import MIN_SHARE, QUIET_S
+from tiercluster.node.store.background import MAX_REST_S, MIN_SHARE, QUIET_S
 from tiercluster.node.store.parts import collector, replicator
 from tiercluster.node.store.parts.files import ABANDONED_S
 from tiercluster.node.store.parts.service import ChannelOffer
+from tiercluster.node.store.tables import part_table
 from tiercluster.tiermap import (
     Drain,
     DrainStalled,
@@ -531,3 +531,35 @@ def test_a_drain_of_a_disk_waits_for_the_stand_ins_which_get_parts_within_the_bu
     three.wait(MAX_REST_S + 2 * SOON_S)
     assert three.cluster["n2"].drained
     assert all({"n1", "n3"} <= {*three.having(part)} for part in three.sent_parts())
+
+
+def test_new_holders_get_the_best_parts_first_even_in_the_middle_of_a_pass(
+    three: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(part_table, "SORTED_VALUES", 2)
+    monkeypatch.setattr(replicator, "ROUND_PARTS", 0)
+    for number in range(5):
+        three.set(f"k{number}", value(number, 12 * PIECE))
+    table = three.table("n1")
+    for number, stored in enumerate(table.values.values()):
+        stored.priority = 3 * number % 5
+    drain(three, "n2")
+    three.wait(0.1)
+    priorities = [table.values[held.part.id].priority for held in table.unverified]
+    assert len(priorities) == len(table) > part_table.SORTED_VALUES
+    assert priorities == sorted(priorities, reverse=True)
+
+
+def test_the_total_at_risk_follows_reads_removals_and_the_end_of_a_value(three: Nodes) -> None:
+    three.set("k", WIDE)
+    table = three.table("n1")
+    (stored,) = table.values.values()
+    first, second, *_ = stored.parts.values()
+    table.note_copies(first, is_short=True)
+    table.note_copies(second, is_short=True)
+    assert table.at_risk.amount == (0, 0)
+    table.note_hits(stored, 100)
+    table.remove(first)
+    assert table.at_risk.amount == (1, part_table.room_for(second.part))
+    table.end(stored.id)
+    assert table.at_risk.amount == table.worth_keeping.amount == (0, 0)
