@@ -10,7 +10,7 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.decisions import wait_agreed
 from tests.harness.traffic import owned_by
 
-STATUS = {"cluster", "version", "leader", "quorum", "nodes"}
+STATUS = {"cluster", "version", "leader", "quorum", "repair", "nodes"}
 NODE = {"id", "state", "address", "tiers"}
 TIER = {
     "ref",

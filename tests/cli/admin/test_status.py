@@ -75,7 +75,7 @@ def test_status_shows_how_much_a_node_has_yet_to_copy(run: Run, cluster: StagedC
 
 def test_status_json_has_the_shape_of_the_contract(run: Run, cluster: StagedCluster) -> None:
     document = run("status", "--json").json
-    assert set(document) == {"cluster", "version", "leader", "quorum", "nodes"}
+    assert set(document) == {"cluster", "version", "leader", "quorum", "repair", "nodes"}
     assert (document["cluster"], document["leader"], document["quorum"]) == ("c1", "n1", True)
     assert document["version"] == cluster.map.version
     assert [node["id"] for node in document["nodes"]] == ["n1", "n2", "n3"]

@@ -40,7 +40,7 @@ def test_top_shows_what_status_shows(run: Run, cluster: StagedCluster) -> None:
 def test_top_json_is_a_status_document_a_line(run: Run) -> None:
     lines = run("top", "--count", "3", "--json").lines
     assert len(lines) == 3
-    assert set(lines[0]) == {"cluster", "version", "leader", "quorum", "nodes"}
+    assert set(lines[0]) == {"cluster", "version", "leader", "quorum", "repair", "nodes"}
 
 
 def test_a_pipe_gets_each_refresh_and_no_table_of_a_cluster_that_is_gone(

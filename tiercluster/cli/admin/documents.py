@@ -36,6 +36,7 @@ def cluster_document(view: View, only: Sequence[Member] | None = None) -> dict[s
         "version": view.version,
         "leader": view.leader,
         "quorum": view.has_quorum,
+        "repair": repair.document() if (repair := view.repair) else None,
         "nodes": [node_document(view, member) for member in only or view.map.present],
     }
 

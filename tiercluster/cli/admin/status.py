@@ -172,7 +172,10 @@ def _idle(view: View) -> str:
 def notes(view: View) -> list[str]:
     """One line for each finding that the table does not show. `doctor` judges the layout."""
     texts = [one.text for one in causes(findings(view)) if one.kind not in (*SHOWN, *OF_LAYOUT)]
-    return listed(texts, MAX_NOTES, "\n").splitlines()
+    lines = listed(texts, MAX_NOTES, "\n").splitlines()
+    if lines and (repair := view.repair):
+        lines.append(f"repair: {repair.text}")
+    return lines
 
 
 def tables(view: View) -> Tables:

@@ -84,6 +84,7 @@ from tiercluster.node.store.probes import Probes, ReadOnlyProber, RoutineProbes
 from tiercluster.node.store.reclaim import Reclaimer
 from tiercluster.node.store.scrub import DeepScrub, LightScrub
 from tiercluster.node.store.second_copies import SecondCopies
+from tiercluster.node.store.slot_sizes import bytes_in_slots
 from tiercluster.node.store.tiers.cold import WholeDisk
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
@@ -494,7 +495,7 @@ class ShardEngine:
         self.store.watch_tiers()
         return ShardStats(
             tiers=tuple(map(self._tier_stats, (HOT, WARM, COLD))),
-            counters=self.counters(),
+            counters=(*self.counters(), *self._repair_counters(now)),
             breakers=tuple(str(tier.breaker.state(now)) for tier in self.tier_health.tiers),
             # Hot and warm answer within the request, as fast as the process runs.
             paces=(IDLE, IDLE, self.cold_queue.paces(now)),
@@ -544,6 +545,19 @@ class ShardEngine:
             ("last_copies", sum(one.values for one in last)),
             ("last_copy_bytes", sum(one.size_bytes for one in last)),
             ("spare_bytes", self.store.budget.spare_bytes),
+        )
+
+    def _repair_counters(self, now: float) -> tuple[tuple[str, int], ...]:
+        """Return the figures for `View.repair`. Slots are measured only during a backfill."""
+        store = self.store
+        incomplete = store.completeness.incomplete
+        slots = store.directory.kept if incomplete or not self._backfill.is_idle else []
+        complete = [slot for slot in slots if slot not in incomplete]
+        return (
+            ("complete_slot_bytes", bytes_in_slots(store, complete)),
+            ("incomplete_slot_bytes", bytes_in_slots(store, sorted(incomplete))),
+            ("part_bytes_to_copy", self.parts.replicator.bytes_to_copy),
+            ("copied_bytes_per_second", round(self.background.copied.at(now))),
         )
 
     def counters(self) -> tuple[tuple[str, int], ...]:

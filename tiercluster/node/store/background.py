@@ -38,6 +38,7 @@ SMALL_STEP_ENTRIES = 24
 SMALL_STEP_BYTES = 256 * 2**10
 CREDIT_S = 0.02  # by which a lane may catch up, because a rest ends only at a tick
 MAX_REST_S = 10.0
+COPIED_S = 5.0  # over which the rate of copying is averaged
 
 
 def work_of(size_bytes: int = 0, entries: int = 0, part_bytes: int = 0, checks: int = 0) -> float:
@@ -81,10 +82,12 @@ class BackgroundBudget:
 
     Attributes:
         waits_until: The time up to which a client is already taken to wait.
+        copied: The bytes of the copies that this node has sent or fetched.
     """
 
     def __init__(self) -> None:
         self.waits_until = -inf
+        self.copied = RecentRate(COPIED_S)
         self._load = RecentRate(LOAD_S)
         self._lanes: list[Lane] = []
         self._is_stop_waiting = False

@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
+from tiercluster.common.units import short_size, short_time
 from tiercluster.node.common.latency import Pace
 from tiercluster.node.common.messages import ConsensusReport, ServingChanged, ShardStats
 from tiercluster.node.monitoring.unknown_commands import by_feature, tried
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import TIERS, Tier, TierMap
+from tiercluster.tiermap import TIERS, Tier, TierMap, has_working_disk
 
 _SILENCE = NodeStatus()
 # Why a backfill waits, by the end of its counter's name; the first that applies is reported.
@@ -73,6 +74,45 @@ class View:
 
     def backfill(self, node: str) -> BackfillStatus:
         return BackfillStatus.of(self.statuses.get(node, _SILENCE).counters)
+
+    @property
+    def repair(self) -> RepairStatus | None:
+        """About how much is left to copy (`store/slot_sizes.py`); None if nothing is."""
+        statuses = self.statuses.values()
+        measured = [status for status in statuses if status.count("complete_slot_bytes")]
+        slots = sum(s.count("slots_kept") - s.count("slots_to_backfill") for s in measured)
+        slot_bytes = sum(s.count("complete_slot_bytes") for s in measured) // max(slots, 1)
+        left_bytes = sum(status.count("part_bytes_to_copy") for status in statuses)
+        for member in self.map.present:
+            backfill = self.backfill(member.id)
+            if backfill.slots and not backfill.waits_for and has_working_disk(member):
+                held_bytes = self.statuses[member.id].count("incomplete_slot_bytes")
+                left_bytes += max(backfill.slots * slot_bytes - held_bytes, 0)
+        rate = sum(status.count("copied_bytes_per_second") for status in statuses)
+        return RepairStatus(left_bytes, rate) if left_bytes else None
+
+
+class RepairStatus(NamedTuple):
+    """What the cluster has yet to copy, and how fast it has copied lately."""
+
+    bytes_left: int
+    bytes_per_s: int
+
+    @property
+    def seconds_left(self) -> int | None:
+        """None while nothing is being copied."""
+        return self.bytes_left // self.bytes_per_s + 1 if self.bytes_per_s else None
+
+    @property
+    def text(self) -> str:
+        left = f"about {short_size(self.bytes_left)} left to copy"
+        if self.seconds_left is None:
+            return left
+        return f"{left}, {short_time(self.seconds_left)} at {short_size(self.bytes_per_s)}/s"
+
+    def document(self) -> dict[str, object]:
+        """Return the fields for `status --json` and the dashboard."""
+        return {**self._asdict(), "seconds_left": self.seconds_left, "text": self.text}
 
 
 class BackfillStatus(NamedTuple):

@@ -111,6 +111,7 @@ def _head(own: NodeView, view: View, wall: float, has_keys: bool) -> dict[str, A
         "has_keys": has_keys,
         "max_events": MAX_EVENTS,
         "findings": [_finding(one) for one in findings(view)],
+        "repair": repair.document() if (repair := view.repair) else None,
         "machines": list(map(_machine, found)) if is_grouped(found) else [],
         "nodes": [_node(view, member) for member in view.map.present],
     }

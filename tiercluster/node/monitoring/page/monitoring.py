@@ -212,6 +212,8 @@ _DISK_LEVELS = {
     "parts_held": "Parts of large values stored on this node",
     "scrub_hurries": "1 while this node searches its disk for missing or damaged copies",
     "parts_to_copy": "Parts whose other copies this node has yet to find or make",
+    "part_bytes_to_copy": "Estimated size of the copies of parts that this node has yet to send",
+    "copied_bytes_per_second": "Recent rate of the copies that this node sends or fetches",
     "parts_without_room": "Parts that lack a copy because its node is full",
     "rows_to_copy": "Costly or much-read persistent entries whose new holders are being asked",
     "values_at_risk": "Costly or much-read values on this node that have too few copies",
@@ -225,6 +227,7 @@ _DISK_LEVELS = {
     "ledger_void": "1 while a crash of all nodes would lose the persistent entries of this one",
 }
 _LEVELS = {"slots_to_backfill", "prefix_marks", *_DISK_LEVELS}
+_LEVELS |= {"complete_slot_bytes", "incomplete_slot_bytes"}  # only for `View.repair`
 _LEVELS |= {"old_credentials", "credentials_not_reloaded"}  # shown as findings
 _LEVELS |= {f"backfill_waits_for_{reason}" for reason in WAITS}
 

@@ -357,6 +357,7 @@ class Backfill:
         """Send one entry to the job's replica, or store the entry here if its node is _SELF."""
         self.entries += 1
         self.bytes += len(found.value)
+        self._background.copied.add(len(key) + len(found.value), now)
         self._spend(job, work_of(len(found.value), entries=1), now)
         if job.node:
             # The replica knows the worth of a row, but not that of an entry in its log.

@@ -51,7 +51,7 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.background import BackgroundBudget, end_of_rest, work_of
 from tiercluster.node.store.second_copies import SecondCopies
-from tiercluster.node.store.tables.part_table import HeldPart, LargeValue, PartTable
+from tiercluster.node.store.tables.part_table import HeldPart, LargeValue, PartTable, room_for
 from tiercluster.store.parts import Part, bytes_of
 from tiercluster.store.ranking import Amount
 from tiercluster.tiermap import Tier
@@ -103,6 +103,26 @@ class _Repair:
 _UNTRIED = _Repair()
 
 
+@dataclass(slots=True)
+class _Pass:
+    """How far the first look at each part since the last map has got, in bytes of room.
+
+    Attributes:
+        seen_bytes: Of the ``total_bytes``, those whose other copies were looked for.
+        lacking_bytes: The copies that were ordered for those.
+    """
+
+    total_bytes: int = 0
+    seen_bytes: int = 0
+    lacking_bytes: int = 0
+
+    @property
+    def expected_bytes(self) -> int:
+        """The copies that the other parts will need, if they are like those seen so far."""
+        unseen_bytes = max(self.total_bytes - self.seen_bytes, 0)
+        return unseen_bytes * self.lacking_bytes // max(self.seen_bytes, 1)
+
+
 def work_of_part(part: Part) -> float:
     """Return what a copy of the part takes from the background budget, at either end."""
     return FILE_S + work_of(part_bytes=part.size_bytes)
@@ -142,6 +162,8 @@ class Replicator:
         self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
         self._lane = background.lane()
+        self._copied = background.copied
+        self._pass = _Pass()
         self._rests_until = 0.0  # as the receivers of copies have asked
         self._version, self._ticked_at = 0, 0.0
 
@@ -182,6 +204,17 @@ class Replicator:
         return self._unverified - sum(
             [held.written_at > max(newest, self._view.applied_at) for held in recent]
         )
+
+    @property
+    def bytes_to_copy(self) -> int:
+        """An estimate of what is left to send. Many unverified parts will need no copy."""
+        if not (self._unverified and self._files.is_readable):
+            return 0
+        return self._ordered_bytes + self._pass.expected_bytes
+
+    @property
+    def _ordered_bytes(self) -> int:
+        return sum([room_for(held.part) for _, held in self._to_copy])
 
     @property
     def without_room(self) -> int:
@@ -230,6 +263,7 @@ class Replicator:
         self._round_at = 0.0
         self._to_mark = self._table.held_by_worth()
         self._unmarked = len(self._table)
+        self._pass = _Pass(self._table.room_bytes)
         self._mark_some()
 
     def _mark_some(self) -> None:
@@ -348,9 +382,12 @@ class Replicator:
             states |= dict.fromkeys(asked, PartState.BUSY)
             states |= yield from self.find(asked, placement)
         if placement.map.version == self._view.version:
+            due = {held for held in batch if held in table.unverified}
             for held in batch:
                 if held in table:
                     self._decide(held, placement, states)
+            self._pass.seen_bytes += sum([room_for(held.part) for held in due])
+            self._pass.lacking_bytes += self._ordered_bytes
         self._start_copies(self._task.now)
 
     def _decide(self, held: HeldPart, placement: Placement, states: States) -> None:
@@ -468,8 +505,11 @@ class Replicator:
             node, held = next(iter(self._to_copy))
             evicts, version = self._to_copy.pop((node, held)), self._view.version
             state = yield from self._copy(task, node, held, evicts)
-            work_s = work_of_part(held.part) if state == PartState.STORED else FILE_S
-            self._lane.spend(work_s, task.now)
+            if state == PartState.STORED:
+                self._copied.add(held.part.size_bytes, task.now)
+                self._lane.spend(work_of_part(held.part), task.now)
+            else:
+                self._lane.spend(FILE_S, task.now)
             is_enough = self._is_leaving and not self._awaits_stand_ins
             if state in _FULL and held in self._table:
                 repair = self._repair_of(held)

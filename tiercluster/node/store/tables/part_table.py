@@ -288,6 +288,11 @@ class PartTable:
         """Of memory."""
         return len(self.held) * ROW_BYTES
 
+    @property
+    def room_bytes(self) -> int:
+        """What the parts take of the disk."""
+        return self._totals.by_band.total
+
     def held_by_worth(self) -> Iterator[HeldPart | None]:
         """Yield all parts, those of the values with the highest priorities first.
 

@@ -209,3 +209,20 @@ def test_the_cause_comes_from_the_kind_of_failure_not_from_its_text(
     record: dict[str, Any], cause: str
 ) -> None:
     assert cause in findings(view(cold(health=Health.DOWN, **record)))[0].text
+
+
+def test_a_repair_has_what_incomplete_slots_lack_of_complete_ones_and_the_parts() -> None:
+    counters = {
+        "slots_kept": 30,
+        "slots_to_backfill": 10,
+        "complete_slot_bytes": 20 * 2**20,
+        "incomplete_slot_bytes": 4 * 2**20,
+        "part_bytes_to_copy": 2 * 2**20,
+        "copied_bytes_per_second": 2**15,
+    }
+    repair = view(says={"counters": counters}).repair
+    assert repair is not None
+    assert repair.text == "about 8.0 MiB left to copy, 4 min at 32.0 KiB/s"
+    waiting = view(says={"counters": counters | {"backfill_waits_for_room": 1}})
+    assert waiting.repair == (2 * 2**20, 2**15)
+    assert view().repair is None

@@ -120,6 +120,7 @@ function showTotals(told) {
     "lookups/s": count(sum("perSecond")),
     "hits, last min": percent(sum("hits"), sum("lookups")),
   };
+  if (told.repair) totals.repair = told.repair.text;
   $("totals").replaceChildren(
     ...Object.entries(totals).map(([name, text]) =>
       h("div", {}, h("dt", {}, name), h("dd", {}, text)),

@@ -1,0 +1,20 @@
+"""A sample of the slots tells about how many bytes all of them hold."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.engines_world import Cluster
+from tests.unit.node.shard_world import key
+from tiercluster.node.store import slot_sizes
+
+
+def test_the_estimate_covers_hot_and_packed_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slot_sizes, "SAMPLED_SLOTS", 600)
+    monkeypatch.setattr(slot_sizes, "SAMPLED_ROWS", 1)
+    cluster = Cluster(count=1, replicas=1)
+    cluster.fill(map(key, range(200)), 10_000)
+    store = cluster["n1"].shard.store
+    assert 50 < store.packed.index.count < 150
+    estimate = slot_sizes.bytes_in_slots(store, store.directory.kept)
+    assert estimate == pytest.approx(200 * 10_000, rel=0.2)

@@ -1,0 +1,37 @@
+"""Estimates the bytes of entries in slots, from which `View.repair` tells what is left to copy.
+
+No node knows what it lacks. But keys are spread evenly, so an incomplete slot will grow to about
+the size of a complete one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import fmean
+
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.tables.packed_index import SIZES, Leaf
+
+SAMPLED_SLOTS = 128
+SAMPLED_ROWS = 32  # of each of those, in each index
+
+
+def bytes_in_slots(store: EntryStore, slots: Sequence[int]) -> int:
+    """Return about how many bytes of keys and values the node has in these slots."""
+    if not slots:
+        return 0
+    sample = slots[:: len(slots) // SAMPLED_SLOTS + 1]
+    hot = store.hot.policy
+    in_hot = sum([len(store.directory.rows[slot]) for slot in sample])
+    size_bytes = in_hot * hot.size_bytes / max(hot.count, 1)
+    for index in store.packed.index, store.ledger.index:
+        size_bytes += sum(
+            [_bytes_in(index.leaves[slot]) for slot in sample if slot in index.leaves]
+        )
+    return round(size_bytes * len(slots) / len(sample))
+
+
+def _bytes_in(leaves: Sequence[Leaf]) -> float:
+    count = sum([len(leaf.sizes) for leaf in leaves])
+    sizes = [SIZES[size] for leaf in leaves for size in leaf.sizes[:: count // SAMPLED_ROWS + 1]]
+    return count * fmean(sizes) if sizes else 0.0
