@@ -37,6 +37,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "placement": (),
     "recovery": ("kill", "--rounds", "1"),
     "slow_link": ("--ms", "40", "--sizes", "10", "1MiB"),
+    "repair": ("--size", "20MB", "--seconds", "1"),
     "returning_node": ("--node", "10MB"),
     "rights": ("--rounds", "2"),
     "scripts": (),
