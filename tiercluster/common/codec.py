@@ -295,6 +295,22 @@ def packed(code: str, most: int) -> Form:
     return Form(unpack, pack)
 
 
+def nested(item: Any, max_bytes: int, max_items: int) -> Form:
+    """The form of any number of items as one string of CBOR, for a frame that allows little depth.
+    The limits are those of `loads`."""
+    inner = _any_number_of(item, Size(max_items))
+
+    def pack(items: Sequence[Any]) -> bytes:
+        return cbor2.dumps(inner.plain(items)) if items else b""
+
+    def unpack(plain: Any) -> Any:
+        if type(plain) is not bytes:
+            raise ValueError(f"bytes were expected, not {type(plain).__name__}")
+        return inner.unpack(loads(plain, max_bytes, max_items)) if plain else ()
+
+    return Form(unpack, pack)
+
+
 def _mapping(keys: Form, values: Form) -> Form:
     def unpack(plain: Any) -> dict[Any, Any]:
         if type(plain) is not dict:

@@ -56,6 +56,7 @@ class MapDelta:
     has_ledgers: bool = False
     taken_in: Count = 0
     returned_after: Count = 0
+    holders_version: Count = 0
     quotas: Quotas = ()
     hash_secret: Secret = field(default=b"", repr=False)
     autopilot: AutopilotState = AUTOPILOT_IDLE

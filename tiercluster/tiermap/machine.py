@@ -263,7 +263,14 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
         displaced_in=version if _may_displace(before, normalized) else before.displaced_in,
         taken_in=version if may_take else before.taken_in,
         returned_after=before.taken_in if may_return else before.returned_after,
+        holders_version=version if _may_move(before, normalized) else before.holders_version,
     )
+
+
+def _may_move(before: TierMap, after: TierMap) -> bool:
+    """Whether this step may change the holders of a slot. A stop does so only when it ends."""
+    is_new = before.is_stopped or (before.roles, before.recovery) != (after.roles, after.recovery)
+    return is_new and not after.is_stopped
 
 
 def _moves_of_slots(before: TierMap, after: TierMap) -> tuple[bool, bool]:

@@ -670,6 +670,7 @@ class TierMap:
         has_ledgers: Whether any member has had a persistent entry.
         taken_in: The last version that may have given a serving owner's slot to another member.
         returned_after: The last such version after which a slot may have come back to that owner.
+        holders_version: The last version of a running cluster that may have changed any holders.
         quotas: The namespaces that have a limit, each with its bytes. Only members get them.
         hash_secret: Keys the hashes in every index. Set by the first node; only members get it.
     """
@@ -693,6 +694,7 @@ class TierMap:
     has_ledgers: bool = False
     taken_in: Count = 0
     returned_after: Count = 0
+    holders_version: Count = 0
     quotas: Quotas = ()
     hash_secret: Secret = field(default=b"", repr=False)
     autopilot: AutopilotState = AUTOPILOT_IDLE
@@ -809,6 +811,23 @@ class TierMap:
         """The nodes among which keys are placed now, with their weights and domains."""
         return self.old_ring or self.new_ring
 
+    @_CachedProperty
+    def roles(self) -> object:
+        """Everything that the holders of the slots depend on. Most maps change none of it."""
+        members = tuple(
+            (
+                m.id,
+                m.incarnation,
+                m.serves,
+                m.is_backfilling,
+                m.is_leaving,
+                m.out_of_sync,
+                m.catching_up,
+            )
+            for m in self.present
+        )
+        return members, self.copies, self.old_ring, self.new_ring, self.unplaced
+
     @property
     def identity(self) -> tuple[str, str]:
         """Identifies the cluster; versions of different clusters cannot be compared."""
@@ -854,15 +873,21 @@ class TierMap:
         """Whether a ledger of ``node`` that was last written under the ``earlier`` map may lack an
         acknowledged change, in a slot that the node owns in both maps."""
         was, me = earlier.member(node), self.member(node)
-        is_same_history = (earlier.founded, earlier.recovery) == (self.founded, self.recovery)
-        if was is None or me is None or not is_same_history:
+        if was is None or me is None or self.releases_ledger(node, earlier):
             return True
         # It is not enough to own a slot then and now:
         # 1. A's disk hangs. B joins, takes the slot of x, and acknowledges a delete of x.
         # 2. B dies, so the slot is A's again. Then the power fails, and A's ledger still has x.
-        oldest = max(me.emptied_in, me.ledger_void_until + 1, self.returned_after)
         is_same_disk = was.tier(Tier.COLD).generation == me.tier(Tier.COLD).generation
-        return not (is_same_disk and oldest <= earlier.version <= self.version)
+        return not (is_same_disk and self.returned_after <= earlier.version)
+
+    def releases_ledger(self, node: str, earlier: TierMap) -> bool:
+        """Whether nobody will take such a ledger to have the changes that are made from now on, so
+        that their answers need not wait for it."""
+        me = self.member(node)
+        if me is None or (earlier.founded, earlier.recovery) != (self.founded, self.recovery):
+            return True
+        return not max(me.emptied_in, me.ledger_void_until + 1) <= earlier.version <= self.version
 
     def member(self, node: str) -> Member | None:
         return self._by_id.get(node)

@@ -15,7 +15,7 @@ from math import copysign
 from operator import itemgetter
 from typing import Annotated, Any, NamedTuple, TypeVar, dataclass_transform
 
-from tiercluster.common.codec import Form, Range, Size, Unsigned, other_protocol, packed
+from tiercluster.common.codec import Form, Range, Size, Unsigned, nested, other_protocol, packed
 from tiercluster.store.operations import CLAIM as CLAIM
 from tiercluster.store.operations import LOCK_GRACE_S as LOCK_GRACE_S
 from tiercluster.store.operations import UNSTORED as UNSTORED
@@ -237,6 +237,61 @@ def message(cls: type[_T]) -> type[_T]:
     """A dataclass that is frozen only for the type checker. Each call creates several messages, and
     a truly frozen one takes three times as long to create."""
     return dataclass(slots=True, unsafe_hash=True)(cls)
+
+
+# --- Within replication messages ------------------------------------------------------------------
+
+
+@message
+class LedgerLag:
+    """What one end of a stream has applied, but its ledger may lack.
+
+    Attributes:
+        seq: The last message with such a change.
+        due: The commit that makes this message durable, and all before it.
+        durable: The last commit that the disk is known to have.
+        is_awaited: Answers must wait for ``due``, as this ledger stands in for the owner's.
+    """
+
+    seq: Unsigned
+    due: Unsigned
+    durable: Unsigned
+    is_awaited: bool
+
+
+@message
+class Departure:
+    """A node that has left the holders of a slot.
+
+    Attributes:
+        left_in: The version of the first map without it.
+        commit: The last commit that it has reported of its ledger; 0 if none was heard.
+        lag_since: If its ledger was last written under this version or a later one, the log also
+            has the changes that the node had applied, but not committed.
+    """
+
+    node: str
+    left_in: Unsigned
+    commit: Unsigned
+    lag_since: Unsigned
+
+
+@message
+class SlotHistory:
+    """An owner's log of the changed keys in a slot; `SlotLog` explains the fields."""
+
+    slot: Unsigned
+    since: Unsigned
+    intervals: tuple[tuple[Unsigned, Int64s, tuple[tuple[Prefix, Unsigned], ...]], ...]
+    departures: tuple[Departure, ...]
+    lacks: bool
+    is_partial: bool
+
+
+_LOG_ITEMS = 2**15  # of CBOR, in all logs of one message
+SlotHistories = Annotated[
+    tuple[SlotHistory, ...], nested(SlotHistory, MAX_HEADER_BYTES, _LOG_ITEMS)
+]
 
 
 # --- Replies --------------------------------------------------------------------------------------
@@ -491,6 +546,7 @@ class Confirmed(Result):
     pressure: Unsigned = 0
     is_of_query: bool = False
     rest_ms: Unsigned = 0
+    lag: LedgerLag | None = None  # of the replica
 
 
 @message
@@ -846,6 +902,7 @@ class Ping(Fields):
     lacking: Unsigned = 0
     asks: bool = False
     sole_parts: Unsigned = 0
+    commit: Unsigned = 0  # the last one of its ledger
 
 
 @message
@@ -949,6 +1006,8 @@ class Replicate(Fields):
     kept: Int64s = ()
     kept_ttls: Ttls = ()
     kept_spans: Int64s = ()
+    lag: LedgerLag | None = None  # of the owner
+    logs: SlotHistories = ()  # they are applied before the ops
 
     def check(self, body_bytes: int) -> None:
         count = len(self.keys)

@@ -53,6 +53,7 @@ from tiercluster.node.common.messages import ColdAwaited, ColdReady, StoreClosed
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.peers.locks import LockRequests
 from tiercluster.node.peers.membership.slots import SlotOwnership
+from tiercluster.node.peers.replication.peering import Peering, stood_in_for
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
 from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.peers.replication.sender import ReplicationSender
@@ -66,9 +67,10 @@ from tiercluster.node.store.entries.cold_queue import (
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
 from tiercluster.node.store.entries.sweep import ExpirySweep
 from tiercluster.node.store.entries.tiering import Tiering
-from tiercluster.node.store.ledger.writer import LedgerWriter
+from tiercluster.node.store.ledger.writer import LedgerWriter, NewHeader
 from tiercluster.node.store.tables.batches import FoundLedger
 from tiercluster.node.store.tables.part_table import SavedParts
+from tiercluster.node.store.tables.suspended import Baseline, Changes
 from tiercluster.node.store.tiers.entry import COLD, HOT
 from tiercluster.tiermap import Member, Tier, TierMap, process_of
 
@@ -153,6 +155,7 @@ class Shutdown:
         self._work: list[Evacuation] = []
         self.holding = Holding(TierMap(), "", frozenset(), frozenset(), frozenset())
         self._unreplicated: Unreplicated = []
+        self._unsettled: Mapping[int, Changes] = {}
         self.closed: StoreClosed | None = None
 
     @property
@@ -167,10 +170,17 @@ class Shutdown:
     def _cold_is_usable(self) -> bool:
         return COLD in self._store.tier_health.writable
 
-    def seal(self, tier_map: TierMap, incarnation: str, unreplicated: Unreplicated) -> None:
+    def seal(
+        self,
+        tier_map: TierMap,
+        incarnation: str,
+        unreplicated: Unreplicated,
+        unsettled: Mapping[int, Changes],
+    ) -> None:
         """Freeze the store and record its slots, so that later maps cannot discard the entries.
         ``unreplicated`` has the changes that other holders may lack, to be resent after the
-        start."""
+        start, and ``unsettled`` their keys."""
+        self._unsettled = unsettled
         store, directory = self._store, self._store.directory
         slots = frozenset(
             slot for slot, min_epoch in enumerate(directory.min_epochs) if min_epoch != NOBODYS
@@ -331,7 +341,7 @@ class Shutdown:
         )
         holding = replace(holding, incomplete=holding.incomplete.union(lacking), entries=on_disk)
         marker = holding.incarnation or self._token, store.tier_health.generation(COLD)
-        header = Header.of(store, holding.encode(), self._wall.stamp(now))
+        header = Header.of(store, holding.encode(), self._wall.stamp(now), self._unsettled)
         header = header._replace(commits=self._ledger.commits_on_disk, locks=locks)
         return marker, saved(store, header, self._unreplicated)
 
@@ -339,8 +349,12 @@ class Shutdown:
 class LedgerHeaders:
     """Makes the header for each commit of the ledger."""
 
-    def __init__(self, store: EntryStore, wall: WallClock) -> None:
-        self._store, self._wall = store, wall
+    def __init__(self, node: str, store: EntryStore, peering: Peering, wall: WallClock) -> None:
+        self._node = node
+        self._store = store
+        self._peering = peering
+        self._wall = wall
+        self._stands_in: frozenset[int] = frozenset()
         self._last: tuple[TierMap, str, bytes] | None = None
         self._holding = b""  # encoded for the first commit under that map
 
@@ -350,7 +364,7 @@ class LedgerHeaders:
             self._last = tier_map, incarnation, self._store.directory.owned
             self._holding = b""
 
-    def make(self, now: float) -> tuple[TierMap, bytes] | None:
+    def make(self, now: float) -> NewHeader | None:
         """All slots count as incomplete, because a crash takes the other entries."""
         if self._last is None:
             return None
@@ -358,7 +372,11 @@ class LedgerHeaders:
         if not self._holding:
             owned = frozenset(compress(range(SLOTS), is_owned))
             self._holding = Holding(tier_map, incarnation, owned, owned, owned).encode()
-        return tier_map, Header.of(self._store, self._holding, self._wall.stamp(now)).encode()
+            self._stands_in = stood_in_for(self._node, tier_map)
+        unsettled = self._peering.unsettled(only_rows=True)
+        header = Header.of(self._store, self._holding, self._wall.stamp(now), unsettled)
+        is_provisional = bool(unsettled) and not self._store.is_sealed
+        return NewHeader(header.encode(), tier_map, self._stands_in, is_provisional)
 
 
 class DiskState(Enum):
@@ -376,7 +394,7 @@ class Standing(Enum):
     """What a running map says of the entries that were found on a disk."""
 
     CURRENT = auto()  # no acknowledged write has passed them by
-    OUTDATED = auto()  # some may be stale, and a backfill is coming that can tell which
+    OUTDATED = auto()  # some may be stale, but a backfill or a log of changes can tell which
     UNCHECKABLE = auto()  # some may be stale, and nobody can tell which
     UNWANTED = auto()  # the disk is drained, or that of another cluster
 
@@ -419,7 +437,7 @@ class Startup:
         locks: LockRequests,
         wall: WallClock,
         outbox: Outbox,
-        replication: tuple[ReplicaState, ReplicationSender, ReplicationReceiver],
+        replication: tuple[ReplicaState, ReplicationSender, ReplicationReceiver, Peering],
         ledger: LedgerWriter,
         token: str,
     ) -> None:
@@ -431,7 +449,7 @@ class Startup:
         self._locks = locks
         self._wall = wall
         self._outbox = outbox
-        self._replica_state, self._sender, self._receiver = replication
+        self._replica_state, self._sender, self._receiver, self._peering = replication
         self.state = DiskState.DECIDED  # until `begin`
         self._attempts_left = OPEN_ATTEMPTS
         self._reads_until = 0.0
@@ -653,17 +671,43 @@ class Startup:
     def _check(self, opened: ColdOpened, now: float) -> None:
         """Keep all entries as unchecked, which shortens the backfill."""
         if self._restore(opened, range(SLOTS), now):
-            self._store.doubt(range(SLOTS))
+            self._doubt(opened, range(SLOTS))
         else:
             self._keep_parts(now)
 
+    def _doubt(self, opened: ColdOpened, slots: Sequence[int]) -> None:
+        """Make the entries of these slots unchecked. Rows are suspended if they have a baseline."""
+        store = self._store
+        node = self._view.node
+        header = header_in(opened.index)
+        then = holding_in(opened.index)
+        if self.has_crashed and then.map.version <= self._view.members[node].ledger_void_until:
+            store.doubt(slots)
+            return
+        for slot, (baseline, changed) in header.suspended.items():
+            store.suspend({slot: Baseline(*baseline)}, {slot: Changes.of(changed)})
+        table = holders(then.map)
+        held = [slot for slot in slots if slot in then.slots]
+        current = then.slots
+        if self.has_crashed:
+            held = [slot for slot in slots if node in table[slot]]
+            current = then.owned | stood_in_for(node, then.map)
+        version = self._view.previous.version if self._has_held_on(then) else then.map.version
+        baselines = {
+            slot: Baseline(version, store.ledger.durable, is_lagging=slot not in current)
+            for slot in held
+        }
+        store.suspend(baselines, header.unsettled_changes)
+        store.doubt(slots)
+
     def _may_be_checked(self, opened: ColdOpened) -> bool:
-        """Whether a backfill is coming whose check can rely on the versions on this disk.
+        """Whether a check, or a log of changes, can rely on the versions on this disk.
 
         The disk must be from an earlier map of the same history. A cluster that was founded anew,
         reconfigured by force or restored from a backup may reuse a version for another value.
         """
-        if not opened.index or self._view.me is None or not self._view.me.is_backfilling:
+        is_backfilling = self._view.me is not None and self._view.me.is_backfilling
+        if not (opened.index and (is_backfilling or self._found)):
             return False
         then, now = holding_in(opened.index).map, self._view.map
         is_same_history = (then.founded, then.recovery) == (now.founded, now.recovery)
@@ -679,7 +723,8 @@ class Startup:
         self.adopt(opened, range(SLOTS), now)
         if lacks_ledger or store.left.total() > left_before:
             holding = replace(holding, incomplete=holding.slots)
-        store.doubt([slot for slot in range(SLOTS) if slot not in slots])
+        self._doubt(opened, [slot for slot in range(SLOTS) if slot not in slots])
+        self._peering.inherit(holding.map.version, header_in(opened.index).unsettled_changes)
         # The rows that give way to a replica must be hidden on the disk, too:
         # 1. x = 2 reaches the replica but not our ledger, which has x = 1. We crash, and resume.
         # 2. A client reads x = 2, which we fetch from the replica.
@@ -699,13 +744,16 @@ class Startup:
         return self._view.me is not None and self._view.me.emptied_in <= holding.map.version
 
     def _is_unbroken(self, holding: Holding) -> bool:
-        """Whether this node held the sealed slots up to the cluster stop that has just ended. If
-        so, it has missed no acknowledged write to them."""
+        """Whether this node has missed no acknowledged write to the sealed slots."""
+        return self._has_held_on(holding) and not self.has_crashed
+
+    def _has_held_on(self, holding: Holding) -> bool:
+        """Whether this node held those slots up to the cluster stop that has just ended."""
         stopped, then = self._view.previous, holding.map
         is_last = stopped.stop.since == then.version + 1
         has_held = is_last or stopped.leaves_slots_with(self._view.node, then)
         is_next = stopped.is_stopped and self._view.map.follows(stopped)
-        return has_held and is_next and not self.has_crashed
+        return has_held and is_next and self._is_seal_valid(holding)
 
     def _still_owned(self, holding: Holding) -> frozenset[int]:
         """The slots that this node owned at the seal, and still owns."""
@@ -761,6 +809,7 @@ class Startup:
         state.resume(
             replace(holding.map, members=members, version=version), saved, holding.incomplete
         )
+        self._peering.suspend()
         store.set_min_epochs(state.min_epochs, state.epoch)
         if not store.tier_health.tiers[COLD].is_readable:
             store.completeness.lose(store.directory.kept, COLD)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from typing import Any, NamedTuple
@@ -28,6 +28,7 @@ from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.tables.batches import FoundLedger, PartRow
 from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.node.store.tables.part_table import SavedParts
+from tiercluster.node.store.tables.suspended import Changes, PlainChanges
 from tiercluster.tiermap import TierMap, decode_map, encode_map
 
 _LENGTH = struct.Struct("<Q")  # of a section
@@ -85,6 +86,8 @@ class Header(NamedTuple):
         rows: The number of rows in the ledger.
         ledger_shift_s: What turns a time on the ledger's clock into one on the writer's.
         marks: The prefix, the slots and the version of each prefix delete that is not swept yet.
+        suspended: By slot, the `Baseline` and the changed keys of rows that must stay hidden.
+        unsettled: By slot, the keys whose rows other holders may lack (`peering`).
         commits: After a clean stop, the bounds of the range in which the last commit lies.
         locks: After a clean stop, the serialized locks.
     """
@@ -95,11 +98,15 @@ class Header(NamedTuple):
     rows: int
     ledger_shift_s: float
     marks: Sequence[tuple[bytes, bytes, int]]
+    suspended: Mapping[int, tuple[Sequence[Any], PlainChanges]]
+    unsettled: Mapping[int, PlainChanges]
     commits: Sequence[int] = (0, 0)
     locks: bytes = b""
 
     @classmethod
-    def of(cls, store: EntryStore, holding: bytes, stamp: Stamp) -> Header:
+    def of(
+        cls, store: EntryStore, holding: bytes, stamp: Stamp, unsettled: Mapping[int, Changes]
+    ) -> Header:
         """Describe the store as it is now."""
         return cls(
             holding=holding,
@@ -108,7 +115,16 @@ class Header(NamedTuple):
             rows=store.ledger.row_count,
             ledger_shift_s=store.ledger.index.shift_s,
             marks=[(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
+            suspended={
+                slot: (rows.baseline, rows.changed.plain)
+                for slot, rows in store.ledger.suspended.items()
+            },
+            unsettled={slot: changes.plain for slot, changes in unsettled.items()},
         )
+
+    @property
+    def unsettled_changes(self) -> dict[int, Changes]:
+        return {slot: Changes.of(plain) for slot, plain in self.unsettled.items()}
 
     def encode(self) -> bytes:
         return _section(self)

@@ -57,6 +57,7 @@ from tiercluster.node.peers.replication.auditor import Auditor
 from tiercluster.node.peers.replication.backfill import Backfill
 from tiercluster.node.peers.replication.check import Checks
 from tiercluster.node.peers.replication.intake import Intake
+from tiercluster.node.peers.replication.peering import Peering
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
 from tiercluster.node.peers.replication.reconciler import Reconciler
 from tiercluster.node.peers.replication.replica_reads import ReplicaAnswers, ReplicaReads
@@ -77,6 +78,7 @@ from tiercluster.node.store.entries.verbs import Verbs
 from tiercluster.node.store.entries.versions import Versions
 from tiercluster.node.store.entries.walk import Walk
 from tiercluster.node.store.ledger.orphans import Orphans
+from tiercluster.node.store.ledger.restorer import Restorer
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
@@ -117,7 +119,10 @@ class ShardEngine:
         self.store = store = EntryStore(settings, health, self.invalidations)
         self.peers = peers = PeerRequests(settings.id, cold_s, outbox)
         self.replica_state = ReplicaState(settings.id, token, store.completeness)
-        self.sender = sender = ReplicationSender(settings.id, outbox)
+        self.sender = sender = ReplicationSender(
+            settings.id, outbox, store.ledger, store.change_log
+        )
+        self._peering = peering = Peering(view, store, self.replica_state, sender)
         self.writer = writer = BlockWriter(store, queue)
         self.tiering = tiering = Tiering(store, writer, recovery, sender)
         self._sized: tuple[Sized, ...] = store.hot, store.warm, WholeDisk(store.budget)
@@ -155,6 +160,7 @@ class ShardEngine:
             self._checks,
             intake,
             background,
+            peering,
         )
         self.reconciler = Reconciler(
             view,
@@ -186,8 +192,8 @@ class ShardEngine:
         self.locks = LockRequests(settings.id, view, store.directory, peers)
         self.denials = Denials()
         self._census = Census(store, self._reads, self.locks.table)
-        replication = self.replica_state, sender, self.receiver
-        self._headers = LedgerHeaders(store, self.wall)
+        replication = self.replica_state, sender, self.receiver, peering
+        self._headers = LedgerHeaders(settings.id, store, peering, self.wall)
         self.ledger = LedgerWriter(
             view,
             store,
@@ -220,6 +226,7 @@ class ShardEngine:
             background,
         )
         self._orphans = Orphans(settings.id, token, store, self._reads, parts.collector, peers)
+        self._restorer = Restorer(store, self._reads)
         self._reclaimer = Reclaimer(store, parts, writer, self._second_chance, self.ledger)
         self.quotas = Quotas(view, store, walk, parts)
         self.probes = Probes(
@@ -311,11 +318,13 @@ class ShardEngine:
         if changed or is_new_table:
             mine = (self._settings.id,)
             owned = bytes([kept_by[:1] == mine for kept_by in replica_state.table])
+            self._peering.suspend()
             self.store.set_slots(
                 tier_map.ring_version, replica_state.min_epochs, replica_state.epoch, owned
             )
             self._returns.use_map()
-        self.sender.use_map(tier_map, incarnation, replica_state.table, now)
+        logs = self._peering.use_map(now)
+        self.sender.use_map(tier_map, incarnation, replica_state.table, now, logs)
         # The uncommitted suffix: first drop what is hidden or torn, then send what is left in the
         # slots that are now ours. What remains of previous owners after that is divergent.
         self.receiver.use_min_epochs()
@@ -404,8 +413,9 @@ class ShardEngine:
     def seal(self) -> None:
         """Keep what this node holds for its next incarnation, and accept no more changes."""
         if not self.store.is_sealed:
+            unsettled = self._peering.seal()
             incarnation, unreplicated = self.replica_state.incarnation, self.sender.unreplicated()
-            self.shutdown.seal(self.view.map, incarnation, unreplicated)
+            self.shutdown.seal(self.view.map, incarnation, unreplicated, unsettled)
             self._backfill.stop()
 
     def begin_stop(self, now: float, grace_s: float) -> None:
@@ -435,6 +445,7 @@ class ShardEngine:
             and not (self.store.accounts and self.quotas.is_working)
             and self._reclaimer.is_idle
             and not self._is_scrub_hurried
+            and (not self.store.ledger.restoring or self._restorer.is_idle)
         )
         return not is_idle or self.shutdown.is_begun or self._census.is_hurried
 
@@ -465,6 +476,8 @@ class ShardEngine:
         self._reads.tick(now)
         self._purge.tick(now)
         self.peers.tick(now)
+        self._peering.tick(now)
+        self._restorer.tick(now)
         self.receiver.tick(now)
         self.reconciler.tick(now)
         self._backfill.tick(now)

@@ -29,6 +29,7 @@ class Contact:
         self._version, self._version_at = _NO_MAP  # of this node
         # By member: the map version under which it has reported itself fully synced, or 0.
         self.fully_synced_in: dict[str, int] = {}
+        self.commits: dict[str, int] = {}  # by member: the last one that it has reported
         self.handing_over: set[str] = set()  # members that stop once all are fully synced
 
     def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
@@ -40,6 +41,7 @@ class Contact:
         same = {node for node, one in incarnations.items() if known.get(node) == one}
         self._heard = {node: at for node, at in self._heard.items() if node in same}
         self._asked &= same
+        self.commits = {node: commit for node, commit in self.commits.items() if node in same}
         self.expect([node for node in incarnations if node not in same], now)
         self._maps = {node: seen for node, seen in self._maps.items() if node in incarnations}
         self._offsets = {n: s for n, s in self._offsets.items() if known[n] == incarnations.get(n)}

@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from itertools import repeat
+from dataclasses import dataclass, field
+from itertools import compress, repeat
 
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
@@ -65,6 +65,8 @@ from .backfill import Backfill
 from .check import Checks
 from .contact import Contact
 from .intake import Intake
+from .lag import OwnLag
+from .peering import Peering
 from .replica_state import ReplicaState
 from .stream import Clear, Op, keeps_in
 from .uncommitted_suffix import UncommittedSuffix
@@ -76,6 +78,7 @@ BACKFILLED_S = 900.0  # the same, for a member that has rejoined and is backfill
 UNCHECKED_S = 900.0  # without a step of any backfill; then unchecked entries are given up
 
 _PUT, _DROP, _TOUCH, _ANSWER, _COPY, _RESENT = map(int, OpKind)
+_CHANGES = _PUT, _DROP, _TOUCH, _RESENT
 _BEHIND = "this node has not applied that map yet"
 _OLD_MAP = "the slot assignment has changed since this was sent"
 _OTHER_INCARNATION = "the message is from or for another incarnation"
@@ -92,6 +95,7 @@ class _Source:
     incarnation: str
     epoch: int
     applied: int = 0
+    lag: OwnLag = field(default_factory=OwnLag)
 
 
 class ReplicationReceiver:
@@ -116,6 +120,7 @@ class ReplicationReceiver:
         checks: Checks,
         intake: Intake,
         background: BackgroundBudget,
+        peering: Peering,
     ) -> None:
         self._node = node
         self._store = store
@@ -130,6 +135,7 @@ class ReplicationReceiver:
         self._intake = intake
         self._background = background
         self._lane = background.lane()
+        self._peering = peering
         self._checks_due = math.inf  # when unchecked entries are given up
         self._min_epochs = list(replica_state.min_epochs)  # as of the last `use_min_epochs`
         self.temporary_replicas = TemporaryReplicas(node)
@@ -201,9 +207,16 @@ class ReplicationReceiver:
         is_late = now > self._checks_due
         is_expected = me is not None and _expects_slots(me) and not self._view.is_of_predecessor
         others = {slot for slot in store.unchecked if min_epochs[slot] == NOBODYS}
-        if is_late or not is_expected:
-            store.forget_packed(others)
-        store.unchecked &= set() if is_late else others | store.completeness.incomplete
+        # A log of changes may cover any absence, so suspended rows wait without a deadline.
+        waiting = others if is_expected else set()
+        if is_late:
+            waiting = waiting & store.ledger.suspended.keys()
+        store.forget_packed(others - waiting)
+        if not is_late:
+            waiting = waiting | store.completeness.incomplete
+        store.end_checks(store.unchecked - waiting)
+        if is_late:
+            self._checks_due = math.inf
 
     # --- messages from owners -------------------------------------------------------------------
 
@@ -233,7 +246,11 @@ class ReplicationReceiver:
             self._refused += 1
         pressure, is_query = self._tiering.pressure, message.seq == QUERY_SEQ
         rest_ms = self._count_copies(message, now) if _COPY in message.kinds and not why else 0
-        return OK, Confirmed(mine, message.epoch, applied, why, pressure, is_query, rest_ms), b""
+        lag = None
+        if applied and (own_lag := self._sources[message.node].lag).due:
+            lag = own_lag.report(self._store.ledger)
+        confirmed = Confirmed(mine, message.epoch, applied, why, pressure, is_query, rest_ms, lag)
+        return OK, confirmed, b""
 
     def _count_copies(self, message: Replicate, now: float) -> int:
         """Take note of a backfill's step, and return the milliseconds until its next."""
@@ -289,6 +306,8 @@ class ReplicationReceiver:
             if now >= self._background.waits_until:
                 self._background.note_request(now)
         sent_at = min(message.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
+        if message.logs:
+            self._peering.follow(message.node, message.logs)
         columns, clear = self._apply_ops(message, body, sent_at, now), None
         for keep in keeps_in(message, sent_at) if message.kept else ():
             if 0 <= keep.slot < SLOTS and self._replica_state.owner_of(keep.slot) == message.node:
@@ -301,24 +320,36 @@ class ReplicationReceiver:
             slots = sorted(its.intersection(message.cleared))
             self._purge.clear(message.prefix, slots, message.cleared_version, now)
             clear = message.prefix, tuple(slots), message.cleared_version
-        if message.position > message.replicated or self._uncommitted:
+        if self._store.ledger.dirty or self._store.ledger.cleared:
+            self._note_lag(source.lag, message, columns.slots)
+        if message.position > message.replicated or message.lag or self._uncommitted:
             ops = [*map(Op._make, zip(message.kinds, *columns, repeat(NO_IDEMPOTENCY_KEY)))]
             self._add_to_uncommitted(message, ops, clear)
         if message.backfilled:
             self._replica_state.backfilled(message.node, message.backfilled, message.ticket)
-            self._store.unchecked.difference_update(message.backfilled)
+            self._store.end_checks(message.backfilled)
             self._forget_divergent_writes(
                 set(message.backfilled) - self._store.completeness.incomplete
             )
         self._tiering.make_room(now)
+
+    def _note_lag(self, lag: OwnLag, message: Replicate, slots: Sequence[int]) -> None:
+        """The owner's answers wait for this node's ledger only where it stands in for its own."""
+        ledger = self._store.ledger
+        is_lagging = lag.note(ledger, message.seq, message.keys, message.prefix)
+        if is_lagging and not ledger.stands_in.isdisjoint((*slots, *message.cleared)):
+            lag.hold_answers(ledger)
 
     def _add_to_uncommitted(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
         """Remember the message's changes, which another replica may lack if the owner dies. Forget
         the earlier changes that, according to the message, have reached all replicas."""
         if self._store.completeness.incomplete:
             self._uncommitted.tear(message.incarnation, ops)
-        self._uncommitted.add(message.incarnation, message.position, ops, clear)
-        self._uncommitted.mark_replicated(message.incarnation, message.replicated)
+        lag = message.lag
+        due = lag.due if lag and message.seq <= lag.seq else 0
+        self._uncommitted.add(message.incarnation, message.position, ops, clear, due)
+        durable = lag.durable if lag else math.inf
+        self._uncommitted.mark_replicated(message.incarnation, message.replicated, durable)
 
     def _forget_divergent_writes(self, slots: set[int]) -> None:
         """Remove the divergent writes in these slots that the owner has not overwritten. Otherwise
@@ -340,6 +371,10 @@ class ReplicationReceiver:
         columns = Batch(slots, message.keys, message.versions, message.flags, expiries, values)
         self._applied_ops += len(slots)
         kinds = message.kinds
+        if self._store.change_log.slots:
+            are_changes = [kind in _CHANGES for kind in kinds]
+            changed = [*compress(message.keys, are_changes)], [*compress(slots, are_changes)]
+            self._store.change_log.note_keys(*changed)
         if _COPY in kinds and self._intake.takes_all(message.flags):
             kinds = kinds.replace(bytes((_COPY,)), bytes((_PUT,)))
         if any(kinds) or not tiering.put_in_hot(columns):  # PUT is kind 0

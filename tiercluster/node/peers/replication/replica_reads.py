@@ -154,7 +154,7 @@ class ReplicaReads:
         the pending answers, so the key is looked up again."""
         slot = slot_of(key)
         self._tiering.place_copy(divergent_write.record(key), slot, divergent_write.expires, now)
-        self._sender.put(slot, key, *divergent_write[:4])
+        self._sender.adopt(slot, key, divergent_write)
         # From now on this node cannot tell whether a write in doubt was applied:
         # 1. The last owner applies an INCR, sends it to the other replica only, and dies.
         # 2. We cannot read our own copy of the counter, and adopt that replica's.
@@ -174,6 +174,9 @@ class ReplicaReads:
         """List one page of the replicas' keys in these slots, from position ``first``, for a scan
         or a backfill. ``then`` gets the keys and the next position, or None if the page must be
         retried. ``most``: see `ReplicaKeys`."""
+        if not self._sender.unpeered().isdisjoint(slots):
+            then(None, now)
+            return
         by_node = defaultdict[str, list[int]](list)
         for slot in slots:
             for node in self._sender.replicas_of(slot):

@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol.routing import SLOTS, Choices, holders, ring_o
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.store.entries.store import NOBODYS, Completeness
 from tiercluster.node.store.tiers.entry import DIVERGENT
-from tiercluster.tiermap import NodeState, TierMap
+from tiercluster.tiermap import TierMap
 
 NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
 WATCH_S = 1.0  # a backfilling member watches writes this long: a client's default timeout
@@ -107,6 +107,7 @@ class ReplicaState:
       kept.
     - ``since``: by slot, the epoch of its last event other than RELEASED. A write that was seen in
       an earlier epoch may no longer be in the copy.
+    - ``begun``: the slots whose copies have started from scratch with the last map.
     - ``slots_lost``: how often the last node that may have had all entries of a slot has gone.
     """
 
@@ -127,6 +128,7 @@ class ReplicaState:
         self._noted = 0
         self.dedup_window = DeduplicationWindow(node)
         self.slots_lost = 0
+        self.begun: set[int] = set()
 
     @property
     def is_fully_synced(self) -> bool:
@@ -162,10 +164,11 @@ class ReplicaState:
         """Take a newer map: start and stop keeping slots, and hide the entries that a gap may have
         made stale. True if the table of holders may have changed."""
         old, self._map = self._map, new
+        self.begun = set()
         me = new.member(self._node)
         if me is None or not (me.serves or me.is_backfilling) or me.process != self._token:
             return self._drop_all()
-        signature = _signature(new)
+        signature = new.roles
         has_gap = not (new.follows(old) or new.leaves_slots_with(self._node, old))
         # The incarnation does not show every time that this node held nothing:
         # 1. Our last tier fails, and the others acknowledge writes without us.
@@ -343,6 +346,7 @@ class ReplicaState:
         # 3. We keep the slot again. A backfill sends only what exists, so the old entry survives.
         self.min_epochs[slot] = 0 if self.states[slot] is CopyState.NEVER_KEPT else self.epoch
         self._forget_writes(slot, event)
+        self.begun.add(slot)
         if event in (CopyEvent.GAINED_EMPTY, CopyEvent.GAINED_UNREPLICATED):
             self._completeness.complete((slot,))
         else:
@@ -427,26 +431,6 @@ def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:
     """Whether the new owner may have writes that ``node`` lacks: both were replicas of a lost
     owner, whose last writes may have reached only one of them."""
     return owner not in (node, was[0]) and was[0] != node and owner in was
-
-
-def _signature(tier_map: TierMap) -> object:
-    """Everything in the map that the table of holders depends on. Most maps change none of it, and
-    need no pass over the slots."""
-    members = tuple(
-        (
-            m.id,
-            m.weight,
-            m.incarnation,
-            m.serves,
-            m.is_backfilling,
-            m.is_leaving,
-            m.out_of_sync,
-            m.catching_up,
-        )
-        for m in tier_map.members
-        if m.state is not NodeState.LEFT
-    )
-    return members, tier_map.copies, tier_map.old_ring, tier_map.unplaced
 
 
 class DeduplicationWindow:

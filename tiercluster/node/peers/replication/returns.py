@@ -1,11 +1,13 @@
-"""Tells the other holders when a tier has returned with entries that backfills have passed over.
+"""Tells the other holders when entries have returned that backfills have passed over.
 
     1. A and B hold x, and both disks are out. B has lost x, or C takes its place.
     2. The backfill waits for A's disk for a while, and then completes the slot without x.
     3. A's disk returns. Unless the others are told, x has one copy, or the owner never finds it.
 
-Those entries are current, because a change removes its key from all tiers, in service or not. A
-replica tells the owner, and an owner tells all replicas. In that order, the owner knows that it
+Those entries are current, because a change removes its key from all tiers, in service or not. So
+are the rows that `peering` has restored.
+
+A replica tells the owner, and an owner tells all replicas. In that order, the owner knows that it
 lacks entries before any replica asks it for them.
 """
 
@@ -39,6 +41,7 @@ class Returns:
         self._state = state
         self._peers = peers
         self._due = 0.0
+        self._untold: set[int] = set()  # slots with entries that can be read, here or on a replica
 
     def use_map(self) -> None:
         """Count the loss if such a slot has left this node: its entries here are given up now."""
@@ -53,13 +56,12 @@ class Returns:
             store.left["unreadable"] += sum(len(leaf.words) for leaf in leaves)
 
     def tick(self, now: float) -> None:
-        slots = self._completeness.passed_over
-        if (
-            not slots
-            or now < self._due
-            or self._store.has_entries_out
-            or not self._state.incarnation
-        ):
+        passed_over = self._completeness.passed_over
+        if passed_over and self._has_all_back:
+            self._untold |= passed_over
+            passed_over.clear()
+        slots = self._untold
+        if not slots or now < self._due or not self._state.incarnation:
             return
         self._due = now + AGAIN_S
         by_node = defaultdict[str, list[int]](list)
@@ -69,6 +71,18 @@ class Returns:
         slots.clear()
         for node, its in by_node.items():
             self._tell(node, tuple(its), now)
+
+    @property
+    def _has_all_back(self) -> bool:
+        store = self._store
+        return not (store.has_entries_out or store.is_loading or self._is_taking_over)
+
+    @property
+    def _is_taking_over(self) -> bool:
+        """Whether this node is about to be the only holder of its slots, so that their present
+        owners would fetch its entries in vain."""
+        me = self._view.me
+        return self._view.map.copies == 1 and me is not None and me.is_backfilling
 
     def _to_tell(self, slot: int) -> tuple[str, ...]:
         holders, node = self._state.table[slot], self._view.node
@@ -84,7 +98,7 @@ class Returns:
 
     def _told(self, slots: tuple[int, ...], reply: Reply | None, now: float) -> None:
         if reply is None or not isinstance(reply.fields, Ack):
-            self._completeness.passed_over.update(slots)
+            self._untold.update(slots)
 
     def heard(self, told: StartBackfill) -> Answer:
         """Another holder has more entries of these slots than this node has been sent. It must try
@@ -94,5 +108,5 @@ class Returns:
         if not are_shared or told.to != self._state.incarnation:
             return NOT_NOW
         self._completeness.lose(told.slots)
-        self._completeness.passed_over.update(s for s in told.slots if table[s][0] == node)
+        self._untold.update(s for s in told.slots if table[s][0] == node)
         return OK, Ack(), b""

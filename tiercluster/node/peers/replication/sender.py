@@ -22,23 +22,46 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import groupby, repeat
+from math import inf
 from operator import attrgetter
 
-from tiercluster.cluster.protocol.messages import Confirmed, Kind, OpKind, Pressure
-from tiercluster.cluster.protocol.routing import Choices, slots_of
+from tiercluster.cluster.protocol.messages import (
+    Confirmed,
+    Kind,
+    LedgerLag,
+    OpKind,
+    Pressure,
+    SlotHistory,
+)
+from tiercluster.cluster.protocol.routing import Choices, slot_of, slots_of
 from tiercluster.node.common.effects import Answer, Origin, Outbox, ToPeer
 from tiercluster.node.common.invariants import require
 from tiercluster.node.store.background import end_of_rest
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY, Batch
-from tiercluster.node.store.entries.store import ReplicaEntries
+from tiercluster.node.store.entries.change_log import ChangeLog
+from tiercluster.node.store.entries.store import Found, ReplicaEntries
+from tiercluster.node.store.tables.ledger_table import LedgerTable
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import NodeState, Tier, TierMap
 
 from .contact import Contact
-from .stream import OP_BYTES, HeldAnswers, Keep, Message, Op, Stream, cost_of, key_of
+from .lag import Clear, Lagging
+from .stream import (
+    OP_BYTES,
+    Barrier,
+    HeldAnswer,
+    HeldAnswers,
+    Keep,
+    Message,
+    Op,
+    Stream,
+    cost_of,
+    key_of,
+)
 from .uncommitted_suffix import Change, UncommittedSuffix
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
+SETTLE_S = 0.1  # of silence; then an empty message tells both ends what is still unsettled
 # How much one replica may have and another lack. Above it, writes are shed.
 MAX_UNREPLICATED_BYTES = 64 * 2**20
 
@@ -77,7 +100,11 @@ class ReplicationSender:
     - ``uncommitted``: the changes that this node has, and another holder of their slot may lack.
     """
 
-    def __init__(self, node: str, outbox: Outbox) -> None:
+    def __init__(
+        self, node: str, outbox: Outbox, ledger: LedgerTable, change_log: ChangeLog
+    ) -> None:
+        self._ledger = ledger
+        self._change_log = change_log
         self._node = node
         self._outbox = outbox
         self._incarnation = ""
@@ -93,20 +120,29 @@ class ReplicationSender:
         self.is_pressed = False
         self.contact = Contact()
         self._answers = HeldAnswers(outbox)
+        self._barriers: list[Barrier] = []
         self.now = 0.0
         self.sent = self.resent = self.refused = 0
 
     # --- the map --------------------------------------------------------------------------------
 
-    def use_map(self, tier_map: TierMap, incarnation: str, table: Choices, now: float) -> None:
+    def use_map(
+        self,
+        tier_map: TierMap,
+        incarnation: str,
+        table: Choices,
+        now: float,
+        logs: Sequence[SlotHistory] = (),
+    ) -> None:
         """Take a new map: give up the answers about keys that have moved, and end and begin streams
         so that each replica has one. ``table``: the holders of each slot; ``incarnation``: that of
-        this node, "" for none."""
+        this node, "" for none; ``logs``: see `send_logs`."""
         self.now = now
         if incarnation != self._incarnation:
             self._answers.fail_all()
             self._strike(b"")
             self._streams.clear()
+            self._barriers.clear()
             self._replicated = self._position
             self.contact.clear(now)
             self._incarnation = incarnation
@@ -127,12 +163,20 @@ class ReplicationSender:
         self._give_up_moved(is_same_ring)
         up = {m.id: m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node}
         self.contact.use_members({node: up[node].incarnation for node in up}, tier_map.version, now)
-        for node, stream in list(self._streams.items()):
-            if node not in self.owned.peers or up[node].incarnation != stream.to:
-                self._end(node)
+        ended = [
+            self._streams.pop(node)
+            for node, stream in list(self._streams.items())
+            if node not in self.owned.peers or up[node].incarnation != stream.to
+        ]
         for node in self.owned.peers:
             if node not in self._streams:
                 self._begin(node, up[node].incarnation, now)
+        # The logs come before the answers that the ended streams release:
+        # 1. We send a delete to B, which is frozen. C takes its place, and we acknowledge.
+        # 2. We die, and B returns with the value. C's own log would not name the key.
+        self.send_logs(logs)
+        for stream in ended:
+            self._end(stream)
         self._forget_moved()
         for node in self._pressure.keys() - self._streams.keys():
             self._set_pressure(node, 0)
@@ -143,7 +187,7 @@ class ReplicationSender:
         would silently miss writes (I4), and an answer that waits for no message would wait
         forever."""
         require(self._streams.keys() == self.owned.peers.keys(), "each replica has a stream")
-        is_waiting = self._answers.has_dirty or len(self._answers) > 0
+        is_waiting = self._answers.has_dirty or (len(self._answers) > 0 and not self._barriers)
         require(
             not is_waiting or any(stream.unconfirmed for stream in self._streams.values()),
             "keys and answers wait only for unconfirmed messages",
@@ -192,10 +236,11 @@ class ReplicationSender:
         self._streams[node] = Stream(node, to, self._epoch, now)
         self._streams[node].position = self._position
 
-    def _end(self, node: str) -> None:
+    def _end(self, stream: Stream) -> None:
         """End the stream to a node, and stop waiting for its confirmations. That is safe because
         the node is gone, has restarted, or no longer replicates our slots."""
-        self._mark_replicated(self._streams.pop(node).abandon())
+        self._lift_barriers(stream, inf, inf)
+        self._mark_replicated(stream.abandon())
 
     def _give_up_moved(self, is_same_ring: bool) -> None:
         """Give up answers about keys that this node no longer owns. If the ring has changed,
@@ -237,6 +282,8 @@ class ReplicationSender:
         there.
         """
         cleared = self.unconfirmed_clears()
+        if unpeered := self.unpeered():
+            keys = [key for key in keys if slot_of(key) not in unpeered]
         for key in keys:
             if not self._answers.is_dirty((key,)) and not key.startswith(cleared):
                 entries[key] = None
@@ -273,6 +320,93 @@ class ReplicationSender:
 
     def _unconfirmed(self) -> list[Message]:
         return [message for stream in self._streams.values() for message in stream.unconfirmed]
+
+    # --- peering --------------------------------------------------------------------------------
+
+    @property
+    def durable(self) -> int:
+        """The last commit of this node's ledger."""
+        return self._ledger.durable
+
+    def unsettled(self, lagging: Container[str]) -> tuple[list[bytes], list[Clear]]:
+        """Return the changed keys and the prefix deletes that another holder may lack, or a ledger
+        that answers wait for, or that of a replica in ``lagging``."""
+        changes = [(ops, clear) for _, ops, clear in self.uncommitted.changes()]
+        versions = self.unconfirmed_versions()
+        for message in self._unconfirmed():
+            changes.append(
+                (tuple(op for op in message.ops if op.version in versions), message.clear)
+            )
+        keys = [op.key for ops, _ in changes for op in ops if op.kind != _ANSWER]
+        clears = [clear for _, clear in changes if clear]
+        awaited = {barrier.stream.node for barrier in self._barriers if barrier.due}
+        for node, stream in self._streams.items():
+            if node in lagging or node in awaited:
+                messages = stream.replica_lag.messages
+                keys += [key for message in messages for key in message.keys]
+                clears += [message.clear for message in messages if message.clear]
+        return keys, clears
+
+    def knows_lag(self, node: str, slot: int) -> bool:
+        """Return whether `unsettled` can name all that this replica's ledger lacks in the slot."""
+        is_ours = self.owned.is_kept_by(node, slot)
+        return is_ours and not self._streams[node].replica_lag.unknown_until
+
+    def send_logs(self, logs: Sequence[SlotHistory]) -> None:
+        """Send these logs to their slots' replicas. Answers about their keys wait for that."""
+        for node, stream in self._streams.items():
+            if theirs := [log for log in logs if self.owned.is_kept_by(node, log.slot)]:
+                stream.put_logs(theirs, self.now)
+                slots = frozenset(log.slot for log in theirs)
+                names = partial(self._is_logged, slots)
+                self._add_barrier(Barrier(stream, names, stream.seq, self._position, slots=slots))
+
+    def _is_logged(self, slots: Container[int], keys: Sequence[bytes]) -> bool:
+        placed = zip(keys, slots_of(keys), strict=True)
+        return any(slot in slots and self._change_log.may_name(key, slot) for key, slot in placed)
+
+    def unpeered(self) -> set[int]:
+        """Return the slots in which a replica may be about to restore rows, by a log that it has
+        not confirmed yet. Until then, its answers do not prove that a key is absent."""
+        return set[int]().union(*[barrier.slots for barrier in self._barriers])
+
+    def _add_barrier(self, barrier: Barrier) -> None:
+        self._barriers.append(barrier)
+        self._answers.hold_also(barrier)
+
+    def _lift_barriers(self, stream: Stream, applied: float, durable: float) -> None:
+        barriers = self._barriers
+        self._barriers = []
+        for barrier in barriers:
+            if barrier.stream is stream and barrier.seq <= applied and barrier.due <= durable:
+                self._answers.count_confirmation(barrier.held)
+            else:
+                self._barriers.append(barrier)
+
+    def _note_lag(self, stream: Stream, reply: Confirmed, messages: list[Message]) -> None:
+        """Take what a replica says of its ledger, with the messages that it has just confirmed."""
+        if reply.applied + len(stream.unconfirmed) < stream.seq:  # a later reply has overtaken it
+            return
+        lag = reply.lag
+        for message in messages:
+            if lag and message.seq <= lag.seq:
+                self._add_lagging(stream, message, lag)
+        durable = lag.durable if lag else inf
+        stream.replica_lag.forget(durable)
+        self._lift_barriers(stream, reply.applied, durable)
+
+    def _add_lagging(self, stream: Stream, message: Message, lag: LedgerLag) -> None:
+        keys = (op.key for op in message.ops if op.kind != _COPY)
+        lagging = Lagging(lag.due, frozenset(keys), message.clear)
+        stream.replica_lag.add(lagging, is_awaited=lag.is_awaited)
+        if lag.is_awaited:
+            barrier = Barrier(stream, lagging.names, message.seq, message.position, due=lag.due)
+            self._add_barrier(barrier)
+
+    def _own_lag(self, stream: Stream, message: Message) -> LedgerLag | None:
+        prefix = message.clear[0] if message.clear else b""
+        stream.own_lag.note(self._ledger, message.seq, [*map(key_of, message.ops)], prefix)
+        return stream.own_lag.report(self._ledger)
 
     # --- back-pressure --------------------------------------------------------------------------
 
@@ -324,6 +458,11 @@ class ReplicationSender:
     ) -> None:
         """Replicate the key's new value."""
         self._queue(_op((_PUT, slot, key, version, flags, expires, value, idempotency_key)))
+
+    def adopt(self, slot: int, key: bytes, found: Found) -> None:
+        """Replicate and log an earlier owner's write as a change of this node."""
+        self._change_log.note_keys((key,), (slot,))
+        self.put(slot, key, *found[:4])
 
     def put_all(self, batch: Batch, idempotency_key: bytes) -> None:
         """Replicate the new values of a write to one or more keys. Like `put` for each key, but
@@ -461,6 +600,8 @@ class ReplicationSender:
         """Whether the answer to this request could show a change that a replica may lack."""
         if origin.kind in _OF_OWNERS:
             return False
+        if self._barriers and self._barriers_for(origin):
+            return True
         if not origin.keys:
             return any(stream.unconfirmed for stream in self._streams.values())
         return self._answers.is_dirty(origin.keys)
@@ -469,7 +610,7 @@ class ReplicationSender:
     def is_busy(self) -> bool:
         """Whether any change or message is unconfirmed. The shard then ticks more often, so that
         lost messages are resent promptly."""
-        if self._answers.has_dirty:
+        if self._answers.has_dirty or self._barriers:
             return True
         for stream in self._streams.values():  # noqa: SIM110 - asked for each request
             if stream.unconfirmed:
@@ -480,7 +621,12 @@ class ReplicationSender:
         """Hold the answer until everything queued so far has been confirmed, so that no client sees
         a change that could be lost with this node (I4)."""
         newest = [s.unconfirmed[-1].held for s in self._streams.values() if s.unconfirmed]
+        if self._barriers:
+            newest += self._barriers_for(origin)
         self._answers.hold(origin, answer, newest)
+
+    def _barriers_for(self, origin: Origin) -> list[list[HeldAnswer]]:
+        return [barrier.held for barrier in self._barriers if barrier.holds(origin)]
 
     # --- the streams ----------------------------------------------------------------------------
 
@@ -497,11 +643,14 @@ class ReplicationSender:
 
     def _send(self, stream: Stream, message: Message, now: float) -> None:
         """Send one message, or a query. The message carries the time on the replica's clock, from
-        which TTLs count, and the queued and fully replicated positions, by which the replica trims
-        its uncommitted suffix."""
+        which TTLs count, and the queued and fully replicated positions and our ledger's lag,
+        by which the replica trims its uncommitted suffix."""
         self.sent += 1
         sent_ms = self.contact.clock_ms(stream.node, now)
-        marks = sent_ms, self._position, self._replicated
+        lag = self._own_lag(stream, message) if self._ledger.dirty or self._ledger.cleared else None
+        if lag or self._replicated < self._position:
+            stream.is_unsettled = True
+        marks = sent_ms, self._position, self._replicated, lag
         fields, body = stream.pack(message, self._node, self._incarnation, now, *marks)
         self._outbox.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
 
@@ -523,8 +672,14 @@ class ReplicationSender:
             stream.rests_until = end_of_rest(reply.rest_ms, now)
         if reply.pressure or node in self._pressure:
             self._set_pressure(node, reply.pressure)
-        if messages:
-            self._mark_replicated(messages)
+        if (
+            reply.lag
+            or self._barriers
+            or stream.replica_lag.messages
+            or stream.replica_lag.unknown_until
+        ):
+            self._note_lag(stream, reply, messages)
+        self._mark_replicated(messages)
 
     def _mark_replicated(self, messages: list[Message]) -> None:
         """Stop waiting for messages that the peer has confirmed or no longer needs, and advance the
@@ -534,6 +689,7 @@ class ReplicationSender:
             self._answers.count_confirmation(message.held)
         if self._replicated < self._position:
             oldest = [s.unconfirmed[0].position for s in self._streams.values() if s.unconfirmed]
+            oldest += [barrier.position for barrier in self._barriers]
             self._replicated = min(oldest, default=self._position)
 
     def tick(self, now: float) -> None:
@@ -543,11 +699,20 @@ class ReplicationSender:
         Otherwise writes and backfills would keep waiting after the pressure has ended. NO_ROOM
         alone needs no poll (`note_room`)."""
         for stream in self._streams.values():
-            is_awaited = self.pressure_of(stream.node) > Pressure.NO_ROOM
-            if is_awaited and not stream.unconfirmed and now >= stream.waiting_since + POLL_S:
+            if not stream.unconfirmed and now >= stream.waiting_since + self._poll_s(stream):
+                stream.is_unsettled = False
                 stream.message(now)
             if query := stream.due_query(now):
                 self._send(stream, query, now)
+
+    def _poll_s(self, stream: Stream) -> float:
+        """After how long an idle stream gets an empty message."""
+        is_awaited = any(barrier.stream is stream for barrier in self._barriers)
+        if is_awaited or self.pressure_of(stream.node) > Pressure.NO_ROOM:
+            return POLL_S
+        lag = stream.replica_lag
+        may_catch_up = (lag.messages or lag.unknown_until) and stream.node in self._with_disk
+        return SETTLE_S if stream.is_unsettled or may_catch_up else inf
 
     # --- peers that do not answer ---------------------------------------------------------------
 

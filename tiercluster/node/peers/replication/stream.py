@@ -20,17 +20,27 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import chain, islice
 from operator import attrgetter
 from typing import NamedTuple
 
-from tiercluster.cluster.protocol.messages import QUERY_SEQ, Confirmed, Replicate
+from tiercluster.cluster.protocol.messages import (
+    QUERY_SEQ,
+    Confirmed,
+    LedgerLag,
+    Replicate,
+    SlotHistory,
+)
 from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.common.invariants import InvariantError
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY
 from tiercluster.node.store.entries.store import ReplicaEntries
 from tiercluster.node.store.tiers.entry import NEVER
+
+from .lag import Clear as Clear
+from .lag import OwnLag, ReplicaLag
 
 MESSAGE_OPS = 1000
 MESSAGE_BYTES = 2**20  # of values; a larger value goes alone
@@ -45,6 +55,7 @@ REFUSED_PAUSE_S = 0.01  # before a peer that has not applied our map yet is aske
 REFUSED_SHARE = 0.25  # of the time refused so far, if that is longer; at most QUERY_S
 WINDOW = 100  # messages sent but not confirmed: fewer than the link's queue takes
 OP_BYTES = 64  # counted for each op in addition to its key and value
+MESSAGE_LOGS = 32  # slots' logs in one message; full ones must fit its header
 KEPT_BYTES = 17  # counted for each entry that a replica is to keep
 
 
@@ -81,8 +92,6 @@ def keeps_in(message: Replicate, sent_at: float) -> Iterator[Keep]:
         yield Keep(slot, range(first, last + 1), dict(entries[start:end]))
 
 
-Clear = tuple[bytes, tuple[int, ...], int]  # prefix, slots, version
-
 key_of, _value_of = attrgetter("key"), attrgetter("value")
 
 
@@ -107,6 +116,7 @@ class Message:
         "backfilled",
         "held",
         "keeps",
+        "logs",
         "ops",
         "position",
         "sent_at",
@@ -120,6 +130,7 @@ class Message:
         self.ops: list[Op] = []
         self.clear: Clear | None = None
         self.keeps: Sequence[Keep] = ()
+        self.logs: tuple[SlotHistory, ...] = ()
         self.backfilled: tuple[int, ...] = ()
         self.ticket = 0  # the lowest ticket of the backfilled slots
         self.held: list[HeldAnswer] = []
@@ -153,6 +164,8 @@ class Stream:
     - ``is_pinned``: the open message may exceed the usual limits, to keep a transaction together.
     - ``copied_in``: the number of the newest message with copies of a backfill.
     - ``rests_until``: when the replica's clients last left room for further copies, or will.
+    - ``own_lag``, ``replica_lag``: what the ledgers at the two ends lack of the messages (`lag`).
+    - ``is_unsettled``: a message since the last poll has told the replica to remember some changes.
     """
 
     __slots__ = (
@@ -163,6 +176,9 @@ class Stream:
         "copied_in",
         "rests_until",
         "is_pinned",
+        "is_unsettled",
+        "own_lag",
+        "replica_lag",
         "waiting_since",
         "node",
         "open",
@@ -178,9 +194,11 @@ class Stream:
         self.node, self.to, self.epoch = node, to, epoch
         self.seq = self.position = 0
         self.open: Message | None = None
-        self.is_pinned = False
         self.copied_in = 0
         self.rests_until = -NEVER
+        self.is_pinned = self.is_unsettled = False
+        self.own_lag = OwnLag()
+        self.replica_lag = ReplicaLag()
         self.unconfirmed: deque[Message] = deque()
         self.size = self.ops = 0
         self._phase = _SENDING
@@ -241,6 +259,12 @@ class Stream:
         message.size += cost
         self.size += cost
 
+    def put_logs(self, logs: Sequence[SlotHistory], now: float) -> None:
+        """Queue these logs of changed keys. They begin new messages, as they precede the ops."""
+        for at in range(0, len(logs), MESSAGE_LOGS):
+            self.open = None
+            self.message(now).logs = tuple(logs[at : at + MESSAGE_LOGS])
+
     def forget(self, is_kept: Callable[[int], bool]) -> list[Op]:
         """Drop the ops of slots that the peer does not keep, so that they are not sent (again), and
         return them."""
@@ -254,6 +278,7 @@ class Stream:
                 self.ops -= len(gone)
                 all_gone += gone
             message.keeps = [keep for keep in message.keeps if is_kept(keep.slot)]
+            message.logs = tuple([log for log in message.logs if is_kept(log.slot)])
             message.backfilled = tuple(filter(is_kept, message.backfilled))
         return all_gone
 
@@ -303,9 +328,10 @@ class Stream:
         sent_ms: int,
         position: int,
         replicated: int,
+        lag: LedgerLag | None,
     ) -> tuple[Replicate, bytes]:
         """Encode a message for the wire, as fields and body. ``node`` and ``incarnation`` identify
-        the sender; `ReplicationSender._send` explains the last three arguments."""
+        the sender; `ReplicationSender._send` explains the last four arguments."""
         prefix, cleared, version = message.clear or (b"", (), 0)
         columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
         kinds, _, keys, versions, flags, expiries, values, idempotency_keys = columns
@@ -333,6 +359,8 @@ class Stream:
             position,
             replicated,
             *(_kept(message.keeps, now) if message.keeps else ((), (), ())),
+            lag,
+            message.logs,
         )
         return fields, values[0] if len(values) == 1 else b"".join(values)
 
@@ -414,6 +442,31 @@ class HeldAnswer:
         self.waits = 0
 
 
+@dataclass(slots=True, eq=False)
+class Barrier:
+    """Holds the answers about some keys for something other than a change of those keys.
+
+    Attributes:
+        stream: That of the replica which is waited for.
+        names: Tells whether it holds an answer about these keys. It holds all that name no key.
+        seq: It falls when the replica has confirmed this message,
+        due: and its ledger has made this commit.
+        slots: Those whose logs are in the messages up to ``seq``.
+        position: Until then, the other replicas must remember the changes after this position.
+    """
+
+    stream: Stream
+    names: Callable[[Sequence[bytes]], bool]
+    seq: int
+    position: int
+    due: int = 0
+    slots: frozenset[int] = frozenset()
+    held: list[HeldAnswer] = field(default_factory=list)
+
+    def holds(self, origin: Origin) -> bool:
+        return not origin.keys or self.names(origin.keys)
+
+
 class HeldAnswers:
     """Which keys have unconfirmed changes, and which answers wait for them."""
 
@@ -465,6 +518,13 @@ class HeldAnswers:
             others.append(held)
             held.waits += 1
         self._held[held] = None
+
+    def hold_also(self, barrier: Barrier) -> None:
+        """Make the answers that already wait also wait for a new barrier, if it concerns them."""
+        for held in self._held:
+            if barrier.holds(held.origin):
+                barrier.held.append(held)
+                held.waits += 1
 
     def count_confirmation(self, answers: list[HeldAnswer]) -> None:
         """Count a confirmation for each of these answers, and release those that need no more."""

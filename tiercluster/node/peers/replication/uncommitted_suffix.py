@@ -7,9 +7,10 @@ changes:
     2. B owns the key now, and answers a read, or the retry of the write, with w.
     3. B dies, and C answers with the value before w.
 
-So a replica remembers a change until the owner says that all replicas have it. A new owner first
-sends what it remembers, and its answers about those keys wait as they do for any write. This is
-Raft's rule for a new leader's uncommitted entries, with only the last change of each key.
+So a replica remembers a change until the owner says that all replicas have it, and that its own
+ledger has no older value (`lag`). A new owner first sends what it remembers, and its answers about
+those keys wait as they do for any write. This is Raft's rule for a new leader's uncommitted
+entries, with only the last change of each key.
 
 If w has reached only C, no client was told of it, but C differs from its new owner B. Such a change
 is a *divergent write*. C requests a backfill, which overwrites these keys, and then removes those
@@ -28,6 +29,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 from itertools import chain
+from math import inf
 
 from tiercluster.cluster.protocol.messages import OpKind
 
@@ -39,12 +41,14 @@ _PUT, _DROP, _TOUCH, _ANSWER, _COPY, _RESENT = map(int, OpKind)
 @dataclass(slots=True, eq=False)
 class _Changeset:
     """The changes of one message. ``source``: the incarnation of the owner that sent it.
-    ``position``: they are on all replicas once that owner reports this position as replicated."""
+    ``position``: they are on all replicas once that owner reports this position as replicated.
+    ``due``: the commit of its ledger that has them; 0 if it has no older values."""
 
     source: str
     position: int
     keys: list[bytes | int] = field(default_factory=list)
     clear: Clear | None = None
+    due: int = 0
 
 
 Change = tuple[str, tuple[Op, ...], Clear | None]  # from an incarnation; "": it is divergent
@@ -63,10 +67,12 @@ class UncommittedSuffix:
     def __bool__(self) -> bool:
         return bool(self._ops or self._changesets)
 
-    def add(self, source: str, position: int, ops: Iterable[Op], clear: Clear | None) -> None:
+    def add(
+        self, source: str, position: int, ops: Iterable[Op], clear: Clear | None, due: int = 0
+    ) -> None:
         """Remember a message's changes, until `mark_replicated` reaches ``position``. A prefix
         delete turns the remembered changes that it covers into deletes."""
-        changeset = _Changeset(source, position, clear=clear)
+        changeset = _Changeset(source, position, clear=clear, due=due)
         self._changesets[source].append(changeset)
         for op in ops:
             key = op.slot if op.kind == _ANSWER else op.key
@@ -90,14 +96,20 @@ class UncommittedSuffix:
             return op._replace(kind=_PUT)
         return op._replace(value=b"") if op.kind == _ANSWER else op
 
-    def mark_replicated(self, source: str, position: int) -> None:
-        """Forget what this owner had sent up to ``position``: all holders have it."""
+    def mark_replicated(self, source: str, position: int, durable: float = inf) -> None:
+        """Forget what this owner had sent up to ``position``: all holders have it. But keep
+        what its ledger lacks after the commit ``durable``."""
+        lagging = []
         changesets = self._changesets[source]
         while changesets and changesets[0].position <= position:
             changeset = changesets.popleft()
+            if changeset.due > durable:
+                lagging.append(changeset)
+                continue
             for key in changeset.keys:
                 if key in self._ops and self._ops[key][1] is changeset:
                     del self._ops[key]
+        changesets.extendleft(reversed(lagging))
         if not changesets:
             del self._changesets[source]
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.node.access.shares import may_take
+from tiercluster.node.store.tables.key_hashes import namespace_of
 from tiercluster.node.store.tables.ledger_table import Cut
 from tiercluster.node.store.tables.packed_index import Leaf
 
@@ -37,7 +38,7 @@ class Mark:
 
     @property
     def namespace(self) -> bytes:
-        return self.prefix[: 1 + self.prefix[0]]
+        return namespace_of(self.prefix)
 
 
 class Clears:

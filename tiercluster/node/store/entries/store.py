@@ -9,7 +9,7 @@ then a miss proves nothing, and the replicas are asked.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -24,6 +24,7 @@ from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
 from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
 from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.part_table import PartTable
+from tiercluster.node.store.tables.suspended import Baseline, Changes
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
 from tiercluster.node.store.tiers.eviction import MAX_FREQ
@@ -31,6 +32,7 @@ from tiercluster.node.store.tiers.hot import HotTier
 from tiercluster.values.serialization import COST, PERSISTENT
 
 from .accounts import Accounts
+from .change_log import ChangeLog
 from .clears import Clears
 from .packed import PackedEntries
 
@@ -129,6 +131,7 @@ class EntryStore:
         # client could clear names until one has the hash of another: then their keys are compared.
         self.trusts_hashes = True
         self.clears = Clears()
+        self.change_log = ChangeLog(self.hashes)
         self.accounts = Accounts(self.forget)
         self.completeness = Completeness()
         self.left = Counter(dict.fromkeys(REASONS, 0))
@@ -221,8 +224,11 @@ class EntryStore:
 
     @property
     def is_loading(self) -> bool:
-        """Whether the ledger's index is being read back, and will soon be complete."""
-        return bool(self.ledger.unloaded) and self.tier_health.live[COLD] != NOT_LIVE
+        """Whether the ledger's index is being read back or restored, and will soon be complete."""
+        return (
+            bool(self.ledger.unloaded or self.ledger.restoring)
+            and self.tier_health.live[COLD] != NOT_LIVE
+        )
 
     def refuses_changes(self, slots: Iterable[int]) -> bool:
         """Whether clients must wait for these slots to be read back, because many more deferred
@@ -248,6 +254,9 @@ class EntryStore:
             self.ledger.wanted.add(slot)
             return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
         id, expires = self.ledger.find(key, slot) or (0, now)
+        if expires == UNCHECKED and slot in self.ledger.restoring:
+            self.ledger.restoring.move_to_end(slot, last=False)
+            return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
         if expires <= now:
             return found
         return self._find_packed(key, slot, address_of(id), expires, now, fetched, may_unpack)
@@ -402,21 +411,46 @@ class EntryStore:
         if self.is_sealed:
             return
         directory = self.directory
-        before, directory.min_epochs, directory.epoch = (
-            directory.min_epochs,
-            list(min_epochs),
-            epoch,
-        )
+        hidden = self.hidden_by(min_epochs)
+        directory.min_epochs = list(min_epochs)
+        directory.epoch = epoch
         directory.kept = [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != NOBODYS]
-        self.doubt([slot for slot, min_epoch in enumerate(min_epochs) if min_epoch > before[slot]])
+        self.doubt(hidden)
+
+    def hidden_by(self, min_epochs: Sequence[int]) -> list[int]:
+        """Return the slots whose entries `set_min_epochs` would hide."""
+        before = min_epochs if self.is_sealed else self.directory.min_epochs
+        return [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch > before[slot]]
 
     def doubt(self, slots: Sequence[int]) -> None:
         """Hide the packed entries of these slots, until their owners say which are current."""
         for slot in self.packed.index.leaves.keys() & slots:
             self.packed.index.doubt(slot)
             self.unchecked.add(slot)
-        self.unchecked |= self.ledger.doubt(slots)
+        self.unchecked |= self.ledger.doubt(set(slots) - self.ledger.suspended.keys())
         self.clears.forget_slots(slots)
+
+    def suspend(self, baselines: Mapping[int, Baseline], unsettled: Mapping[int, Changes]) -> None:
+        """Hide the rows of these slots so that they can be restored. Call this before `doubt`."""
+        for slot, baseline in baselines.items():
+            changed = Changes()
+            changed.update(unsettled.get(slot, changed))
+            for mark in self.clears:  # the purge does not see hidden rows
+                if mark.slots[slot]:
+                    changed.add_prefix(mark.prefix, mark.version)
+            self.ledger.suspend(slot, baseline, changed)
+        self.unchecked |= self.ledger.suspended.keys() & baselines
+
+    def note_cleared(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
+        """Keep the suspended rows with this prefix from returning, here and on absent members."""
+        self.change_log.note_prefix(prefix, slots, version)
+        for slot in self.ledger.suspended.keys() & slots:
+            self.ledger.suspended[slot].note(Changes(prefixes={prefix: version}))
+
+    def end_checks(self, slots: Collection[int]) -> None:
+        """Give up what is still unchecked in these slots."""
+        self.unchecked.difference_update(slots)
+        self.ledger.give_up(slots)
 
     def seal(self) -> None:
         """Keep the entries for the next process. This one owns no slot any more, so a write that
@@ -485,6 +519,7 @@ class EntryStore:
     def forget_packed(self, slots: Collection[int]) -> None:
         """Forget all packed entries of these slots, which no longer wait for a check."""
         self.packed.forget_slots(slots)
+        self.ledger.doubt(self.ledger.suspended.keys() & slots)
         self.unchecked.difference_update(slots)
 
     def clean(self, key: bytes, slot: int, now: float) -> bool:

@@ -151,6 +151,7 @@ class Purge:
         if self._store.ledger.is_used:
             mark.ledger_cut = self._store.ledger.clear(prefix, slots, is_whole)
         self._store.clears.add(mark)
+        self._store.note_cleared(prefix, slots, version)
         self._begin(now)
         return mark
 

@@ -57,6 +57,7 @@ from tiercluster.node.store.changes import (
 from tiercluster.node.store.tables.key_hashes import TAG_BITS, WORD_BITS
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.store.key_slots import slots_with
+from tiercluster.values.keys import UPLOADS, namespaced_key
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (
     ENCODING,
@@ -88,6 +89,7 @@ INT64 = range(-(2**63), 2**63)
 COUNTER_FLAGS = 0  # used by integers only (values/serialization.py)
 
 _new = tuple.__new__  # half the time of a named tuple's own constructor
+_LEASES = namespaced_key(UPLOADS, b"")  # they are never persistent
 _SET = int(Mode.SET)
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
 _NOTHING = Found(0, 0, NEVER, b"", 0)
@@ -125,6 +127,7 @@ class Verbs:
         wall: WallClock,
     ) -> None:
         self._store = store
+        self._change_log = store.change_log
         self._tiering = tiering
         self._lookup = lookup
         self._walk = walk
@@ -317,7 +320,7 @@ class Verbs:
                     if one.address:
                         self._keep_inspected(*keys[at], one, max_promoted, now)
                 else:
-                    is_sure = one is None and store.place_of(*keys[at], now) == GONE
+                    is_sure = one is None and not self._may_return(*keys[at], now)
                     gathering.sizes[at] = MISS if is_sure else LEFT_OUT
             return gathering.answer(now, MAX_READ_BYTES)
 
@@ -327,6 +330,12 @@ class Verbs:
         query.doubts_absence = store.tier_health.is_disk_out_elsewhere
         query.shows_out = True
         return self._lookup.run(query, now)
+
+    def _may_return(self, key: bytes, slot: int, now: float) -> bool:
+        """Whether a tier that is out, or a member that is away, may have the absent key."""
+        if self._store.place_of(key, slot, now) != GONE:
+            return True
+        return not key.startswith(_LEASES) and self._change_log.may_return(key, slot)
 
     def _keep_inspected(
         self, key: bytes, slot: int, found: Found, max_promoted: int, now: float
@@ -432,6 +441,8 @@ class Verbs:
         count = len(batch.keys)
         if self.watches.stamps:
             self.watches.changed(batch.keys)
+        if self._change_log.slots:
+            self._change_log.note_keys(batch.keys, batch.slots)
         if self._tiering.put_in_hot(batch):
             place = HOT
         elif count > 1:
@@ -520,6 +531,8 @@ class Verbs:
         #    x would be read again.
         self._store.invalidation.invalidate(key, slot)
         self._store.forget(key, slot)
+        if self._change_log.slots:
+            self._change_log.note_keys((key,), (slot,))
         if self._replication.is_on:
             self._replication.drop(slot, key, was_there, idempotency_key)
 
@@ -568,6 +581,7 @@ class Verbs:
         self.watches.changed((key,))
         self._store.invalidation.invalidate(key, slot)
         self._store.retime(key, slot, expires)
+        self._change_log.note_keys((key,), (slot,))
         if self._replication.is_on:
             self._replication.touch(slot, key, version, expires)
 

@@ -15,6 +15,7 @@ from operator import itemgetter
 from tiercluster.node.common.blocks import Record, read_bytes
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.tables.key_hashes import WORD_BITS
+from tiercluster.node.store.tables.suspended import ANY_VERSION
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, Entry
 from tiercluster.node.store.tiers.hot import bucket_of
 
@@ -96,7 +97,7 @@ class Walk:
         count = size_bytes = checked = 0
         for slot in listing.slots:
             base, rows = slot << WORD_BITS, store.directory.rows[slot]
-            is_unloaded = slot in ledger.unloaded
+            is_unloaded = slot in ledger.unloaded or slot in ledger.restoring
             is_below = (
                 slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
             )
@@ -178,6 +179,10 @@ class Walk:
             else:
                 then(None, now)
 
+        if (
+            everywhere and listing.prefix
+        ):  # the keys will be deleted, and no suspended row is listed
+            self._store.note_cleared(listing.prefix, listing.slots, ANY_VERSION)
         # A slot counts as incomplete if it was so at any moment from now on:
         # 1. The page is chosen while its slot lacks x. Some of it must be read from disk.
         # 2. Meanwhile a backfill brings x, and completes the slot.

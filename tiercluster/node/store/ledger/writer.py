@@ -117,6 +117,21 @@ RULES: Mapping[LedgerState, Rules] = {
 }
 
 
+class NewHeader(NamedTuple):
+    """The header for a commit.
+
+    Attributes:
+        map: The one that it names.
+        stands_in: The slots for which it vouches because their owners have no disk.
+        is_provisional: It excludes unsettled keys, so another commit should follow soon.
+    """
+
+    encoded: bytes
+    map: TierMap
+    stands_in: frozenset[int]
+    is_provisional: bool
+
+
 @dataclass(slots=True)
 class _Held:
     """An answer that waits for a commit. Unless it ``is_needed`` for I8, it only slows a writer."""
@@ -129,8 +144,8 @@ class _Held:
 
 
 class LedgerWriter:
-    """``header`` makes a header from the time, and returns it after the map that it names; None
-    if this node has held no slots yet. ``is_starting``: whether the disk's fate is still open.
+    """``header`` makes a header from the time; None if this node has held no slots yet.
+    ``is_starting``: whether the disk's fate is still open.
     ``on_evicted`` gets the keys of the live entries that a commit has evicted."""
 
     def __init__(
@@ -144,7 +159,7 @@ class LedgerWriter:
         outbox: Outbox,
         token: str,
         deadline_s: float,
-        header: Callable[[float], tuple[TierMap, bytes] | None],
+        header: Callable[[float], NewHeader | None],
         is_starting: Callable[[], bool],
         background: BackgroundBudget,
     ) -> None:
@@ -167,7 +182,6 @@ class LedgerWriter:
         self._has_backlog = False  # of entries that were displaced while the disk took no rows
         # A new ledger numbers its commits unlike any other, so that the number identifies it.
         self._table.commit = xxh32_intdigest(token.encode()) << 30 | 1
-        self._durable = 0  # the number of the last commit that is known to be
         self._shrinks_in = 0  # the commit from which on one has to shrink the files
         self._found_commits = 0, 0
         self._lifetime = -1  # of the table, when the disk last took a commit
@@ -179,6 +193,8 @@ class LedgerWriter:
         self._failures = 0  # of commands, since the last commit
         self._behind_after = -1  # the value of ``commits`` when the disk last took no rows
         self._map_version = 0  # under which the last header was made
+        self._stands_in: frozenset[int] = frozenset()  # by that header
+        self._is_provisional = False  # the same
         self._offset_s = 0.0  # of the wall clock, at the last commit
         self._is_busy = False  # a commit or a load is under way
         self._is_fetching = False  # displaced entries are being read
@@ -197,7 +213,6 @@ class LedgerWriter:
         self._table.adopt(found, count, shift_s)
         self._found_commits = 0, 0
         self._claim = claim
-        self._durable = found.commit
         self._lifetime = self._table.lifetime
         self._store.parts.begin_records(found.parts)
 
@@ -221,7 +236,7 @@ class LedgerWriter:
     @property
     def commits_on_disk(self) -> tuple[int, int]:
         """The range in which the last commit of our ledger lies; empty if there is no ledger."""
-        return (self._durable, self._table.commit) if self._exists else self._found_commits
+        return (self._table.durable, self._table.commit) if self._exists else self._found_commits
 
     @property
     def _exists(self) -> bool:
@@ -243,7 +258,7 @@ class LedgerWriter:
 
     @property
     def _is_void(self) -> bool:
-        return self._claim is None or self._view.map.voids_ledger(self._view.node, self._claim)
+        return self._claim is None or self._view.map.releases_ledger(self._view.node, self._claim)
 
     @property
     def _is_failing(self) -> bool:
@@ -255,8 +270,13 @@ class LedgerWriter:
         """That of the map in the header, if `VoidLedger` must be proposed; otherwise 0."""
         if self._claim is None or self.state is not LedgerState.FAILING:
             return 0
-        is_awaited = any(held.is_needed for held in self._held)
+        is_awaited = self._is_awaited_elsewhere or any(held.is_needed for held in self._held)
         return self._claim.version if is_awaited or self._table.former else 0
+
+    @property
+    def _is_awaited_elsewhere(self) -> bool:
+        """Whether an owner for whose disk this one stands in holds answers for a commit."""
+        return self._table.awaited > self._table.durable
 
     @property
     def has_stale_rows(self) -> bool:
@@ -306,15 +326,12 @@ class LedgerWriter:
         # 1. Client A deletes x. The commit is under way, and A's answer is held.
         # 2. Client B reads x, and misses at once.
         # 3. The power fails. After the start B reads the value that it has seen gone.
-        dirty, cleared, keys = self._table.dirty, self._table.cleared, origin.keys
-        if origin.kind in _ABOUT_ALL_KEYS:
-            # A scan lists no hidden row, so no delete follows that would wait for its removal.
-            last = max((*dirty.values(), *cleared.values(), self._table.hidden_in))
-            return last if last > self._durable else 0
-        if not (dirty or cleared):
-            return 0
-        marks = [due for one, due in cleared.items() if any(key.startswith(one) for key in keys)]
-        return max([dirty.get(key, 0) for key in keys] + marks, default=0)
+        table = self._table
+        if origin.kind not in _ABOUT_ALL_KEYS:
+            return table.due_for(origin.keys)
+        # A scan lists no hidden row, so no delete follows that would wait for its removal.
+        last = max((*table.dirty.values(), *table.cleared.values(), table.hidden_in))
+        return last if last > table.durable else 0
 
     def _must_slow_down(self, origin: Origin, now: float) -> bool:
         """Whether this write has added entries to a ledger that is too far behind."""
@@ -330,7 +347,7 @@ class LedgerWriter:
 
     @property
     def is_shrinking(self) -> bool:
-        return self._exists and self._shrinks_in > self._durable
+        return self._exists and self._shrinks_in > self._table.durable
 
     def _release(self, now: float) -> None:
         rules = self._rules
@@ -339,7 +356,7 @@ class LedgerWriter:
         is_lagging = self._budget.is_short and self._table.pending_bytes > MAX_LAG_BYTES
         for held in waiting:
             may_wait = rules.is_trusted if held.is_needed else rules.takes_rows
-            is_due = held.commit <= self._durable and (held.is_needed or not is_lagging)
+            is_due = held.commit <= self._table.durable and (held.is_needed or not is_lagging)
             if is_due or not may_wait:
                 self._outbox.answer(held.origin, held.answer)
             elif now > held.until:
@@ -397,6 +414,7 @@ class LedgerWriter:
             table.former = None
             table.dirty = {}
             table.cleared = {}
+            table.awaited = 0
 
     def _is_commit_due(self, now: float) -> bool:
         table, result = self._table, self._result
@@ -406,7 +424,7 @@ class LedgerWriter:
         is_new_map = self._map_version != self._view.version and self._holds_slots
         if self._held or is_behind or is_new_map or self._failures or self._is_too_large(now):
             return True
-        if self.is_shrinking:
+        if self.is_shrinking or self._is_awaited_elsewhere:
             return True
         if now < self._sent_at + BATCH_S and not self._store.is_sealed:
             return False
@@ -414,7 +432,12 @@ class LedgerWriter:
             return True
         # A key is dirty without any row if it changed before its slot was read back.
         has_changes = table.pending or table.cleared or table.dirty
-        if has_changes or self._store.parts.unrecorded or self.has_stale_rows:
+        if (
+            has_changes
+            or self._is_provisional
+            or self._store.parts.unrecorded
+            or self.has_stale_rows
+        ):
             return True
         return (
             self._exists
@@ -482,7 +505,7 @@ class LedgerWriter:
             ranking=(ranking.clock, ranking.written, ranking.newest),
             kept_tokens=kept_tokens(self._budget.limit),
             max_rows=table.max_rows,
-            is_retry=table.commit > self._durable + 1,
+            is_retry=table.commit > self._table.durable + 1,
             shrinks=self.is_shrinking,
             max_swept_bytes=self._allot_sweep(now),
         )
@@ -518,8 +541,14 @@ class LedgerWriter:
             self._map_version = 0
             return b""
         self._map_version = self._view.version
-        self._claim, header = self._header(now) or (self._claim, b"")
-        return header
+        header = self._header(now)
+        if header is None:
+            return b""
+        self._claim = header.map
+        self._stands_in = header.stands_in
+        self._table.stands_in |= header.stands_in
+        self._is_provisional = header.is_provisional
+        return header.encoded
 
     def _load(self, now: float) -> None:
         table = self._table
@@ -566,7 +595,7 @@ class LedgerWriter:
 
     def _committed(self, number: int, result: Committed, now: float) -> None:
         store, table = self._store, self._table
-        self._durable = number
+        table.stands_in = self._stands_in
         self._lifetime = table.lifetime
         self.commits += 1
         self._failures = 0

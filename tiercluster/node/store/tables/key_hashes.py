@@ -48,6 +48,9 @@ class KeyHashes:
     def word_of(self, key: bytes) -> int:
         return self.word_and_check(key)[0]
 
+    def fingerprint_of(self, key: bytes) -> int:
+        return fingerprint(*self.word_and_check(key))
+
     def position_of(self, key: bytes) -> int:
         return slot_of(key) << WORD_BITS | self.word_of(key)
 
@@ -61,6 +64,16 @@ class KeyHashes:
             return ALL_WORDS
         first = self.namespace_hash(prefix) << TAG_BITS
         return range(first, first + _TAG_MASK + 1)
+
+
+def namespace_of(prefix: bytes) -> bytes:
+    """Return the encoded namespace with which a key or a prefix begins."""
+    return prefix[: 1 + prefix[0]]
+
+
+def fingerprint(word: int, check: int) -> int:
+    """Combine all that the index knows of a key into 63 bits."""
+    return word ^ (check << TAG_BITS)
 
 
 def _of_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[[bytes], int]]:

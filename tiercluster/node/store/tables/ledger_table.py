@@ -15,7 +15,7 @@ A new process reads the index back a few slots at a time. Changes to the other s
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import ceil
@@ -32,6 +32,7 @@ from tiercluster.values.serialization import is_manifest
 from .batches import CHECKED_BYTES, MANIFEST_BIT, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
 from .key_hashes import ALL_WORDS, KeyHashes
 from .packed_index import Leaf, PackedIndex, size_of
+from .suspended import Baseline, Changes, Suspension
 from .worths import ROW_BYTES, RowWorths, gain_in, hits_in, with_hits, worth_of
 
 MAX_PENDING_BYTES = 16 * 2**20  # further entries are displaced
@@ -99,6 +100,11 @@ class LedgerTable:
         cleared: The prefixes for which that is so.
         expiries: By id, the new expiry of a row, or None to delete it.
         gaps: The slots whose rows become unchecked.
+        durable: The number of the last commit that the disk is known to have.
+        awaited: The last commit for which another node holds answers.
+        stands_in: The slots of other owners for which a header on the disk may vouch.
+        suspended: By slot, the rows that are hidden, but may be restored.
+        restoring: Those slots whose rows only wait for `restorer.py`, the most urgent first.
         hidden_in: The last commit that ends rows which were given up with their keys unknown.
         pending: By id, the rows that the disk may lack.
         read: By id, the worth and the priority that a read has given a row on the disk.
@@ -115,6 +121,8 @@ class LedgerTable:
         self.is_used = self.is_open = self.is_evicting = False
         self.commit, self.lifetime = 1, 0
         self.last_row = self.last_sent = self.hidden_in = 0
+        self.durable = self.awaited = 0
+        self.stands_in: frozenset[int] = frozenset()
         self.dirty: dict[bytes, int] = {}
         self.cleared: dict[bytes, int] = {}
         self.displaced: dict[bytes, int] = {}  # with the hits of each
@@ -131,6 +139,8 @@ class LedgerTable:
         self.gaps: dict[int, int] = {}
         self.deferred = defaultdict[int, dict[bytes, float | None]](dict)
         self.wanted: set[int] = set()
+        self.suspended: dict[int, Suspension] = {}
+        self.restoring = OrderedDict[int, None]()
         self.read: dict[int, tuple[int, float]] = {}
         self.worths = RowWorths(self._budget.ranking)
         self.versions: dict[int, int] = {}  # of the large rows, by id
@@ -145,7 +155,8 @@ class LedgerTable:
         self.commit = found.commit + 1
         self._budget.ledger_bytes = found.size_bytes
         self.last_row = self.last_sent = found.last_row
-        self.hidden_in = 0  # its commits have other numbers
+        self.durable = found.commit
+        self.hidden_in = self.awaited = 0  # its commits have other numbers
         self.unloaded.update(range(SLOTS))
         self._budget.restored()
         ranking = self._budget.ranking
@@ -317,6 +328,16 @@ class LedgerTable:
 
     # --- changes ----------------------------------------------------------------------------------
 
+    def due_for(self, keys: Sequence[bytes]) -> int:
+        """Return the commit that makes the changes of these keys durable; 0 if they are."""
+        if not (self.dirty or self.cleared):
+            return 0
+        dues = [self.dirty.get(key, 0) for key in keys]
+        for prefix, due in self.cleared.items():
+            if any(key.startswith(prefix) for key in keys):
+                dues.append(due)
+        return max(dues, default=0)
+
     def forget(self, key: bytes, slot: int) -> None:
         """The key's value has ended."""
         if self.unloaded or self.former:
@@ -346,6 +367,9 @@ class LedgerTable:
             self.index.put(key, slot, id & ROW_MASK, expires)
             if self._write_expiry(id, expires):
                 self.dirty[key] = self.commit
+        elif id and slot in self.suspended:
+            self.suspended[slot].changed.add_key(self._hashes.fingerprint_of(key))
+            self.dirty[key] = self.commit
         elif id in self.expiries or (id and slot in self.gaps):  # hidden, but not yet on the disk
             self.dirty[key] = self.commit
 
@@ -419,7 +443,7 @@ class LedgerTable:
 
     def doubt(self, slots: Iterable[int]) -> set[int]:
         """Make the rows of these slots unchecked, and return the slots that may have any."""
-        doubted = (self.index.leaves.keys() | self.unloaded) & set(slots)
+        doubted = (self.index.leaves.keys() | self.unloaded | self.suspended.keys()) & set(slots)
         if not doubted:
             return doubted
         self.forget_copies(doubted)
@@ -432,6 +456,8 @@ class LedgerTable:
             if id >> ROW_BITS in doubted and expires is not None:
                 del self.expiries[id]
         for slot in doubted:
+            self.suspended.pop(slot, None)
+            self.restoring.pop(slot, None)
             self.index.doubt(slot)
             self.gaps[slot] = self.hidden_in = self.commit
             self._deferred_count -= len(self.deferred.pop(slot, ()))
@@ -448,6 +474,44 @@ class LedgerTable:
         for id, expires in by_id.items():
             self._write_expiry(id, expires)
 
+    # --- suspended rows ---------------------------------------------------------------------------
+
+    def suspend(self, slot: int, baseline: Baseline, changed: Changes) -> None:
+        """Hide the slot's rows, if it may have any. Those of ``changed`` keys are not to return."""
+        if slot not in self.index.leaves and slot not in self.unloaded:
+            return
+        suspension = self.suspended.setdefault(slot, Suspension(baseline))
+        suspension.note(changed)
+        self.restoring.pop(slot, None)
+        self.forget_copies((slot,))
+        self._hide(slot)
+
+    def _hide(self, slot: int) -> None:
+        self.suspended[slot].remember(self.index.leaves.get(slot, ()))
+        self.index.doubt(slot)
+
+    def show(self, slot: int, ended: Iterable[int]) -> None:
+        """Restore the suspended rows of unchanged keys, except those at the ``ended`` addresses."""
+        numbers = {id_at(address) & ROW_MASK for address in ended}
+        self.suspended[slot].show(self.index.leaves.get(slot, ()), numbers)
+        del self.restoring[slot]
+        self._delete_unchecked(slot)
+
+    def give_up(self, slots: Iterable[int]) -> None:
+        """Delete the suspended rows of these slots, unless they are about to be restored."""
+        given_up = (self.suspended.keys() & slots) - self.restoring.keys()
+        self.doubt(given_up & self.unloaded)
+        for slot in given_up - self.unloaded:
+            self._delete_unchecked(slot)
+
+    def _delete_unchecked(self, slot: int) -> None:
+        """The first header that does not name the slot as suspended comes with these deletes."""
+        del self.suspended[slot]
+        for word, number in self.index.unchecked(slot):
+            self.index.pop(slot, word, number)
+            self._release(slot << ROW_BITS | number)
+            self.hidden_in = self.commit
+
     # --- the disk's answers -----------------------------------------------------------------------
 
     def loaded(self, rows: SlotRows) -> None:
@@ -461,6 +525,8 @@ class LedgerTable:
             self._release(id)
         if slot in self.gaps:
             self.index.doubt(slot)
+        if slot in self.suspended:
+            self._hide(slot)
         for key, expires in self.deferred.pop(slot, {}).items():
             self._deferred_count -= 1
             if expires is None:
@@ -483,6 +549,7 @@ class LedgerTable:
 
     def committed(self, number: int) -> None:
         """The commit that was sent last is durable."""
+        self.durable = number
         for id in [id for id in self.pending if id & ROW_MASK <= self.last_sent]:
             self._drop_pending(id)
         self.dirty = {key: due for key, due in self.dirty.items() if due > number}

@@ -225,6 +225,16 @@ class PackedIndex:
             leaf.earliest = UNCHECKED
             leaf.expiries = array("d", (UNCHECKED,)) * len(leaf.words)
 
+    def unchecked(self, slot: int) -> list[tuple[int, int]]:
+        """Word and address of the slot's unchecked rows."""
+        return [
+            (word, self.address(location))
+            for leaf in self.leaves.get(slot, ())
+            if UNCHECKED in leaf.expiries
+            for word, location, expires, _ in zip(*leaf.columns, strict=True)
+            if expires == UNCHECKED
+        ]
+
     def confirm(self, slot: int, words: range, expiries: Mapping[int, float]) -> None:
         """Give rows in this range their expiries, by address."""
         for leaf, start, stop in self._spans(slot, words):

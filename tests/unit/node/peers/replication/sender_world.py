@@ -10,6 +10,10 @@ from tiercluster.cluster.protocol.messages import QUERY_SEQ, Ack, Confirmed, Kin
 from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of
 from tiercluster.node.common.effects import Answer, Origin, Outbox, Release, ToPeer
 from tiercluster.node.peers.replication.sender import ReplicationSender
+from tiercluster.node.store.entries.change_log import ChangeLog
+from tiercluster.node.store.tables.key_hashes import KeyHashes
+from tiercluster.node.store.tables.ledger_table import LedgerTable
+from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import Member, TierMap
 
@@ -20,13 +24,18 @@ DONE: Answer = (Status.OK, Ack(), b"")
 ALL = map_of(1, N1, N2, N3)
 
 
+def new_sender(node: str, outbox: Outbox) -> ReplicationSender:
+    hashes = KeyHashes()
+    return ReplicationSender(node, outbox, LedgerTable(DiskBudget(0), hashes), ChangeLog(hashes))
+
+
 class World:
     """The streams of n1."""
 
     def __init__(self, tier_map: TierMap = ALL) -> None:
         self.now = 100.0
         self.outbox = Outbox()
-        self.streams = ReplicationSender("n1", self.outbox)
+        self.streams = new_sender("n1", self.outbox)
         self.use(tier_map)
 
     def use(self, tier_map: TierMap) -> None:

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from tests.unit.node.maps import down, map_of
+from tests.unit.node.peers.replication.sender_world import new_sender
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.messages import ShardTurn
@@ -58,14 +59,14 @@ def test_a_peers_silence_counts_only_under_a_map_of_this_incarnation() -> None:
 
 
 def streams_of(tier_map: TierMap) -> ReplicationSender:
-    streams = ReplicationSender("n2", Outbox())
+    streams = new_sender("n2", Outbox())
     streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 1.0)
     return streams
 
 
 def test_a_peer_is_silent_only_since_this_node_has_pinged_it() -> None:
     tier_map = with_3_replicas(5, *ALL)
-    streams = ReplicationSender("n2", Outbox())
+    streams = new_sender("n2", Outbox())
     streams.use_map(tier_map, "", [()] * SLOTS, 1.0)
     streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 9.0)
     assert not streams.unreachable(9.1, 0.5)

@@ -185,7 +185,7 @@ def test_a_node_whose_store_never_opened_keeps_a_ledger_once_its_disk_works(
     node.set("new", b"1")
     node.wait(0.5)
     node.start()
-    assert (node.get("k"), node.get("new")) == (None, b"1")
+    assert (node.get("k"), node.get("new")) == (b"5", b"1")
 
 
 @pytest.mark.parametrize("is_clean", [False, True])

@@ -1,0 +1,94 @@
+"""The changes in a stream that one of its ends has applied, but not yet committed to its ledger.
+
+If that end crashes, its ledger has the values from before them. So the other end remembers those
+changes until they are durable, for the log of `peering`. Only the change of a key that had a row
+can lag, so most messages report nothing.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.messages import LedgerLag
+from tiercluster.node.store.tables.ledger_table import LedgerTable
+
+MAX_LAGGING_KEYS = 2**14  # of one replica, whose disk may be dead; further ones are not remembered
+
+Clear = tuple[bytes, tuple[int, ...], int]  # prefix, slots, version
+
+
+class OwnLag:
+    """This node's lag in one stream, which it reports to the other end."""
+
+    __slots__ = ("_awaited", "_seq", "due")
+
+    def __init__(self) -> None:
+        self._seq = 0
+        self._awaited = 0  # the last commit for which answers must wait
+        self.due = 0  # the commit that ends the lag; 0 if there is none
+
+    def note(self, ledger: LedgerTable, seq: int, keys: Sequence[bytes], prefix: bytes) -> bool:
+        """Return whether the ledger may lack a change of this message, which is applied here."""
+        due = ledger.due_for((*keys, prefix))
+        if due:
+            self._seq = max(self._seq, seq)
+            self.due = max(self.due, due)
+        return due > 0
+
+    def hold_answers(self, ledger: LedgerTable) -> None:
+        """Have the owner's answers wait until the present lag has ended."""
+        self._awaited = self.due
+        ledger.awaited = max(ledger.awaited, self.due)
+
+    def report(self, ledger: LedgerTable) -> LedgerLag | None:
+        """A ledger that is void has no dirty keys, and so no lag."""
+        if self.due <= ledger.durable or not (ledger.dirty or ledger.cleared):
+            self.due = self._awaited = 0
+            return None
+        return LedgerLag(self._seq, self.due, ledger.durable, self._awaited > ledger.durable)
+
+
+class Lagging(NamedTuple):
+    """A confirmed message whose changes the replica's ledger lacks until the commit ``due``."""
+
+    due: int
+    keys: frozenset[bytes]
+    clear: Clear | None
+
+    def names(self, keys: Sequence[bytes]) -> bool:
+        """Return whether it changes one of these keys."""
+        is_cleared = self.clear is not None and any(key.startswith(self.clear[0]) for key in keys)
+        return is_cleared or not self.keys.isdisjoint(keys)
+
+
+class ReplicaLag:
+    """What an owner remembers of a replica's lag.
+
+    Attributes:
+        messages: The lagging ones, oldest first.
+        unknown_until: The commit before which there are more than these; 0 if there are not.
+    """
+
+    __slots__ = ("_keys", "messages", "unknown_until")
+
+    def __init__(self) -> None:
+        self.messages: deque[Lagging] = deque()
+        self.unknown_until = 0
+        self._keys = 0
+
+    def add(self, message: Lagging, *, is_awaited: bool) -> None:
+        """Awaited messages are limited by the answers that wait for them."""
+        if self._keys < MAX_LAGGING_KEYS or is_awaited:
+            self.messages.append(message)
+            self._keys += len(message.keys) + 1
+        else:
+            self.unknown_until = message.due
+
+    def forget(self, durable: float) -> None:
+        """Forget what the commits up to this one have made durable."""
+        while self.messages and self.messages[0].due <= durable:
+            self._keys -= len(self.messages.popleft().keys) + 1
+        if self.unknown_until <= durable:
+            self.unknown_until = 0

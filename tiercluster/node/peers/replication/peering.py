@@ -1,0 +1,252 @@
+"""Peering: how a member that returns gets back the persistent values that nobody has changed.
+
+    a holder leaves a slot     it suspends its rows; the others begin to log the keys that change
+    the holders change again   the owner sends its log to the replicas, ahead of any later change
+    the member holds it again  it restores the rows that the log does not name, and says so
+
+Rows are restored only if an owner has lacked entries. Otherwise the backfill keeps or brings all.
+
+A change is *unsettled* while some holder, or a ledger that counts, may lack it. Nobody knows on
+which side of a departure such a change lies. So those that stay add it to the log, and the member
+that leaves does not restore its key. No answer shows a key in the log before all replicas have that
+log (`Barrier`). A new holder can therefore rely on its own log, even if its owner never sends one.
+
+The name and the idea are Ceph's. See docs/decisions/0102-the-change-log.md. A pure core.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container, Iterable, Mapping, Sequence
+from functools import cache
+from math import inf
+
+from tiercluster.cluster.protocol.messages import Departure, SlotHistory
+from tiercluster.cluster.protocol.routing import SLOTS, Choices, holders, slots_of
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.store.entries.change_log import SlotLog
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.tables.suspended import Baseline, Changes
+from tiercluster.tiermap import TierMap
+from tiercluster.tiermap.types import has_working_disk
+
+from .replica_state import ReplicaState
+from .sender import ReplicationSender
+
+LINGER_S = 10.0  # for which the logs stay after the last member is back
+
+
+class Peering:
+    """Opens, sends and closes the logs of changed keys, and restores rows by them."""
+
+    def __init__(
+        self, view: MapView, store: EntryStore, state: ReplicaState, sender: ReplicationSender
+    ) -> None:
+        self._view = view
+        self._store = store
+        self._logs = store.change_log.slots
+        self._state = state
+        self._sender = sender
+        self._map = TierMap()  # the last one that was applied
+        self._began = [0] * SLOTS  # the version with which each slot's interval began, or a later
+        self._held_in = 0  # the version of the last map in which this node held slots
+        self._inherited: Mapping[int, Changes] = {}
+        self._ticket = 0  # of the last loss that the logs know of
+        self._close_at = inf
+
+    def unsettled(
+        self, lagging: Container[str] = (), *, only_rows: bool = False
+    ) -> defaultdict[int, Changes]:
+        """Return the unsettled changes by slot.
+
+        Args:
+            lagging: Replicas whose ledgers count here, although no answer waits for them.
+            only_rows: Leave out all but the keys that have rows in this node's ledger.
+        """
+        store = self._store
+        found = defaultdict[int, Changes](Changes)
+        keys, clears = self._sender.unsettled(lagging)
+        for key, slot in zip(keys, slots_of(keys), strict=True):
+            if not only_rows or store.ledger.find(key, slot):
+                found[slot].add_key(store.hashes.fingerprint_of(key))
+        if not only_rows:
+            for prefix, slots, version in clears:
+                for slot in slots:
+                    found[slot].add_prefix(prefix, version)
+        for slot, changes in self._inherited.items():
+            found[slot].update(changes)
+        return found
+
+    def inherit(self, version: int, unsettled: Mapping[int, Changes]) -> None:
+        """Continue from an adopted disk, which was written under the map of this version. The next
+        `use_map` logs what was unsettled then."""
+        self._held_in = version
+        self._inherited = unsettled
+
+    def seal(self) -> Mapping[int, Changes]:
+        """Return what is unsettled now, and keep it: the streams end with the next map."""
+        self._inherited = self.unsettled()
+        return self._inherited
+
+    # --- the map ----------------------------------------------------------------------------------
+
+    def suspend(self) -> None:
+        """Suspend the rows that `ReplicaState` is about to hide."""
+        store = self._store
+        if store.ledger.is_used and (slots := store.hidden_by(self._state.min_epochs)):
+            store.suspend(dict.fromkeys(slots, Baseline(self._held_in)), self.unsettled())
+
+    def use_map(self, now: float) -> list[SlotHistory]:
+        """Begin the new intervals, and return the logs to send. Call this after the store has the
+        new slots, and before the sender does."""
+        old = self._map
+        new = self._map = self._view.map
+        self._close_at = inf if _is_anybody_away(new) else now + LINGER_S
+        if new.recovery != old.recovery or not self._state.incarnation:
+            self._logs.clear()
+        if self._state.incarnation:
+            self._held_in = new.version
+        if new.holders_version <= old.version:
+            return []
+        moved = self._use_holders(old, new)
+        if not self._store.is_sealed:
+            self._inherited = {}
+        owned = [slot for slot in moved if self._store.directory.owned[slot]]
+        return self._share({*owned, *self._note_losses()})
+
+    def _use_holders(self, old: TierMap, new: TierMap) -> list[int]:
+        """Update the logs, and return the slots with a log whose holders may have changed."""
+        is_known = new.follows(old) and new.recovery == old.recovery and old.version > 0
+        before = _holders_in(old)
+        after = _holders_in(new)
+        stayed = _stayed(old, new)
+        unsettled = cache(self.unsettled)
+        moved = []
+        for slot, (was, nodes) in enumerate(zip(before, after, strict=True)):
+            if is_known and was == nodes and stayed.issuperset(was):
+                continue
+            left = tuple([node for node in was if node not in nodes or node not in stayed])
+            last = self._began[slot]
+            begins = bool(left) or was[:1] != nodes[:1] or not is_known
+            if begins:
+                self._began[slot] = new.holders_version
+            is_held = self._view.node in self._state.table[slot]
+            is_anew = slot in self._state.begun
+            # After skipped maps, only a node that has kept its copy has seen every change.
+            if not is_held or is_anew:
+                self._logs.pop(slot, None)
+            if is_held and begins and old.version:
+                log = self._begin_interval(slot, last, is_anew=is_anew)
+                self._note_departures(log, slot, left, last, unsettled(left))
+                if (is_anew and not is_known) or self._gives_way(slot, old):
+                    log.forget_until(log.began)
+            if slot in self._logs:
+                moved.append(slot)
+        return moved
+
+    def _begin_interval(self, slot: int, last: int, *, is_anew: bool) -> SlotLog:
+        """``last``: the version with which the previous interval began."""
+        log = self._logs.setdefault(slot, SlotLog(last, last, lacks=is_anew))
+        log.began = self._began[slot]
+        if self._store.directory.owned[slot]:
+            log.lacks |= self._store.completeness.may_lack(slot)
+        return log
+
+    def _note_departures(
+        self,
+        log: SlotLog,
+        slot: int,
+        nodes: Iterable[str],
+        last: int,
+        unsettled: Mapping[int, Changes],
+    ) -> None:
+        for node in nodes:
+            commit = self._sender.contact.commits.get(node, 0)
+            lag_since = last if self._sender.knows_lag(node, slot) else log.began
+            log.departures += (Departure(node, log.began, commit, lag_since),)
+        if changes := unsettled.get(slot):
+            log.current.update(changes)
+        log.trim()
+
+    def _gives_way(self, slot: int, old: TierMap) -> bool:
+        """Whether this node is to take the slot from a whole replica after a crash (`restart`). It
+        may then serve changes that were unsettled, without knowing which."""
+        members = self._view.members
+        replicas = self._state.table[slot][1:] if old.is_stopped else ()
+        return any(members[node].whole_in for node in replicas)
+
+    # --- losses -----------------------------------------------------------------------------------
+
+    def tick(self, now: float) -> None:
+        """Close the logs when they are needed no longer, or send those of slots with a new loss."""
+        if now >= self._close_at:
+            self._logs.clear()
+        if lacking := self._note_losses():
+            self._sender.send_logs(self._share(lacking))
+
+    def _note_losses(self) -> list[int]:
+        """Return the owned slots that have had their first loss since their logs were opened."""
+        store = self._store
+        lost = store.completeness.lost_since(self._ticket) if self._logs else ()
+        self._ticket = store.completeness.ticket
+        owned = [slot for slot in lost if store.directory.owned[slot] and slot in self._logs]
+        new = [slot for slot in owned if not self._logs[slot].lacks]
+        for slot in new:
+            self._logs[slot].lacks = True
+        return new
+
+    # --- restoring --------------------------------------------------------------------------------
+
+    def _share(self, slots: Iterable[int]) -> list[SlotHistory]:
+        """Restore this node's rows in these owned slots, and return the logs for their replicas."""
+        slots = sorted(slots)
+        self._restore(slots)
+        table = self._state.table
+        return [self._logs[slot].history(slot) for slot in slots if len(table[slot]) > 1]
+
+    def follow(self, owner: str, histories: Sequence[SlotHistory]) -> None:
+        """Take the logs in an owner's stream, and restore this node's rows by them."""
+        slots = []
+        for history in histories:
+            slot = history.slot
+            nodes = self._state.table[slot] if slot < SLOTS else ()
+            if nodes[:1] == (owner,) and self._view.node in nodes:
+                began = self._began[slot]
+                self._logs.setdefault(slot, SlotLog(began, began)).follow(history)
+                slots.append(slot)
+        self._restore(slots)
+
+    def _restore(self, slots: Iterable[int]) -> None:
+        ledger = self._store.ledger
+        for slot in slots:
+            log = self._logs[slot]
+            suspension = ledger.suspended.get(slot)
+            if suspension and log.lacks:
+                missed = log.missed_by(self._view.node, suspension.baseline)
+                if missed is not None:
+                    suspension.note(missed)
+                    ledger.restoring[slot] = None
+
+
+def stood_in_for(node: str, tier_map: TierMap) -> frozenset[int]:
+    """Return the slots in which this node's ledger takes the place of the owner's."""
+    diskless = {m.id for m in tier_map.serving if not (has_working_disk(m) and m.is_placed)}
+    table = holders(tier_map) if diskless else ()
+    return frozenset(
+        slot for slot, nodes in enumerate(table) if node in nodes[1:] and nodes[0] in diskless
+    )
+
+
+def _holders_in(tier_map: TierMap) -> Choices:
+    return holders(tier_map) if tier_map.version and not tier_map.is_stopped else ((),) * SLOTS
+
+
+def _stayed(old: TierMap, new: TierMap) -> set[str]:
+    """The members that have the same incarnation in both maps."""
+    incarnations = {member.incarnation for member in old.members}
+    return {member.id for member in new.members if member.incarnation in incarnations}
+
+
+def _is_anybody_away(tier_map: TierMap) -> bool:
+    """Whether a member may yet come back to a slot that it has left."""
+    return any(not m.serves or m.out_of_sync or m.catching_up for m in tier_map.present)

@@ -1,0 +1,145 @@
+"""Which keys have changed in a slot since a holder has left it, as in Ceph's placement group log.
+
+A slot's history is divided into *intervals*. One begins with each map in which the slot loses a
+holder or changes its owner, and is named by that map's version. A holder that leaves has all
+changes of its own interval, so it needs to know only those of the later ones.
+
+A slot has a log only from such a map on, until no member is away any more. `replication/peering.py`
+opens, exchanges and closes the logs. See docs/decisions/0102-the-change-log.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from tiercluster.cluster.protocol.messages import Departure, SlotHistory
+from tiercluster.node.store.tables.key_hashes import KeyHashes
+from tiercluster.node.store.tables.suspended import MAX_PREFIXES, Baseline, Changes
+
+MAX_CHANGES = 2048  # keys in one slot's log, of 8 bytes each; then its oldest interval is forgotten
+MAX_EVENTS = 64  # the same, for its intervals and departures together
+
+
+@dataclass(slots=True)
+class SlotLog:
+    """The log of one slot.
+
+    Attributes:
+        since: It has all changes of the intervals that began after this version.
+        began: The version with which the current interval began.
+        intervals: Their changes, by that version. Those without any may be left out.
+        departures: The holders that have left after ``since``, in order.
+        lacks: An owner has lacked entries meanwhile, which a departed holder may have.
+        is_partial: Another holder's log may reach further back, without keys that this one has
+            forgotten or has never known.
+    """
+
+    since: int
+    began: int
+    intervals: dict[int, Changes] = field(default_factory=dict)
+    departures: tuple[Departure, ...] = ()
+    lacks: bool = False
+    is_partial: bool = False
+
+    @property
+    def is_recording(self) -> bool:
+        return self.since < self.began
+
+    @property
+    def current(self) -> Changes:
+        if self.began not in self.intervals:
+            self.intervals[self.began] = Changes()
+        return self.intervals[self.began]
+
+    def trim(self) -> None:
+        """Forget the oldest intervals until the log is within its limits."""
+        while self._is_too_long():
+            versions = *self.intervals, *(departure.left_in for departure in self.departures)
+            self.forget_until(min(versions))
+
+    def _is_too_long(self) -> bool:
+        keys = prefixes = 0
+        for changes in self.intervals.values():
+            keys += len(changes.keys)
+            prefixes += len(changes.prefixes)
+        has_many_changes = keys > MAX_CHANGES or prefixes > MAX_PREFIXES
+        return has_many_changes or len(self.intervals) + len(self.departures) > MAX_EVENTS
+
+    def forget_until(self, version: int) -> None:
+        """Forget the intervals that began with this version or before."""
+        self.since = max(self.since, version)
+        self.is_partial = True
+        self.intervals = {at: changes for at, changes in self.intervals.items() if at > version}
+        self.departures = tuple(left for left in self.departures if left.left_in > version)
+
+    def missed_by(self, node: str, baseline: Baseline) -> Changes | None:
+        """Return the changes that a node's rows may lack; None if the log cannot tell them all."""
+        if baseline.version < self.since:
+            return None
+        later = (left for left in self.departures if left.left_in > baseline.version)
+        departure = next((left for left in later if left.node == node), None)
+        if departure and baseline.commit < departure.commit:
+            return None
+        if baseline.is_lagging and not (departure and departure.lag_since <= baseline.version):
+            return None
+        missed = Changes()
+        for began, changes in self.intervals.items():
+            if began > baseline.version:
+                missed.update(changes)
+        return missed
+
+    def history(self, slot: int) -> SlotHistory:
+        """Copy the log into a message."""
+        intervals = tuple((began, *changes.plain) for began, changes in self.intervals.items())
+        return SlotHistory(
+            slot, self.since, intervals, self.departures, self.lacks, self.is_partial
+        )
+
+    def follow(self, history: SlotHistory) -> None:
+        """Take over the owner's log. Keys that only this node knows of stay."""
+        self.since = history.since
+        self.departures = history.departures
+        self.lacks = history.lacks
+        self.is_partial = history.is_partial
+        for began, keys, prefixes in history.intervals:
+            self.intervals.setdefault(began, Changes()).update(Changes.of((keys, prefixes)))
+        self.trim()
+
+
+class ChangeLog:
+    """The logs of this node. ``slots`` is empty in a healthy cluster, so writes test that first."""
+
+    def __init__(self, hashes: KeyHashes) -> None:
+        self._hashes = hashes
+        self.slots: dict[int, SlotLog] = {}
+
+    def note_keys(self, keys: Sequence[bytes], slots: Sequence[int]) -> None:
+        """Record that these keys were written, deleted or given a new expiry."""
+        for key, slot in zip(keys, slots, strict=True):
+            log = self.slots.get(slot)
+            if log and log.is_recording and log.current.add_key(self._hashes.fingerprint_of(key)):
+                log.trim()
+
+    def note_prefix(self, prefix: bytes, slots: Iterable[int], version: int) -> None:
+        """Record that the keys with this prefix were deleted, up to a version."""
+        for log in map(self.slots.__getitem__, self.slots.keys() & slots):
+            if log.is_recording:
+                log.current.add_prefix(prefix, version)
+                log.trim()
+
+    def may_name(self, key: bytes, slot: int) -> bool:
+        """Return whether the slot's log has the key, or may have had it."""
+        log = self.slots.get(slot)
+        if log is None or log.is_partial:
+            return True
+        hashed = self._hashes.fingerprint_of(key)
+        return any(changes.has(key, hashed) for changes in log.intervals.values())
+
+    def may_return(self, key: bytes, slot: int) -> bool:
+        """Return whether a member that is away could bring back a value of this absent key."""
+        log = self.slots.get(slot)
+        if log is None or not (log.lacks and log.is_recording):
+            return False
+        changes = log.intervals.get(log.began)
+        return not (changes and changes.has(key, self._hashes.fingerprint_of(key)))

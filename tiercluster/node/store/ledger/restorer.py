@@ -1,0 +1,93 @@
+"""Restores the suspended rows for which `replication/peering.py` has found out what has changed.
+
+The index can tell which rows belong to changed keys, but not which lie under a deleted prefix. So
+the keys of such a prefix's namespace are read from the disk first. Requests for the rows wait.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import islice
+
+from tiercluster.node.common.blocks import Record
+from tiercluster.node.store.entries.block_reads import PORTION, BlockReads, Reading
+from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch, Unknown
+from tiercluster.node.store.tables.suspended import Suspension
+from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
+
+TURN_ROWS = 8192  # restored in one turn, and the rest of their slot
+
+
+class Restorer:
+    """Works off `LedgerTable.restoring`, the slots for which requests wait first."""
+
+    def __init__(self, store: EntryStore, reads: BlockReads) -> None:
+        self._store = store
+        self._ledger = store.ledger
+        self._reads = reads
+        self._slot = -1
+        self._suspension: Suspension | None = None  # of that slot
+        self._records: Fetched = {}  # the heads of its rows that were read so far
+        self._is_reading = False
+
+    @property
+    def is_idle(self) -> bool:
+        store = self._store
+        can_read = store.tier_health.tiers[COLD].is_readable and not store.is_sealed
+        return not (self._ledger.restoring and can_read)
+
+    def tick(self, now: float) -> None:
+        """Restore slots until one needs more keys from the disk."""
+        if self.is_idle or self._is_reading:
+            return
+        rows = 0
+        while rows < TURN_ROWS and (suspension := self._next()):
+            if unread := self._unread(suspension):
+                fetched = Fetched()
+                arrived = partial(self._arrived, fetched)
+                self._is_reading = True
+                self._reads.start(
+                    Reading(unread, fetched, arrived, now + TIMEOUT_S, heads=True), now
+                )
+                return
+            rows += sum(len(locations) for locations, _ in suspension.hidden)
+            self._restore(suspension)
+
+    def _next(self) -> Suspension | None:
+        """Return the suspension to work on; None while all wait to be read back."""
+        ledger = self._ledger
+        if (
+            self._slot not in ledger.restoring
+            or ledger.suspended[self._slot] is not self._suspension
+        ):
+            loaded = (slot for slot in ledger.restoring if slot not in ledger.unloaded)
+            self._slot = next(loaded, -1)
+            self._suspension = ledger.suspended.get(self._slot)
+            self._records = {}
+        return self._suspension
+
+    def _unread(self, suspension: Suspension) -> list[NeedsFetch]:
+        unread = (
+            NeedsFetch(self._slot, address)
+            for words in dict.fromkeys(
+                map(self._store.hashes.words_of, suspension.changed.prefixes)
+            )
+            for _, address, expires in self._ledger.rows(self._slot, words, with_copied=True)
+            if expires == UNCHECKED and address not in self._records
+        )
+        return list(islice(unread, PORTION))
+
+    def _arrived(self, fetched: Fetched, now: float) -> None:
+        self._is_reading = False
+        self._records |= {at: head for at, head in fetched.items() if not isinstance(head, Unknown)}
+
+    def _restore(self, suspension: Suspension) -> None:
+        ended = [
+            address
+            for address, head in self._records.items()
+            if not isinstance(head, Record) or suspension.changed.clears(head.key, head.version)
+        ]
+        self._ledger.show(self._slot, ended)
+        if suspension.hidden:
+            self._store.completeness.passed_over.add(self._slot)

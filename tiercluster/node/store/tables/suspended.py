@@ -1,0 +1,142 @@
+"""Rows of the ledger that are hidden after a gap, but can be restored if their keys are unchanged.
+
+    visible --a gap--> suspended --the owner's log covers the gap--> visible, or deleted if changed
+                           '--the slot is backfilled, or is not to be held--> deleted
+
+A suspended row is unchecked in memory only. The disk keeps it as it is, and each header names the
+suspended slots, so that a further crash loses nothing. See `replication/peering.py`.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Container, Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from tiercluster.node.store.tiers.entry import UNCHECKED
+
+from .batches import ROW_MASK
+from .key_hashes import fingerprint, namespace_of
+from .packed_index import ADDRESS_BITS, Leaf
+
+ANY_VERSION = 2**63 - 1  # in `Changes.prefixes`: any key with that prefix may have changed
+MAX_PREFIXES = 64  # that are remembered for one slot
+NEWEST_COMMIT = 2**63 - 1  # in the `Baseline` of a running process
+
+PlainChanges = tuple[tuple[int, ...], tuple[tuple[bytes, int], ...]]
+
+
+@dataclass(slots=True)
+class Changes:
+    """A set of changed keys in one slot.
+
+    Attributes:
+        keys: Their fingerprints, sorted. A collision loses a value, and never restores one.
+        prefixes: For each deleted prefix, the highest version that the delete has ended.
+    """
+
+    keys: array[int] = field(default_factory=lambda: array("q"))
+    prefixes: dict[bytes, int] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, plain: PlainChanges) -> Changes:
+        keys, prefixes = plain
+        return cls(array("q", sorted(keys)), dict(prefixes))
+
+    @property
+    def plain(self) -> PlainChanges:
+        """A copy for a message or a header."""
+        return tuple(self.keys), tuple(self.prefixes.items())
+
+    def __bool__(self) -> bool:
+        return bool(self.keys or self.prefixes)
+
+    def add_key(self, hashed: int) -> bool:
+        """Add a key's fingerprint, and return whether it is new."""
+        at = bisect_left(self.keys, hashed)
+        is_new = hashed not in self.keys[at : at + 1]
+        if is_new:
+            self.keys.insert(at, hashed)
+        return is_new
+
+    def add_prefix(self, prefix: bytes, version: int) -> None:
+        self.prefixes[prefix] = max(version, self.prefixes.get(prefix, 0))
+
+    def update(self, other: Changes) -> None:
+        if not self.keys:
+            self.keys = other.keys[:]
+        elif other.keys and other.keys != self.keys:
+            self.keys = array("q", sorted({*self.keys, *other.keys}))
+        for prefix, version in other.prefixes.items():
+            self.add_prefix(prefix, version)
+
+    def clears(self, key: bytes, version: int) -> bool:
+        """Return whether a deleted prefix has ended this entry."""
+        deleted = self.prefixes.items()
+        return any(version <= highest and key.startswith(prefix) for prefix, highest in deleted)
+
+    def has(self, key: bytes, hashed: int) -> bool:
+        """Return whether the key with this fingerprint may have changed."""
+        at = bisect_left(self.keys, hashed)
+        return hashed in self.keys[at : at + 1] or key.startswith(tuple(self.prefixes))
+
+
+class Baseline(NamedTuple):
+    """The point up to which the rows of a slot have followed its changes.
+
+    Attributes:
+        version: That of a map in which this node held the slot. The rows reflect every change that
+            was acknowledged from then until the node left the slot's holders.
+        commit: The last commit of the ledger, which tells it from an older copy of its directory.
+        is_lagging: The node has crashed, and no answer had waited for its disk. So the rows may
+            lack the last of those changes.
+    """
+
+    version: int
+    commit: int = NEWEST_COMMIT
+    is_lagging: bool = False
+
+
+@dataclass(slots=True)
+class Suspension:
+    """The suspended rows of one slot.
+
+    Attributes:
+        baseline: That of the oldest among them.
+        changed: The keys whose rows must not be restored.
+        hidden: The locations and the expiries of the leaves that were hidden, the oldest first.
+    """
+
+    baseline: Baseline
+    changed: Changes = field(default_factory=Changes)
+    hidden: list[tuple[array[int], array[float]]] = field(default_factory=list)
+
+    def note(self, changes: Changes) -> None:
+        """Add to ``changed``. Too many prefixes are replaced by their namespaces."""
+        self.changed.update(changes)
+        prefixes = self.changed.prefixes
+        if len(prefixes) > MAX_PREFIXES:
+            self.changed.prefixes = dict.fromkeys(map(namespace_of, prefixes), ANY_VERSION)
+
+    def remember(self, leaves: Iterable[Leaf]) -> None:
+        """Save the expiries of rows that are about to be hidden."""
+        for leaf in leaves:
+            if leaf.expiries.count(UNCHECKED) < len(leaf.expiries):
+                self.hidden.append((leaf.locations[:], leaf.expiries[:]))
+
+    def show(self, leaves: Iterable[Leaf], ended: Container[int]) -> None:
+        """Give the unchecked rows of unchanged keys their expiries back. ``ended`` has the numbers
+        of the rows under a deleted prefix."""
+        expiries = {
+            location: expires
+            for columns in self.hidden
+            for location, expires in zip(*columns, strict=True)
+            if expires != UNCHECKED and location & ROW_MASK not in ended
+        }
+        keys = set(self.changed.keys)
+        for leaf in leaves:
+            for at, (word, location, expires, _) in enumerate(zip(*leaf.columns, strict=True)):
+                if expires == UNCHECKED and fingerprint(word, location >> ADDRESS_BITS) not in keys:
+                    leaf.expiries[at] = expiries.get(location, UNCHECKED)
