@@ -11,6 +11,8 @@ complete and a disk that works. The value stops being durable there when
 - the node crashes within COMMIT_S of a map that gave it the slot, or that voids its ledger;
 - the node reaches a limit of its ledger, and counts that.
 
+Even then, the value is only out of reach if a disk brings it back (`intact_disks`).
+
 Only maps, faults and the nodes' counters are used here, never the contents of a ledger.
 """
 
@@ -35,6 +37,7 @@ from tiercluster.tiermap import (
 )
 
 from . import internals
+from .intact_disks import IntactDisks
 from .loop import Loop
 from .promises import INF, Violation
 
@@ -74,6 +77,7 @@ class Durability:
     def __init__(self, loop: Loop, slots: Iterable[int]) -> None:
         self._loop, self._map = loop, TierMap()
         self._slots = {number: _Slot() for number in slots}
+        self.disks = IntactDisks(loop, self._slots)
         # By slot, and by its `durable_until` then: when it may last have lost the later values.
         self._losses = defaultdict[int, dict[float, float]](dict)
         self._kept_until: dict[int, float] = {}  # the latest of those keys
@@ -111,6 +115,7 @@ class Durability:
         """The slot may lose all that is not durable."""
         self._kept_until[number] = until = self.durable_until(number)
         self._losses[number][until] = self._loop.now
+        self.disks.may_lose(number, until)
 
     def depends_on_ledger(self, number: int) -> None:
         """The slot's holders are back, but not complete. A ledger may be given up only now."""
@@ -118,6 +123,10 @@ class Durability:
             self.may_lose(number)
 
     def lose_disk(self, name: str) -> None:
+        self.disks.lose_disk(name)
+        self._go_on_without(name)
+
+    def _go_on_without(self, name: str) -> None:
         self._nodes[name].unwell_at = self._loop.now
         for slot in self._slots.values():
             slot.durable.pop(name, None)
@@ -132,6 +141,7 @@ class Durability:
         state = self._nodes[node.name]
         state.has_ended, state.not_persisted, state.maps = True, 0, deque()
         self.lose_replicas(node.name)
+        self.disks.process_ended(node)
         self._ended.add(node.token)
         (self._crashed.discard if node.disk.marker else self._crashed.add)(node.name)
         if not any(other.is_up for other in nodes):
@@ -146,12 +156,13 @@ class Durability:
 
     def committed(self, command: Command, new: TierMap) -> None:
         old, self._map = self._map, new
+        self.disks.committed(new)
         for was in old.members:
             member = new.member(was.id)
             if member is None or not _keeps_disk(was, member, new):
                 self._judge_loss(command, was.id)
                 self._judge_join(command, old, was.id)
-                self.lose_disk(was.id)
+                self._go_on_without(was.id)
         if old.is_stopped and not new.is_stopped:
             self._last_processes = set()
         if old.is_stopped and new.is_stopped:
@@ -209,6 +220,9 @@ class Durability:
         for slot in self._slots.values() if well else ():
             for name in well.intersection(slot.holders):
                 slot.durable[name] = until
+        if well:
+            self.disks.renew(well, until)
+        self.disks.look(nodes, {name: node.committed_under for name, node in self._nodes.items()})
 
     def _look_at(self, node: SimNode, state: _Node) -> None:
         now, disk = self._loop.now, node.disk
@@ -232,6 +246,7 @@ class Durability:
             for number, slot in self._slots.items():
                 if node.name in slot.holders:
                     self._losses[number][-INF] = now
+                    self.disks.not_persisted(number)
 
 
 def _gives_way(names: tuple[str, ...], before: tuple[str, ...], new: TierMap) -> bool:

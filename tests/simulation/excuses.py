@@ -20,7 +20,7 @@ member that served, and was in sync with their owner.
 
 A stop of the whole cluster takes no node out, unless that loses its disk or is late for the start.
 
-Of a persistent value that has reached the disk, these excuse less (`durability`).
+Of a persistent value that has reached the disk, these excuse less (`durability`, `intact_disks`).
 Of a value of high rank (`ranks`), neither an eviction nor a lack of memory excuses anything.
 
 Where the plan says that all values fit (`Plan.is_spacious`), no eviction excuses anything. Where it
@@ -30,6 +30,7 @@ says that nothing may be lost (`Plan.is_roomy`), nothing does.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -108,13 +109,16 @@ class Excuses:
 
     # --- questions ------------------------------------------------------------------------------
 
-    def may_be_lost(self, key: bytes, since: float, persisted_at: float = INF) -> bool:
+    def may_be_lost(
+        self, key: bytes, since: float, persisted_at: float = INF, asked_at: float = INF
+    ) -> bool:
         """Whether a value that the key had at that time may be gone. ``persisted_at``: by when it
-        was stored, if it is persistent."""
+        was stored, if it is persistent. ``asked_at``: when the call began that has missed it."""
         if self.was_limited(namespace_of(key), since):
             return True
         slot = self._slots[self._slot_of[key]]
         is_lost = slot.lost_at >= since and self._is_volatile(slot, since, persisted_at)
+        is_lost = is_lost and not self._is_brought_back(key, since, persisted_at, asked_at)
         return (is_lost or self._evicted_at.get(key, -INF) >= since) and not self._plan.is_roomy
 
     def was_limited(self, namespace: bytes, since: float) -> bool:
@@ -122,6 +126,9 @@ class Excuses:
 
     def _is_volatile(self, slot: _Slot, since: float, persisted_at: float) -> bool:
         return persisted_at == INF or self._durability.may_be_lost(slot.number, since, persisted_at)
+
+    def _is_brought_back(self, key: bytes, since: float, stored_at: float, asked_at: float) -> bool:
+        return stored_at < INF and self._durability.disks.must_have(key, since, stored_at, asked_at)
 
     def may_be_unreachable(self, key: bytes, since: float) -> bool:
         """Whether no copy may have been readable at some moment since then."""
@@ -154,8 +161,12 @@ class Excuses:
         is_hidden = any(self._may_hide(slot, since) for slot in self._slots.values())
         return (unreachable_at >= since or is_hidden) and not self._plan.is_roomy
 
-    def may_be_destroyed(self, key: bytes, is_large: bool, since: float, stored_at: float) -> bool:
+    def may_be_destroyed(
+        self, key: bytes, is_large: bool, since: float, stored_at: float, asked_at: float
+    ) -> bool:
         """`may_be_lost` for a persistent value of high rank, for which there is always room."""
+        if not is_large and self._is_brought_back(key, since, stored_at, asked_at):
+            return False
         slots = self._slots_of_value(key, is_large)
         is_volatile = any(self._is_volatile(slot, since, stored_at) for slot in slots)
         return is_volatile and any(slot.destroyed_at >= since for slot in slots)
@@ -280,6 +291,8 @@ class Excuses:
 
     def taken(self, node: SimNode, request: Request) -> None:
         """A node whose disk is out gives up the entries there that a change may concern."""
+        if self._plan.has_persistence:
+            self._durability.disks.changed(self._changed_by(request))
         is_well = internals.uses_disk(node) and node.disk.plan is None
         if not self._plan.has_persistence or is_well:
             return
@@ -291,6 +304,16 @@ class Excuses:
         elif request.kind in WRITES:
             hidden = filter(self._lacks_replica, keys_of(request))
             self._evicted_at.update(dict.fromkeys(hidden, self._loop.now))
+
+    def _changed_by(self, request: Request) -> Sequence[bytes]:
+        """The keys that a request may change. A deleted prefix counts as one."""
+        fields = request.fields
+        if isinstance(fields, Scan) and fields.to_delete:
+            namespace = namespace_of(fields.prefix)
+            return [key for key in self._slot_of if namespace_of(key) == namespace]
+        if request.kind is Kind.DELETE_PREFIX:
+            return [fields.prefix]
+        return keys_of(request) if request.kind in WRITES else ()
 
     def _lacks_replica(self, key: bytes) -> bool:
         slot = self._slots.get(slot_of(key))

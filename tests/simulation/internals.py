@@ -75,6 +75,11 @@ def has_slots(node: SimNode) -> bool:
     return node.core is not None and bool(_engine(node).replica_state.incarnation)
 
 
+def max_changed_keys() -> int:
+    """How many changed keys a node remembers for the disks that are away."""
+    return 2**18
+
+
 def not_persisted(node: SimNode) -> int:
     return int(_engine(node).store.ledger.counts["not_persisted"])
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
+from tiercluster.cluster.protocol.routing import slot_of
+
 from . import internals
 from .excuses import LOOK_S, Excuses
 from .loop import Loop
@@ -87,7 +89,7 @@ class Misses:
         excuses = self._excuses
         excuses.look()
         key, persisted_at = miss.key, self._persisted_at(write, miss)
-        if excuses.may_be_lost(key, write.began, persisted_at):
+        if excuses.may_be_lost(key, write.began, persisted_at, miss.began):
             return
         if excuses.may_be_hidden(key, miss.began):
             return
@@ -100,7 +102,9 @@ class Misses:
         if self._may_be_removed(write, miss):
             return
         if not any(c.outcome == "open" and c.began <= miss.ended for c in self._since(write)):
-            raise Violation(LOST, f"{miss}\n  but before it  {write}")
+            raise Violation(
+                LOST, f"{miss}\n  but before it  {write}\n  in slot {slot_of(miss.key)}"
+            )
         self._doubts[miss.key].append((miss, write))
 
     def _judge_return(self, read: Call) -> None:
@@ -192,7 +196,7 @@ class Misses:
                 )
                 if is_lacking and self._must_be_there(write):
                     text = f"{name} of {excuses.holders_of(key)} lacks {len(write.value)} bytes"
-                    raise Violation(COMPLETE, f"{text}\n  of  {write}")
+                    raise Violation(COMPLETE, f"{text}\n  of  {write}\n  in slot {slot_of(key)}")
 
     def _must_be_there(self, write: Call) -> bool:
         look = Call("-", "peek", write.key, began=self._loop.now, ended=self._loop.now)

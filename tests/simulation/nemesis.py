@@ -57,7 +57,7 @@ class Nemesis:
         self._network.spikes = self._plan.spikes
         plan = self._plan
         is_staged = plan.places or plan.has_directories or plan.crashes or plan.ordeals
-        if plan.voters and not is_staged:
+        if plan.voters and not (is_staged or plan.absence):
             self._voters()
         if self._plan.faults:
             self._later()

@@ -99,6 +99,14 @@ BEFORE_A_CRASH = (
     *("slow_commits", "doubtful_commits", "blind_scan", "slots_return"),
     *("majority", "majority", "disks_away", "left_behind"),
 )
+# The methods of `absences.Absences`, each with its choices of nodes, voters and copies.
+ABSENCES = {
+    "away_beside_dead_disk": ((3, 0, 2), (3, 0, 2), (4, 3, 2)),
+    "holders_away": ((3, 1, 2), (4, 3, 2), (4, 1, 3), (5, 0, 2)),
+    "only_holder_away": ((3, 0, 1), (3, 0, 1), (2, 1, 1)),
+    "crash_beside_dead_disk": ((3, 0, 2), (3, 0, 2), (3, 0, 3)),
+    "late_owner": ((3, 0, 1), (3, 0, 2), (3, 0, 2), (3, 0, 3)),
+}
 # Nodes and voters (0: all), with their weights.
 CRASHING = {
     (1, 0): 24,
@@ -208,6 +216,8 @@ class Plan:
     user_every_s: float = 0.04  # between two calls of `users`, on average
     has_persistence: bool = False  # most values are persistent, and must survive (`durability`)
     crashes: tuple[str, ...] = ()  # of all nodes, one after the other; from BEFORE_A_CRASH
+    absence: str = ""  # in place of those; from ABSENCES
+    meanwhile: str = ""  # during the absence: a "join", a "drain" or a second "fault"
     limited: tuple[bytes, ...] = ()  # the namespaces that get quotas (`quotas`)
     begins_full: bool = False  # of cheap values, among which some are worth much (`precious`)
     dies_for_good: str = ""  # then a "disk" or a "node", until all is healed
@@ -504,6 +514,35 @@ def crashes_plan(plan: Plan) -> Plan:
         cold_bytes=2**23 if plan.has_large_values else random.choice((30_000, 100_000, 2**22)),
         lags=0.03,
         snapshots=0.05,
+    )
+
+
+def absences_plan(plan: Plan) -> Plan:
+    """The last disks with some values go away and return, while users change other values. Any
+    five seeds in a row have each of ABSENCES; every seventh has large values and tags."""
+    random = Random(f"absences' plan {plan.seed}")
+    absence = list(ABSENCES)[plan.seed % len(ABSENCES)]
+    nodes, voters, replicas = random.choice(ABSENCES[absence])
+    meanwhile = random.choice(("", "", "", "join", "drain", "fault"))
+    late = 1 if meanwhile == "join" else 0
+    plan = crashes_plan(plan)
+    return replace(
+        plan,
+        crashes=(),
+        absence=absence,
+        meanwhile=meanwhile,
+        nodes=nodes + late,
+        late=late,
+        voters=voters or nodes * late,
+        replicas=replicas,
+        is_on_etcd=plan.is_on_etcd and not (voters or late),
+        channels=plan.channels[:1] * (nodes + late),
+        places=(),
+        faults=(),
+        stock=120,
+        call_every_s=0.3,
+        cold_bytes=2**23,
+        is_spacious=True,
     )
 
 

@@ -230,5 +230,5 @@ class PreciousUsers:
         self._excuses.look()
         since, stored_at = seen[0].began, max(write.latest for write in seen)
         encoded, is_large = self._api.space.encode_key(key), key.endswith("large")
-        is_destroyed = self._excuses.may_be_destroyed(encoded, is_large, since, stored_at)
+        is_destroyed = self._excuses.may_be_destroyed(encoded, is_large, since, stored_at, began)
         return bool(self._plan.ordeals) or not is_destroyed

@@ -13,6 +13,7 @@ from tiercluster.cluster.protocol.messages import Kind as RequestKind
 from .caps import CAPS
 from .plan import (
     Plan,
+    absences_plan,
     claims_plan,
     clocks_plan,
     crashes_plan,
@@ -88,6 +89,7 @@ KINDS: dict[str, tuple[Kind, str]] = {
     "domains": (domains_plan, "whole hosts and zones fail"),
     "stops": (_persistent(stops_plan), "the whole cluster stops and starts"),
     "crashes": (crashes_plan, "all nodes crash, with persistent values"),
+    "absences": (absences_plan, "the last disks with some values go away and return"),
     "transactions": (transactions_plan, "MULTI, WATCH and scripts"),
     "quotas": (quotas_plan, "some namespaces have limits"),
     "directories": (_persistent(directories_plan), "emptied, damaged, put back"),

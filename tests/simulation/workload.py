@@ -258,9 +258,9 @@ class Operators:
         raft = f"raft:{node}" if votes else ""
         self.propose(ChangeVoters(**self._envelope(), node=node, raft=raft), ended)
 
-    def drain(self, node: str, tiers: tuple[Tier, ...] = TIERS) -> None:
-        """Take tiers or a whole node out of service, if that is safe."""
-        self.propose(Drain(**self._envelope(), node=node, tiers=tiers))
+    def drain(self, node: str, tiers: tuple[Tier, ...] = TIERS, *, force: bool = False) -> None:
+        """Take tiers or a whole node out of service, if that is safe or forced."""
+        self.propose(Drain(**self._envelope(), node=node, tiers=tiers, force=force))
 
     def remove(self, node: str, force: bool = False) -> None:
         self.propose(RemoveNode(**self._envelope(), node=node, force=force))

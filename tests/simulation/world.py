@@ -30,6 +30,7 @@ from tiercluster.node.store.ledger.writer import MAX_HELD
 from tiercluster.store.operations import GetOp, StoreOp
 from tiercluster.tiermap import NodeState, TierState, growth
 
+from .absences import Absences
 from .busy_host import HELD_UP_S
 from .caps import small_caps
 from .checkers import Call, Checkers, Violation
@@ -229,8 +230,8 @@ class World:
                 large_users.finish()
             if transactors is not None:
                 transactors.audit_all()
-            if self.plan.has_clock_steps or self.plan.crashes:  # before the keys are overwritten
-                self._call_all((1,))
+            if self.plan.has_clock_steps or self.plan.crashes or self.plan.absence:
+                self._call_all((1,))  # before the keys are overwritten
             self._prove()
             if self.plan.ends_partitioned:
                 self._prove_partitioned()
@@ -252,6 +253,9 @@ class World:
         elif self.plan.crashes:
             crashes = Crashes(self, operators)
             self._wait(lambda: crashes.is_over, math.inf, "crashes")
+        elif self.plan.absence:
+            absences = Absences(self, operators)
+            self._wait(lambda: absences.is_over, math.inf, "an absence")
         else:
             self.loop.run(self.loop.now + self.plan.rough_s)
 
@@ -264,7 +268,7 @@ class World:
             if self.plan.has_users or self.plan.has_transactions:
                 stack.enter_context(small_caps(self.checkers.reached))
             stack.enter_context(patch.object(accounts, "MIN_SLACK_BYTES", SLACK_BYTES))
-            if "disks_away" in self.plan.crashes:
+            if "disks_away" in self.plan.crashes or self.plan.absence:
                 stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
             if self.plan.has_short_pages:
                 stack.enter_context(patch.object(backfill, "PORTION", 2))
@@ -315,7 +319,7 @@ class World:
             return  # that is a part of it
         is_calm = not self.plan.is_starved and self.plan.lags <= USUAL_LAGS
         self._wait(self._has_begun, JOIN_S if is_calm else BUSY_JOIN_S, "joining")
-        for node in () if self.plan.ordeals else late:
+        for node in () if self.plan.ordeals or self.plan.absence else late:
             delay_s = self.loop.uniform(0.0, self.plan.rough_s / 2)
             self.loop.after(delay_s, lambda node=node: None if node.is_up else node.start())
 

@@ -1,0 +1,172 @@
+"""A copy is given up only if its key was changed: staged in whole clusters."""
+
+from __future__ import annotations
+
+import pytest
+
+from tiercluster.calls.scans import delete_prefix
+from tiercluster.errors import TierclusterError
+from tiercluster.node.store.tiers.injected_faults import FaultPlan
+from tiercluster.tiermap import Tier
+
+from . import internals
+from .absences import BACK_S, bring_back, take_away
+from .durability import COMMIT_S
+from .test_intact_disks import SMALL, Cluster, Make, make
+from .workload import Operators
+
+__all__ = ["make"]
+
+pytestmark = pytest.mark.slow
+
+EACH = 12  # keys for each kind of change, so that any two holders share some
+DRAIN_TRIES = 6  # an operator asks any node, perhaps the absent one
+VOTED_OUT_S = 3.0
+RESUMED_S = 7.0  # until a cluster has started without a member or its disk
+MEMORY_BYTES = 8000  # so that most values are only on disks
+
+
+def names(prefix: str) -> list[str]:
+    return [f"{prefix}{number}" for number in range(EACH)]
+
+
+def stock(cluster: Cluster) -> None:
+    """Store the values that `change` changes, and others that nobody does."""
+    for prefix in ("deleted", "rewritten", "volatile", "touched", "cleared"):
+        cluster.store(prefix, EACH, SMALL)
+    for key in names("invalidated") + names("tagged"):
+        cluster.values[key] = key.encode()
+        assert cluster.call(cluster.api.set(key, key.encode(), None, [key], persist=True)) is True
+    cluster.fill()
+
+
+def change(cluster: Cluster) -> None:
+    api = cluster.api
+    cluster.store("rewritten", EACH, SMALL)
+    cluster.store("volatile", EACH, SMALL, persist=False)
+    for key in names("deleted"):
+        cluster.delete(key)
+    for key in names("touched"):
+        if cluster.call(api.touch(key, None)) is False:
+            cluster.values[key] = None
+    for removal in (delete_prefix(api, "cleared"), *map(api.tags.invalidate, names("invalidated"))):
+        assert not isinstance(cluster.call(removal), TierclusterError)
+    cluster.values.update(dict.fromkeys(names("cleared") + names("invalidated")))
+
+
+def leave(cluster: Cluster, numbers: str, way: str) -> None:
+    for node in cluster.named(numbers):
+        take_away(cluster, node, way)
+    cluster.wait(VOTED_OUT_S)
+
+
+def come_back(cluster: Cluster, numbers: str) -> None:
+    for node in cluster.named(numbers):
+        bring_back(cluster, node)
+        cluster.wait(2 * BACK_S)
+
+
+def judge(cluster: Cluster, may_miss: tuple[str, ...] = ()) -> None:
+    """No value is stale, and none is lost, except under the prefixes in ``may_miss``."""
+    found = {key: cluster.call(cluster.api.get(key, None)) for key in cluster.values}
+    wrong = [key for key, value in cluster.values.items() if found[key] != value]
+    stale = {key: found[key] for key in wrong if found[key] is not None}
+    assert not stale
+    lost = [key for key in wrong if not key.startswith(may_miss)]
+    assert not lost, f"{len(lost)} are lost"
+
+
+def operators_of(cluster: Cluster) -> Operators:
+    return Operators(cluster.loop, cluster.plan, cluster.clients)
+
+
+@pytest.mark.parametrize("way", ["crash", "pause", "cut off", "stop"])
+def test_a_node_without_replicas_brings_back_what_nobody_changed(make: Make, way: str) -> None:
+    cluster = make(replicas=1)
+    stock(cluster)
+    leave(cluster, "2", way)
+    change(cluster)
+    come_back(cluster, "2")
+    judge(cluster)
+
+
+@pytest.mark.parametrize("way", ["pause", "crash"])
+def test_an_absence_beside_a_dead_disk_loses_nothing(make: Make, way: str) -> None:
+    cluster = make(memory_bytes=MEMORY_BYTES)
+    stock(cluster)
+    cluster.nodes[0].disk.plan = FaultPlan("eio")
+    cluster.store("noticed", EACH, SMALL)
+    cluster.wait(COMMIT_S)
+    leave(cluster, "2", way)
+    change(cluster)
+    come_back(cluster, "2")
+    judge(cluster)
+
+
+@pytest.mark.parametrize("way", ["crash", "pause"])
+@pytest.mark.parametrize("order", ["23", "32", "342"])
+def test_all_holders_may_be_away_and_return_in_any_order(make: Make, order: str, way: str) -> None:
+    cluster = make(len(order) + 1, voters=1, replicas=len(order))
+    stock(cluster)
+    leave(cluster, "".join(sorted(order)), way)
+    change(cluster)
+    come_back(cluster, order)
+    judge(cluster)
+
+
+@pytest.mark.parametrize("disk", ["dead", "drained"])
+def test_another_ledger_stands_in_for_an_owner_without_a_disk(make: Make, disk: str) -> None:
+    cluster = make()
+    stock(cluster)
+    if disk == "dead":
+        cluster.fail_disks("1")
+    else:
+        operators_of(cluster).drain("n1", (Tier.COLD,))
+    cluster.store("noticed", EACH, SMALL)
+    cluster.wait(VOTED_OUT_S)
+    change(cluster)
+    cluster.crash("123")
+    cluster.wait(RESUMED_S)
+    judge(cluster, may_miss=("volatile", "rewritten"))
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+def test_an_owner_that_is_late_for_a_start_brings_its_values(make: Make, replicas: int) -> None:
+    cluster = make(replicas=replicas)
+    stock(cluster)
+    cluster.nodes[1].crash()
+    cluster.crash("13")
+    cluster.wait(RESUMED_S)
+    change(cluster)
+    come_back(cluster, "2")
+    judge(cluster)
+
+
+@pytest.mark.parametrize("work", ["join", "drain"])
+def test_slots_may_move_during_an_absence(make: Make, work: str) -> None:
+    cluster = make(4, voters=1, replicas=1, late=1 if work == "join" else 0, absence="staged")
+    stock(cluster)
+    leave(cluster, "2", "crash")
+    change(cluster)
+    if work == "join":
+        cluster.nodes[3].start()
+    else:
+        operators = operators_of(cluster)
+        for _ in range(DRAIN_TRIES):
+            operators.drain("n4", force=True)
+    cluster.wait(VOTED_OUT_S)
+    assert bool(internals.owned_count(cluster.nodes[3])) == (work == "join")
+    come_back(cluster, "2")
+    judge(cluster)
+
+
+@pytest.mark.parametrize("way", ["crash", "pause", "stop"])
+@pytest.mark.parametrize("order", ["23", "32"])
+def test_nothing_old_returns_if_the_heir_has_left_too(make: Make, order: str, way: str) -> None:
+    cluster = make(voters=1, replicas=1)
+    stock(cluster)
+    leave(cluster, "2", "crash")
+    change(cluster)
+    leave(cluster, "3", way)
+    come_back(cluster, order)
+    judge(cluster, may_miss=("",))
