@@ -145,6 +145,7 @@ class Unheard(World):
         self.step(Requested(b"n3", request))
 
     def take_over(self) -> None:
+        self.now += 0.1
         taken_over(self)
         self.now += 4  # n3 may have a lease that n1 does not know of
         run_until_stable(self)
