@@ -14,6 +14,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import StartError, WrongSettings, start_errors
 
 from .config import exposed, open_to_etcd, open_to_redis_clients
+from .foreign_disks import foreign_disks
 from .machine import read_layout
 
 _OR_INSECURE = "(or --insecure, if the network is trusted)"
@@ -50,6 +51,8 @@ def problems(settings: NodeSettings) -> Iterator[Problem]:
         return
     for check, failure in start_errors(layout.nodes[0] if layout else settings):
         yield Problem(check, code_of(failure), str(failure))
+    for text in foreign_disks(settings, layout):
+        yield Problem("cold_dir", Code.FAILED, text)
 
 
 def code_of(error: StartError) -> Code:

@@ -1,4 +1,4 @@
-"""The cold process: ``python -m tiercluster.node.cold COMMANDS FAULTS CONNECTIONS DIR DATA``.
+"""The cold process: ``python -m tiercluster.node.cold COMMANDS FAULTS CONNECTIONS DIR DATA ID``.
 
 The first three arguments are socket descriptors. Only `node/workers/cold.py` starts it.
 """
@@ -25,9 +25,9 @@ def main() -> None:
     for number in STOP_AND_RELOAD:
         signal.signal(number, signal.SIG_IGN)
     keep_free_pages(BUFFER_BYTES)
-    commands, faults, connections, directory, data = sys.argv[1:]
+    commands, faults, connections, directory, data, node = sys.argv[1:]
     ends = socket(fileno=int(commands)), socket(fileno=int(faults))
-    worker = ColdWorker(directory, *ends, data, socket(fileno=int(connections)))
+    worker = ColdWorker(directory, *ends, data, socket(fileno=int(connections)), node)
     code = 1
     try:
         worker.run()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import struct
 import time
 from collections.abc import Callable, Iterator
@@ -33,20 +34,27 @@ LEDGER = "ledger.db"  # the names of its other files begin like this
 OLD_STORE = "cold.db"  # the SQLite file of the previous store format
 ASIDE = ".corrupt-"
 MOUNTED = "cold.mounted"
+MEMBER = "member"  # the file with the id of the member whose store this is
+MAX_MEMBER_BYTES = 128  # that are read of it
 
 Inode = tuple[int, int]  # device and inode
+
+
+class ForeignDisk(OSError):
+    """The disk is another member's, so this one must not change anything on it."""
 
 
 class ColdDirectory:
     """An open directory, locked for this process. All methods raise OSError."""
 
-    def __init__(self, directory: str, data: str = "") -> None:
+    def __init__(self, directory: str, data: str = "", node: str = "") -> None:
         """Creates the directory if there is none, unless its disk is missing. ``data``: the node's
-        data directory, if that is not the parent."""
+        data directory, if that is not the parent. ``node``: its id."""
         self._directory = directory
         absolute = Path(directory).absolute()
         _check_mount(absolute, Path(data) if data else absolute.parent)
         check_formats(directory)  # the disk may come from another node
+        check_member(directory, node)
         os.makedirs(directory, exist_ok=True)
         path = os.path.join(directory, NAME)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -59,6 +67,8 @@ class ColdDirectory:
             #    files by their names, which are now those of its successor.
             _lock(self._fd, path)
             record_formats(directory)
+            if check_member(directory, node) != node:
+                replace_file(os.path.join(directory, MEMBER), f"{node}\n".encode())
             self._inodes = self._inodes_now()
         except BaseException:
             self.close()
@@ -92,6 +102,26 @@ class ColdDirectory:
         """Write the store and session ids durably."""
         write_all(self._fd, IDENTITY.pack(MAGIC, store, session), 0)
         sync_file(self._fd)
+
+
+def check_member(directory: str | Path, node: str) -> str:
+    """Return the id that the directory records; empty if that is missing or damaged.
+
+    Raises:
+        ForeignDisk: It is the id of another member.
+    """
+    try:
+        with open(os.path.join(directory, MEMBER), "rb") as file:
+            found = re.fullmatch(rb"([\w.-]+)\n", file.read(MAX_MEMBER_BYTES))
+    except (FileNotFoundError, NotADirectoryError):
+        return ""
+    member = found[1].decode() if found else ""
+    if member not in ("", node):
+        raise ForeignDisk(
+            f"{directory} holds the values of {member}, and was left as it is: give {node} its own "
+            f"disk, or empty that directory if {member} no longer needs them"
+        )
+    return member
 
 
 def _lock(fd: int, path: str) -> None:
@@ -139,7 +169,7 @@ def remove_marker(directory: str) -> None:
 
 
 def remove_files(directory: str) -> None:
-    """Remove all of a store's files except its identity and formats, the marker first."""
+    """Remove all of a store's files except its identity, member and formats, the marker first."""
     remove_log(directory)
     remove_ledger(directory)
     _unlink(directory, lambda name: name.endswith(SUFFIX))

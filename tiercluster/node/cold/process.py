@@ -76,6 +76,7 @@ class ColdWorker:
         faults: socket,
         data: str = "",
         connections: socket | None = None,
+        node: str = "",
     ) -> None:
         self._directory, self._connections = directory, connections
         self._parts: PartWorkers | None = None  # from the first command about a part on
@@ -87,7 +88,7 @@ class ColdWorker:
         self._fault_socket = faults
         self._fault_frames = ColdFrameReader(faults)
         self._faults = Faults(self._delay)
-        self._store = ColdStore(directory, self._faults, data)
+        self._store = ColdStore(directory, self._faults, data, node)
         self._gauge = SpaceGauge(directory, lambda size: self._send_unless_gone(ColdSpace(size)))
         self._packer = Packer()
         self._gone: Failure | None = None

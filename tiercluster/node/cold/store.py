@@ -57,11 +57,12 @@ class Opened:
 
 class ColdStore:
     """One store below ``directory``, used by one thread. Disk errors are returned, never raised.
-    ``data``: the node's data directory, if that is not the parent.
+    ``data``: the node's data directory, if that is not the parent. ``node``: its id.
 
     A second thread may call `commit` and `load`, but not during `open`, `close` or `probe`."""
 
-    def __init__(self, directory: str, faults: Faults, data: str = "") -> None:
+    def __init__(self, directory: str, faults: Faults, data: str = "", node: str = "") -> None:
+        self._node = node
         self._path, self._data = directory, data
         self._faults = faults
         self._directory: ColdDirectory | None = None
@@ -106,7 +107,7 @@ class ColdStore:
         return result
 
     def _open(self, wipe: bool, process: str) -> Opened:
-        self._directory = directory = ColdDirectory(self._path, self._data)
+        self._directory = directory = ColdDirectory(self._path, self._data, self._node)
         last, note = (None, "") if wipe else self._last_close(directory)
         ledger = None
         try:
@@ -379,7 +380,7 @@ class ColdStore:
     def _reopen(self, commits: range) -> None:
         """Reopen, keeping the blocks only if it is the same store (remounted)."""
         self.release()
-        self._directory = directory = ColdDirectory(self._path, self._data)
+        self._directory = directory = ColdDirectory(self._path, self._data, self._node)
         try:
             self._reopen_ledger(commits)
             if self._log is not None and self._is_same(directory):

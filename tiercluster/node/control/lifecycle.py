@@ -68,7 +68,7 @@ ORDERED_LINGER_S = 1.0  # the same after an operator's command, which waits for 
 SUBJECT = "membership"  # of this module's proposals
 REMOVED = (
     "{node} was permanently {why} from this cluster: run `tiercluster node restore {node}` to let "
-    "it rejoin, or start it with another --id"
+    "it rejoin, or empty its directories and start it with another --id"
 )
 NO_DISK = (
     "{disk} is drained, so this node may hold the only replicas: run `tiercluster tier restore "

@@ -56,16 +56,20 @@ log = structlog.get_logger("tiercluster.cold")
 
 class ColdProcess:
     """The cold process for ``directory``; `launch` or the first ColdOpen starts it. ``data``: the
-    node's data directory, if that is not the parent.
+    node's data directory, if that is not the parent. ``node``: its id.
 
     It keeps its registration with ``poller`` current. When ``descriptor`` is ready, call `drain`.
     That changes with each process, and is -1 while none is running.
     """
 
     def __init__(
-        self, directory: Path, poller: zmq.Poller | None = None, data: Path | None = None
+        self,
+        directory: Path,
+        poller: zmq.Poller | None = None,
+        data: Path | None = None,
+        node: str = "",
     ) -> None:
-        self._directories = directory.absolute(), (data or directory.parent).absolute()
+        self._store_args = directory.absolute(), (data or directory.parent).absolute(), node
         self._poller = poller
         self._child: _Child | None = None
         self.descriptor = -1
@@ -147,7 +151,7 @@ class ColdProcess:
         """Start the process. Blocks for a few milliseconds, until its exec."""
         self._unreaped = [process for process in self._unreaped if process.poll() is None]
         try:
-            return _Child(self._directories)
+            return _Child(self._store_args)
         except OSError as error:
             log.error("cold_process_not_started", error=str(error))
             return None
@@ -181,7 +185,7 @@ class ColdProcess:
 class _Child:
     """One running process and the sockets to it. OSError if it cannot be started."""
 
-    def __init__(self, directories: tuple[Path, Path]) -> None:
+    def __init__(self, store_args: tuple[Path, Path, str]) -> None:
         self._socket, commands = socketpair()
         self._faults, faults = socketpair()
         self._connections, connections = socketpair()
@@ -193,7 +197,7 @@ class _Child:
                 end.setsockopt(SOL_SOCKET, SO_SNDBUF, SOCKET_BYTES)
                 end.setsockopt(SOL_SOCKET, SO_RCVBUF, SOCKET_BYTES)
             try:
-                self.process = _spawn(directories, commands, faults, connections)
+                self.process = _spawn(store_args, commands, faults, connections)
             except OSError:
                 self.close()
                 raise
@@ -278,10 +282,10 @@ class _Child:
             self._waiting_bytes -= self._waiting.popleft()
 
 
-def _spawn(directories: tuple[Path, Path], *sockets: socket) -> subprocess.Popen[bytes]:
+def _spawn(store_args: tuple[Path, Path, str], *sockets: socket) -> subprocess.Popen[bytes]:
     """Start the process with our own module path, skipping `site`."""
     ends = [one.fileno() for one in sockets]
-    arguments = (*ends, *directories)
+    arguments = (*ends, *store_args)
     with blocked(*STOP_AND_RELOAD):  # the process ignores them only once Python has loaded it
         return subprocess.Popen(
             python_command("-S", "-m", "tiercluster.node.cold", *map(str, arguments)),

@@ -83,7 +83,7 @@ class ShardWorker:
         self._poller = poller = Poller()
         poller.register(self.orders)
         self._ready: dict[Any, int] = {}  # in this turn
-        self._cold = ColdProcess(settings.cold_directory, poller, settings.data)
+        self._cold = ColdProcess(settings.cold_directory, poller, settings.data, settings.id)
         self._cold.launch()  # the join waits for it, so let it load while the rest is set up
         self.tell_cold = self._cold.tell
         self._core = core = ShardCore(settings, token, monotonic())

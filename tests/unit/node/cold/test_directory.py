@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from tiercluster.node.cold.directory import MAX_MEMBER_BYTES, MEMBER, check_member
 from tiercluster.node.cold.store import ColdStore, Opened
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.store.tiers.injected_faults import Faults
@@ -119,3 +120,22 @@ def test_a_store_on_a_disk_of_its_own_waits_for_that_disk_and_takes_a_new_one(
     with mounted:
         assert store.probe() is None
     store.close()
+
+
+def test_the_store_of_another_member_is_left_as_it_is(tmp_path: Path, faults: Faults) -> None:
+    own = ColdStore(str(tmp_path), faults, node="n1")
+    own.open(wipe=False)
+    put(own, 1)
+    own.close(MARKER)
+    before = {path: path.read_bytes() for path in tmp_path.iterdir()}
+    other = ColdStore(str(tmp_path), faults, node="n2")
+    assert "holds the values of n1" in str(other.open(wipe=True))
+    assert "holds the values of n1" in str(other.probe())
+    other.close(MARKER)
+    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
+
+
+@pytest.mark.parametrize("content", [b"", b"\0\0\n", b"n" * MAX_MEMBER_BYTES + b"\n"])
+def test_a_damaged_id_keeps_no_member_from_its_disk(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / MEMBER).write_bytes(content)
+    assert check_member(tmp_path, "n1") == ""
