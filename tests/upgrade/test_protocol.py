@@ -15,7 +15,8 @@ from tiercluster.tiermap import Command, MapState
 from tiercluster.tiermap.delta import MapDelta
 from tiercluster.tiermap.raft import messages as raft_messages
 
-DIGESTS = {2: "25ad4c4f588d2513"}  # by version; never change that of one which others may have
+# By version; never change that of one which others may have.
+DIGESTS = {2: "25ad4c4f588d2513", 3: "ad9f3da0c83cd70f"}
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 
 

@@ -239,7 +239,9 @@ def test_config_check_of_a_bad_file_exits_2_with_one_line(run: Run, tmp_path: Pa
 def test_the_output_of_config_check_can_be_written_back(run: Run, tmp_path: Path) -> None:
     document = run("config", "check", str(write(tmp_path, 'peers = ["n2=h:1"]')), "--json").json
     given = {name: entry["value"] for name, entry in document.items() if entry["value"] is not None}
-    cold = {"cold.size": given["cold.size"]}  # by the free space at that moment
+    cold = {
+        name: given[name] for name in ("cold.size", "weight")
+    }  # by the free space at that moment
     assert load(None, {}, given).settings == load(tmp_path / "node.toml", {}, cold).settings
 
 

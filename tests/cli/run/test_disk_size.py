@@ -83,3 +83,22 @@ def test_start_logs_the_size_that_it_has_chosen(size: Start) -> None:
         ("2.0 GiB", "last start", None),
         ("256 MiB", "free space", "the minimum, because little space is free"),
     ]
+
+
+@pytest.mark.parametrize(
+    ("line", "weight"),
+    [
+        ("", 2),
+        ('cold = "1MiB"', 0.000977),
+        ('cold = "14TB"', 13_000),
+        ('cold = "9999TB"', 1e6),
+        ("weight = 1", 1),
+    ],
+)
+def test_the_default_weight_follows_the_size_and_not_the_free_space(
+    size: Start, run: Run, line: str, weight: float
+) -> None:
+    size(8 * GiB)
+    size(7 * GiB)
+    Path("node.toml").write_text(f'data = "data"\n{line}')
+    assert run("config", "check", "node.toml", "--json").json["weight"]["value"] == weight

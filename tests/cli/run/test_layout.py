@@ -136,7 +136,7 @@ def test_usable_cores_are_those_of_the_affinity_within_every_quota(
             {"shards": 65},
             "--hot is divided among the shards, and each needs 1MiB: use 65MiB or more",
         ),
-        ({"shards": 4, "weight": 0.001}, "too small for this many shards"),
+        ({"shards": 4, "weight": MIN_WEIGHT}, "too small for this many shards"),
         ({"shards": 2, "id": "n" * 63}, "shorten --id"),
         ({"shards": 4, "http": "0.0.0.0:7704"}, "listen uses ports 7701 to 7704, but http"),
         ({"shards": 4, "redis": "127.0.0.1:7697"}, "redis uses ports 7697 to 7701"),

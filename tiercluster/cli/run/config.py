@@ -435,11 +435,15 @@ def combine(given: Mapping[str, Given]) -> Effective:
 
 
 def with_disk_size(effective: Effective) -> Effective:
-    """Choose the size of the cold tier, unless a setting gives it. This looks at the disks."""
-    if effective.origins["cold.size"] != DEFAULT_ORIGIN:
-        return effective
-    settings, origin = disk_size.choose(effective.settings)
-    return Effective(settings, {**effective.origins, "cold.size": origin})
+    """Choose the size of the cold tier and the weight, unless given. This looks at the disks."""
+    settings = effective.settings
+    origins = dict(effective.origins)
+    if origins["cold.size"] == DEFAULT_ORIGIN:
+        settings, origins["cold.size"] = disk_size.choose(settings)
+    if origins["weight"] == DEFAULT_ORIGIN:
+        settings = replace(settings, weight=disk_size.default_weight(settings))
+        origins["weight"] = "cold.size in GiB"
+    return Effective(settings, origins)
 
 
 def _raft_beside(listen: str) -> str:

@@ -17,9 +17,10 @@ import structlog
 
 from tiercluster.common.files import replace_file
 from tiercluster.common.formats import check_formats
-from tiercluster.common.units import check_tier_size, short_size
+from tiercluster.common.units import UNITS, check_tier_size, short_size
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.resources import MIN_DISK_BYTES, default_disk_bytes
+from tiercluster.tiermap import MAX_WEIGHT
 from tiercluster.tiermap.raft import lock_directory
 
 RECORD = "disk_size"
@@ -36,6 +37,11 @@ def choose(settings: NodeSettings) -> tuple[NodeSettings, str]:
     total_bytes = (recorded or _by_free_space(disks)) * len(disks)
     cold = replace(settings.cold, capacity_bytes=total_bytes)
     return replace(settings, cold=cold), LAST_START if recorded else FREE_SPACE
+
+
+def default_weight(settings: NodeSettings) -> float:
+    """Return the size of the cold tier in GiB, rounded to three digits."""
+    return min(float(f"{settings.cold.capacity_bytes / UNITS['GiB']:.3g}"), MAX_WEIGHT)
 
 
 def log_choice(settings: NodeSettings, origin: str) -> None:

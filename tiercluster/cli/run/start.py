@@ -141,7 +141,9 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
 @click.option(
     "--zone", metavar="NAME", help="Rack or availability zone; replicas are spread across zones."
 )
-@click.option("--weight", metavar="W", help="This node's relative share of the keys. [default: 1]")
+@click.option(
+    "--weight", metavar="W", help="This node's relative share of the keys. [default: --cold in GiB]"
+)
 @click.option(
     "--replicas", metavar="N", help="Number of nodes that store each entry, 1 to 3. [default: 2]"
 )

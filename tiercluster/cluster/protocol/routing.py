@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import chain, islice
-from math import ceil, log
+from math import ceil, fsum, log
 from types import MappingProxyType
 
 from xxhash import xxh3_64_intdigest
@@ -41,7 +41,7 @@ from tiercluster.tiermap import (
     TierRef,
 )
 
-from .domains import EXTRA_HOLDERS, SPREAD, Domains
+from .domains import EXTRA_HOLDERS, SPREAD, TIGHT, Domains
 
 POSITION_BITS = 24  # a scan's cursor is a slot, then a position in it, the same on every node
 LEVELLED = 3  # choices per slot with bounded loads: the maximum number of copies of a key
@@ -130,7 +130,7 @@ def _choices(nodes: Places) -> Choices:
         if domains and rank:
             domains.choose(ranked, rank, list(fair) if rank < LEVELLED else None)
         else:
-            _choose(ranked, rank, list(fair))
+            _choose(_least_choice_first(ranked, rank, weights), rank, list(fair))
     return tuple([tuple([names[i] for i in order]) for order in ranked])
 
 
@@ -158,6 +158,17 @@ def _drawn(node: str, slots: int) -> Sequence[float]:
     return array(
         "d", [xxh3_64_intdigest(prefix + s.to_bytes(2, "big")) >> 12 for s in range(slots)]
     )
+
+
+def _least_choice_first(
+    ranked: list[list[int]], rank: int, weights: list[float]
+) -> list[list[int]]:
+    """Move the slots whose earlier choices have much of the weight to the front.
+
+    The slots of a large node have to go to the small ones, and use up their room. So the other
+    slots go to the large node, as in `Domains`."""
+    tight = TIGHT * fsum(weights)
+    return sorted(ranked, key=lambda order: -max(tight, fsum([weights[n] for n in order[:rank]])))
 
 
 def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
@@ -220,6 +231,11 @@ def serving_nodes(tier_map: TierMap) -> frozenset[str]:
 def backfilling_nodes(tier_map: TierMap) -> frozenset[str]:
     """The members that are copying the entries they will own."""
     return frozenset(m.id for m in tier_map.members if m.is_backfilling)
+
+
+def is_newcomer(tier_map: TierMap, member: Member) -> bool:
+    """Whether a member is backfilling and not in the ring yet, so that it awaits a rebalance."""
+    return member.is_backfilling and all(node != member.id for node, *_ in tier_map.ring)
 
 
 def holders(tier_map: TierMap) -> Choices:

@@ -17,14 +17,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from tiercluster.cluster.protocol.routing import holders
+from tiercluster.cluster.protocol.routing import holders, is_newcomer
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.tiermap import HandedOver, Member, NodeState, Rebalanced, TierMap, relied_on
-
-
-def is_newcomer(tier_map: TierMap, member: Member) -> bool:
-    """Whether a member is backfilling and not in the ring yet, so that it awaits a rebalance."""
-    return member.is_backfilling and all(node != member.id for node, *_ in tier_map.ring)
 
 
 class Rebalancer:

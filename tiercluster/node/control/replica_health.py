@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from math import inf
 
+from tiercluster.cluster.protocol.routing import is_newcomer
 from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.node.peers.membership.timeout_multiplier import MANY
@@ -23,8 +24,6 @@ from tiercluster.tiermap import (
     TierMap,
     evidence,
 )
-
-from .rebalance import is_newcomer
 
 BACKFILL_TIMEOUT_S = 900.0  # then a member serves, and asks its replicas for what it lacks
 SPARED_S = 3.0  # extra time for a silent replica that may have entries that this node lacks

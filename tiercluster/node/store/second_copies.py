@@ -2,7 +2,8 @@
 
 | The copy | may evict |
 | --- | --- |
-| moves the value: its member joins or returns, or no present holder stays | as a write |
+| moves the value: its member returns, or no present holder stays | as a write |
+| does so, but its member fills up before another holder | as a second copy |
 | stands in for a member that has been away for less than SHORT_OUTAGE_S | nothing |
 | is any other second copy | what is worth much less; if it is valuable, anything cheap |
 
@@ -12,14 +13,22 @@ docs/decisions/0075-one-ranking.md.
 
 from __future__ import annotations
 
-from itertools import takewhile
+from collections import Counter
+from itertools import chain, permutations, takewhile
 
 from tiercluster.cluster.protocol.messages import Evicts
-from tiercluster.cluster.protocol.routing import Ring, backfilling_nodes, ring_of, serving_nodes
+from tiercluster.cluster.protocol.routing import (
+    Ring,
+    backfilling_nodes,
+    is_newcomer,
+    ring_of,
+    serving_nodes,
+)
 from tiercluster.node.common.map_view import MapView
-from tiercluster.tiermap import Member, NodeState
+from tiercluster.tiermap import Member, NodeState, TierMap, has_working_disk
 
 SHORT_OUTAGE_S = 30.0
+FULLER = 1.2  # times the slots per weight of a larger member; the ring itself varies by less
 
 
 class SecondCopies:
@@ -30,6 +39,7 @@ class SecondCopies:
         self._away_since: dict[str, float] = {}
         self._moved: set[int] = set()  # the slots whose holders are all about to change
         self._ring = Ring(())
+        self._filling_first: dict[str, set[int]] = {}
 
     def use_map(self, now: float) -> None:
         tier_map, before = self._view.map, self._away_since
@@ -39,6 +49,7 @@ class SecondCopies:
             if _is_away(member) or (member.is_backfilling and member.id in before)
         }
         self._ring = ring_of(tier_map)
+        self._filling_first = _filling_first(tier_map)
         self._moved = set()
         if tier_map.old_ring:
             serving, copies = serving_nodes(tier_map), tier_map.copies
@@ -51,15 +62,45 @@ class SecondCopies:
         """The members whose outage is still short."""
         return {one for one, since in self._away_since.items() if now < since + SHORT_OUTAGE_S}
 
+    def filled_first(self, node: str) -> set[int]:
+        """Return the slots in which a larger holder still has room when that node is full.
+
+        Weights cannot prevent that: beside one large disk, small ones get all second copies."""
+        return self._filling_first.get(node, set())
+
     def evicts(self, node: str, slot: int, now: float) -> Evicts:
         """What a copy in this slot may evict on that node."""
         member = self._view.members.get(node)
         is_arriving = member is not None and member.is_backfilling
-        if is_arriving or self._view.map.copies == 1 or slot in self._moved:
-            return Evicts.ALWAYS
+        is_returning = is_arriving and not is_new(self._view, node)
+        if is_returning or self._view.map.copies == 1 or slot in self._moved:
+            return Evicts.LESSER if slot in self.filled_first(node) else Evicts.ALWAYS
+        if is_arriving:
+            return Evicts.LESSER
         expected = self.expected(now)
         ahead = takewhile(node.__ne__, self._ring.preference(slot)) if expected else ()
         return Evicts.LESSER if expected.isdisjoint(ahead) else Evicts.NEVER
+
+
+def is_new(view: MapView, node: str) -> bool:
+    """Whether the node is still joining. What it evicts is then no reason for others to follow."""
+    member = view.members.get(node)
+    return member is not None and is_newcomer(view.map, member)
+
+
+def _filling_first(tier_map: TierMap) -> dict[str, set[int]]:
+    """Return `SecondCopies.filled_first` for each member, once all keys have moved."""
+    weights = {m.id: m.weight for m in tier_map.members if has_working_disk(m)}
+    if len(set(weights.values())) <= 1:
+        return {}
+    table = Ring(tier_map.new_ring).best(weights, tier_map.copies)
+    loads = {node: slots / weights[node] for node, slots in Counter(chain(*table)).items()}
+    found: dict[str, set[int]] = {}
+    for slot, nodes in enumerate(table):
+        for node, other in permutations(nodes, 2):
+            if weights[node] < weights[other] and loads[node] > FULLER * loads[other]:
+                found.setdefault(node, set()).add(slot)
+    return found
 
 
 def _is_away(member: Member) -> bool:

@@ -56,7 +56,7 @@ def test_the_preferences_of_known_slots_never_change() -> None:
     assert [" ".join(UNEQUAL.preference(s)) for s in slots] == [
         "n2 n3 n1",
         "n3 n1 n2",
-        "n2 n1 n3",
+        "n2 n3 n1",
         "n3 n2 n1",
     ]
 
@@ -146,3 +146,8 @@ def test_the_owners_of_all_slots_are_those_of_each_preference(weights):
     expected = [next(n for n in ring.preference(s) if n in serving) for s in range(SLOTS)]
     assert ring.owners(serving) == tuple(expected)
     assert ring.owners(set()) == (None,) * SLOTS
+
+
+def test_a_node_with_most_of_the_weight_holds_every_slot() -> None:
+    weights = {"n1": 4.0, "n2": 1.0, "n3": 1.0, "n4": 1.0}
+    assert all("n1" in nodes for nodes in Ring(weights.items()).best(weights, 2))

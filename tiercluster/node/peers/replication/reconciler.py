@@ -47,7 +47,7 @@ from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.reads import RecentReads
 from tiercluster.node.store.entries.store import EntryStore, Fetched, Keys, NeedsFetch
 from tiercluster.node.store.parts.tasks import Steps, Task, ask
-from tiercluster.node.store.second_copies import SecondCopies
+from tiercluster.node.store.second_copies import SecondCopies, is_new
 from tiercluster.node.store.tables.batches import ROW_BITS, ROW_MASK
 from tiercluster.node.store.tables.ledger_table import address_of
 from tiercluster.node.store.tables.worths import band_in, bytes_in, hits_in, with_hits
@@ -118,6 +118,7 @@ class Reconciler:
         self._sender = sender
         self._backfill = backfill
         self._intake = intake
+        self._rule = rule
         self._outbox = outbox
         self._put_off = put_off
         self._offers = _Offers(view, store, reads, peers, rule, self._evict, lane)
@@ -172,6 +173,7 @@ class Reconciler:
             self._young_after = self._last_row
             self._last_row = self._ledger.last_row
             self._aged_at = now
+            self._doubt_misses()
         if self._recent.is_due(now):
             self.share_reads(now)
         if not self._view.map.is_replicating:  # no other node has what this one lacks
@@ -263,13 +265,25 @@ class Reconciler:
         if not self._view.map.is_replicating or self._store.is_sealed:
             return
         alone = Keys()
+        is_joining = is_new(self._view, self._view.node)
         for key, slot in keys:
-            if owned[slot] and not budget.is_short:
+            if is_joining or slot in self._rule.filled_first(self._view.node):
+                self._store.completeness.thin((slot,))
+                alone.append((key, slot))
+            elif owned[slot] and not budget.is_short:
                 self._sender.drop(slot, key)
             else:
                 alone.append((key, slot))
         for node, its in self._by_other_holder(alone).items():
-            self._say_evicted(node, its, budget.standing)
+            self._say_evicted(node, its, NOT_TO_FOLLOW if is_joining else budget.standing)
+
+    def _doubt_misses(self) -> None:
+        """Have misses ask the larger holders, once this disk has been full. Marking each eviction
+        is not enough: a read can find a row gone before the commit is reported."""
+        store = self._store
+        slots = self._rule.filled_first(self._view.node).difference(store.completeness.thinned)
+        if slots and (self._intake.declined or store.left["evicted"]):
+            store.completeness.thin(slots.intersection(store.directory.kept))
 
     def _say_too_large(self) -> None:
         keys, self._ledger.too_large = [*self._ledger.too_large.items()], {}

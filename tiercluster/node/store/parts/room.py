@@ -32,6 +32,7 @@ from tiercluster.node.common.effects import Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
+from tiercluster.node.store.second_copies import is_new
 from tiercluster.node.store.tables.part_table import LargeValue, room_for
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
 from tiercluster.store.parts import Part
@@ -240,6 +241,8 @@ class Room:
         ids = [victim.id for victim in victims]
         if self._view.map.copies == 1:
             self._drop_everywhere(ids)
+        elif is_new(self._view, self._view.node):
+            self._tell(ids, NOT_TO_FOLLOW, is_final=False)
         else:
             self._tell(ids, self._budget.standing, is_final=False)
 

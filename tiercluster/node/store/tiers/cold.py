@@ -17,6 +17,7 @@ from tiercluster.store.ranking import (
     Rank,
     Ranking,
     highest_lesser,
+    is_valuable,
 )
 
 from .warm import LARGEST_SHARE
@@ -158,7 +159,7 @@ class DiskBudget:
         needed = self._log_needs
         share = limit // NEWCOMERS_SHARE
         if needed > share:
-            share = max(share, (limit - self._valuable_bytes) // 2)
+            share = max(share, (limit - self.valuable_bytes) // 2)
         largest = max(value_bytes, self.largest_value_bytes, self._wanting_bytes)
         beside = limit - largest - min(self.ledger_bytes, self.least_bytes)
         return min(needed, share, max(beside, self.least_bytes))
@@ -219,13 +220,14 @@ class DiskBudget:
         return self.ranked_room() - self.ranked_bytes - self.pending_bytes
 
     @property
-    def _valuable_bytes(self) -> int:
+    def valuable_bytes(self) -> int:
+        """The room that costly or much-read rows and parts take."""
         return self.ranking.parts.valuable + self.room_of_rows(self.ranking.rows.valuable)
 
     @property
     def spare_bytes(self) -> int:
         """The room that rows and parts can get without the eviction of a valuable one."""
-        return max(self.ranked_room() - self._valuable_bytes, 0)
+        return max(self.ranked_room() - self.valuable_bytes, 0)
 
     def _bytes_up_to(self, highest: int) -> int:
         """The room of the rows and parts up to this band."""
@@ -251,9 +253,11 @@ class DiskBudget:
 
         Disks that fill alike follow each other, so a value has all its copies or none. But this one
         keeps the value if it has a fair share of much less valuable ones, or of room that the other
-        lacks. And a sick disk must not empty a healthy one."""
+        lacks; a valuable one until it is nearly full of such. And a sick disk must not empty a
+        healthy one."""
         is_smaller = their_limit < self.limit - 2 * self.least_bytes
-        if is_smaller and is_short:
+        is_worth_keeping = is_valuable(band) and self.spare_bytes > self.least_bytes
+        if is_smaller and (is_short or is_worth_keeping):
             return False
         spare_bytes = max(self._free_bytes, 0) if is_smaller else 0
         return spare_bytes + self._bytes_up_to(band - MUCH_LESS) < self.limit // SPARE_SHARE

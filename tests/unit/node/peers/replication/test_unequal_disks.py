@@ -1,0 +1,60 @@
+"""A disk that has no room for its second copies costs no value that another disk has."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.unit.node.engines_world import Cluster
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.settings import MiB
+from tiercluster.tiermap import NodeState
+
+from .test_reconciler import HOUR, named, total, write
+
+
+def missing(cluster: Cluster, names: list[bytes]) -> list[bytes]:
+    cluster.run_until_stable()
+    return [name for name in names if not cluster.get(name)]
+
+
+def one_large_disk() -> Cluster:
+    cluster = Cluster(cold=MiB, n1=4 * MiB)
+    cluster.change("n1", weight=4.0)
+    cluster.run_until_stable()
+    return cluster
+
+
+def test_a_large_disk_keeps_what_small_ones_evict() -> None:
+    cluster = one_large_disk()
+    names = write(cluster, named("costly", 58), HOUR)
+    assert total(cluster, "evicted")
+    for name in names:  # as in a commit that has not been reported yet
+        cluster["n2"].shard.store.forget(name, slot_of(name))
+    assert missing(cluster, names) == []
+
+
+@pytest.mark.slow
+def test_a_small_disk_that_returns_evicts_nothing_costly() -> None:
+    cluster = one_large_disk()
+    cluster.change("n3", state=NodeState.DOWN)
+    names = write(cluster, named("costly", 50), HOUR)
+    cluster.change("n3", state=NodeState.UP, incarnation="n3#2", backfilling=True)
+    assert missing(cluster, names) == []
+    assert cluster["n3"].counter("copies_declined")
+
+
+@pytest.mark.slow
+def test_a_third_node_evicts_nothing_costly_from_two_full_ones() -> None:
+    cluster = Cluster(cold=MiB)
+    cluster.change("n3", state=NodeState.LEFT)
+    cluster.run_until_stable()
+    names = write(cluster, named("costly", 40), HOUR)
+    evicted = missing(cluster, names)
+    cluster.map = replace(cluster.map, old_ring=cluster.map.ring)
+    cluster.change("n3", state=NodeState.UP, incarnation="n3#2", backfilling=True)
+    cluster.run_until_stable()
+    cluster.map = replace(cluster.map, old_ring=())
+    cluster.change("n3", backfilling=False)
+    assert missing(cluster, names) == evicted
