@@ -252,7 +252,7 @@ def test_the_docs_describe_the_settings_for_operators_with_their_defaults() -> N
     page = PAGE.read_text().replace("the machine's name", machine_name())
     described = dict(re.findall(r"^\| `([a-z_.]+)` \|[^|]*\| ?`?([^|`]*)`? \|", page, re.MULTILINE))
     defaults = {name: _as_on_the_page(value) for name, value, _ in load(None, {}).rows()}
-    assert described == defaults | {"cold.size": "by free space"}
+    assert described == defaults | {"cold.size": "by free space", "weight": "the cold size in GiB"}
 
 
 def test_the_docs_name_the_settings_for_tests_on_one_list() -> None:

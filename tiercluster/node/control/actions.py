@@ -2,17 +2,33 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.node.common.messages import ShardOrder, ShardReport
-from tiercluster.tiermap import MapState
+from tiercluster.tiermap import MapState, Member
 from tiercluster.tiermap.raft import ConsensusEvent
 
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
     """An operator or a signal asks for a clean stop."""
+
+
+@dataclass(frozen=True, slots=True)
+class StatusesHeard:
+    """The answer to `AskStatuses`: the status of each member that has told it, by its id."""
+
+    statuses: Mapping[str, NodeStatus]
+
+
+@dataclass(frozen=True, slots=True)
+class AskStatuses:
+    """Ask these members for their statuses. The result arrives as `StatusesHeard`."""
+
+    members: tuple[Member, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +128,7 @@ Action = (
     TellShard
     | ProposeFrame
     | AskBarrier
+    | AskStatuses
     | SubscribeToFeed
     | LeaveFeed
     | Suspect
@@ -120,4 +137,4 @@ Action = (
     | Finish
     | Log
 )
-ControlEvent = ShardReport | ConsensusEvent[Any] | StopRequested
+ControlEvent = ShardReport | ConsensusEvent[Any] | StopRequested | StatusesHeard

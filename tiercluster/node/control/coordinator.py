@@ -8,6 +8,7 @@ Each question is answered by one module, which returns the `Proposal`s that it w
 
     quorum              is there a leader, and has this node caught up with it?
     identity            is this node's cluster the one that the other members expect?
+    room_check          can a new node hold its share of the costly values?
     lifecycle           does this process join, stop or exit?
     resumption          does a stopped cluster serve again?
     failure_detector    which members are silent?
@@ -70,6 +71,7 @@ from .actions import (
     ControlEvent,
     Log,
     ProposeFrame,
+    StatusesHeard,
     StopRequested,
     Suspect,
     TellShard,
@@ -87,6 +89,7 @@ from .quorum import NextVoters, QuorumStatus, split_brain_proposals
 from .rebalance import Rebalancer
 from .replica_health import ReplicaHealth
 from .resumption import Resumption
+from .room_check import RoomCheck, RoomStage
 
 TICK_S = 0.02  # between ticks while anything is pending
 CALM_S = 0.15  # between ticks otherwise
@@ -104,6 +107,7 @@ class Coordinator:
         new_id: Returns a unique command id.
         jitter: Returns a random number from 0 to 1.
         saved: The map that the node starts with (`identity.plan_start`).
+        room: DUE if the shell answers `AskStatuses`, which the check of a first join needs.
     """
 
     def __init__(
@@ -115,6 +119,7 @@ class Coordinator:
         now: float,
         saved: MapState = NO_STATE,
         hash_secret: bytes = b"",
+        room: RoomStage = RoomStage.PASSED,
     ) -> None:
         self._settings = settings
         self._jitter = jitter
@@ -123,6 +128,7 @@ class Coordinator:
         self.counters: Counter[str] = Counter()
         self._lifecycle = Lifecycle(settings, token, self.counters, now, hash_secret)
         self._identity = Identity(settings, token, saved.map, now)
+        self._room = RoomCheck(settings, room)
         self._resumption = Resumption(settings)
         self._turn = ShardTurn(now, frozenset())  # the last one
         self._tiers = TierFailover(settings.id, settings.recovery)
@@ -227,6 +233,8 @@ class Coordinator:
                 self._actions += self._identity.heard(event, self._state.map, is_voting)
             case BarrierDone():
                 self._barrier_done(event, now)
+            case StatusesHeard():
+                self._judge_room(event, now)
             case LearnerStatus():
                 self._next_voters.reached = event
             case TierTripped():
@@ -266,6 +274,12 @@ class Coordinator:
             case _:
                 self._actions += self._quorum.handle(event, self._state, now)
         return self.tick(now, wall)
+
+    def _judge_room(self, heard: StatusesHeard, now: float) -> None:
+        """Finish the check of a first join, and exit if the node is refused."""
+        self._actions += self._room.judge(heard.statuses, self._state.map)
+        if self._room.stage is RoomStage.REFUSED:
+            self._actions += self._lifecycle.end(self._room.refusal, now, "join_refused")
 
     def _barrier_done(self, done: BarrierDone, now: float) -> None:
         """Pass a barrier's result to `Identity` and `QuorumStatus`, which both request barriers."""
@@ -443,6 +457,7 @@ class Coordinator:
         is_caught_up, incarnation = self._quorum.is_caught_up, self._lifecycle.incarnation
         if is_caught_up:
             proposals += self._resumption_proposals(now)
+            self._actions += self._room.begin(map_)
         if takes_part and is_caught_up and not (map_.is_stopped or self._resumption.is_in_doubt):
             proposals += self._detector.proposals
             have_all = self._rebalance.serving_have_all(map_)
@@ -462,6 +477,7 @@ class Coordinator:
         for split_brain in (self._quorum.split_brain, self._identity.rollback):
             proposals += split_brain_proposals(self._settings.id, split_brain, map_)
         may_join = self._identity.allows_join(map_, now) and not self._resumption.holds_join
+        may_join = may_join and self._room.stage is RoomStage.PASSED
         own_proposals, actions = self._lifecycle.proposals(
             self._state, is_caught_up, now, wall, may_join
         )

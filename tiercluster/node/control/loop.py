@@ -10,11 +10,13 @@ from typing import Protocol, assert_never
 
 from tiercluster.cluster.protocol.routing import prepare
 from tiercluster.node.common.messages import ShardOrder, UseKeys, UseMap
+from tiercluster.tiermap import Member
 from tiercluster.tiermap.raft import Stalled
 
 from .actions import (
     Action,
     AskBarrier,
+    AskStatuses,
     BecomeReady,
     ControlEvent,
     Finish,
@@ -41,6 +43,9 @@ class ControlShell(Protocol):
 
     def tell_shard(self, order: ShardOrder) -> bool:
         """Enqueue an order without blocking; False if the shard's inbox is full."""
+
+    def ask_statuses(self, members: tuple[Member, ...], /) -> None:
+        """Have `StatusesHeard` delivered later, without blocking."""
 
     def become_ready(self) -> None: ...
 
@@ -107,6 +112,8 @@ class ControlLoop:
                     self._consensus.propose(frame)
                 case AskBarrier(token):
                     self._consensus.barrier(token)
+                case AskStatuses(members):
+                    self._shell.ask_statuses(members)
                 case SubscribeToFeed(state, first, anew):
                     self._consensus.subscribe_to_feed(state, first, anew)
                 case LeaveFeed():

@@ -557,6 +557,7 @@ class ShardEngine:
             ("values_at_risk", rows.at_risk + parts.at_risk.values if is_read else 0),
             ("last_copies", sum(one.values for one in last)),
             ("last_copy_bytes", sum(one.size_bytes for one in last)),
+            ("valuable_bytes", self.store.budget.valuable_bytes),
             ("spare_bytes", self.store.budget.spare_bytes),
         )
 

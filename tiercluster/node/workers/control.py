@@ -24,10 +24,11 @@ from tiercluster.node.control.actions import (
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.control.loop import ControlLoop, ControlMessage
 from tiercluster.node.control.map_source import Consensus
+from tiercluster.node.control.room_check import RoomStage
 from tiercluster.node.monitoring.node_view import NodeView
 from tiercluster.node.monitoring.page.life import Life
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import NO_STATE, MapState
+from tiercluster.tiermap import NO_STATE, MapState, Member
 from tiercluster.tiermap.raft import ConsensusEvent
 
 from .inbox import Inbox
@@ -48,6 +49,7 @@ class ControlWorker:
         token: str,
         tell_shard: Callable[[ShardOrder], bool],
         make_consensus: Callable[[Callable[[ConsensusEvent[Any]], object]], Consensus],
+        ask_statuses: Callable[[tuple[Member, ...]], None],
         on_ready: Callable[[], None],
         on_end: Callable[[], object],
         saved: MapState = NO_STATE,
@@ -56,6 +58,7 @@ class ControlWorker:
         self.inbox: Inbox[ControlMessage] = Inbox(INBOX_LIMIT)
         self.tell_shard = tell_shard
         self.consensus = make_consensus(self.inbox.tell)
+        self.ask_statuses = ask_statuses
         self.become_ready = on_ready
         self._on_end, self._save = on_end, save
         self._coordinator = Coordinator(
@@ -66,6 +69,7 @@ class ControlWorker:
             monotonic(),
             saved,
             token_bytes(16),
+            RoomStage.DUE,
         )
         self._loop = ControlLoop(self._coordinator, self.consensus, self)
         self._view = self._coordinator.view()

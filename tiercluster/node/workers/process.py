@@ -6,6 +6,7 @@ import gc
 import os
 import signal
 import sys
+import threading
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -20,7 +21,17 @@ from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.protocol.codec import encode_request
-from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Hello, Kind, Request, Welcome
+from tiercluster.cluster.protocol.messages import (
+    CLIENT_ID_BYTES,
+    Fields,
+    Hello,
+    Kind,
+    Request,
+    Result,
+    StatusQuery,
+    Welcome,
+)
+from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.common.addresses import is_loopback, split
 from tiercluster.common.clock import monotonic
 from tiercluster.common.formats import check_formats, record_formats
@@ -35,11 +46,20 @@ from tiercluster.node.access.security import (
     stamp,
 )
 from tiercluster.node.common.messages import KeysNotRenewed, LendDisk, UseKeys, UseRedisSecrets
+from tiercluster.node.control.actions import StatusesHeard
 from tiercluster.node.control.identity import DataFound, Start, plan_start
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.settings import NodeSettings
 from tiercluster.platforms.heap import keep_free_pages, return_free_pages, share_one_heap
-from tiercluster.tiermap import MapState, NodeState, TierMap, Voters, decode_map, first_member_of
+from tiercluster.tiermap import (
+    MapState,
+    Member,
+    NodeState,
+    TierMap,
+    Voters,
+    decode_map,
+    first_member_of,
+)
 from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
 
 from .control import ControlWorker
@@ -63,7 +83,7 @@ SWITCH_INTERVAL_S = 1e-4  # measured: docs/decisions/0005-threads.md
 RETURN_S, RETURN_TIMES = 60.0, 5000
 INBOX_LIMIT = 10  # messages queued for the main thread; see _handle_signals
 KEPT_FREE_BYTES = 32 * 2**20  # between trims: a large answer's values, and the answer made of them
-HELLO_S = 1.5  # for a namesake; a dead host does not even refuse the connection
+HELLO_S = 1.5  # for another node's answer; a dead host does not even refuse the connection
 POLL_S = 0.05
 # Begins a clean stop, and never counts as the second signal. Before the node has a handler for it,
 # it ends the process, which has not opened its disk by then.
@@ -182,7 +202,8 @@ class Node:
         self._settings = settings
         keys = _load_keys(settings)
         _check_keys(settings, keys)
-        _refuse_namesake(settings, saved.map, keys.for_links if keys else None)
+        link_keys = keys.for_links if keys else None
+        _refuse_namesake(settings, saved.map, link_keys)
         if found.damage:
             log.warning("damage_found", what=found.damage)
         if not saved.map.members:
@@ -195,6 +216,9 @@ class Node:
             token,
             tell_shard=lambda order: self._shard.orders.tell(order),
             make_consensus=lambda tell: _make_consensus(settings, flags, saved, token, keys, tell),
+            ask_statuses=lambda members: threading.Thread(
+                target=self._ask_statuses, args=(members, link_keys), name="statuses", daemon=True
+            ).start(),
             on_ready=on_ready,
             on_end=lambda: self.inbox.tell(MainMessage.ENDED),
             saved=saved,
@@ -227,6 +251,15 @@ class Node:
         self.control.start()
         if self._http is not None:
             self._http.start()
+
+    def _ask_statuses(self, members: tuple[Member, ...], keys: CurveKeys | None) -> None:
+        """Tell the control worker the statuses of those members that answer in time."""
+        statuses = {}
+        for member in members:
+            with suppress(TierclusterError, ValueError, zmq.ZMQError):
+                answer = _request(member.address, Kind.STATUS, StatusQuery(), keys)
+                statuses[member.id] = decode_status(answer)
+        self.control.inbox.tell(StatusesHeard(statuses))
 
     def renew_keys(self) -> None:
         """Read the key directory again and use its keys. If they are unusable, log an error and
@@ -473,22 +506,22 @@ def _ask(address: str, keys: CurveKeys | None) -> tuple[str, TierMap]:
     """The id and the map of the node at this address. Both are empty if it does not tell them,
     because a failed check must not block the start."""
     with suppress(TierclusterError, ValueError):
-        if found := _welcome(address, keys):
+        if isinstance(found := _request(address, Kind.HELLO, Hello(), keys), Welcome):
             return found.node, decode_map(found.map)
     return "", TierMap()
 
 
-def _welcome(address: str, keys: CurveKeys | None) -> Welcome | None:
-    """The Welcome of the node at this address; None on a timeout."""
-    hello = Request(Kind.HELLO, 1, 0, 0, os.urandom(CLIENT_ID_BYTES), False, Hello())
+def _request(address: str, kind: Kind, fields: Fields, keys: CurveKeys | None) -> Result | None:
+    """The answer of the node at this address; None on a timeout."""
+    request = Request(kind, 1, 0, 0, os.urandom(CLIENT_ID_BYTES), False, fields)
     context, until, is_sent = new_context(), monotonic() + HELLO_S, False
     link = Link(context, address, keys)
     try:
         while (now := monotonic()) < until and not link.failed_at:
             link.read_monitor(now)
-            is_sent = is_sent or link.send(encode_request(hello))
+            is_sent = is_sent or link.send(encode_request(request))
             reply = link.receive(now)
-            if reply is not None and isinstance(reply.fields, Welcome):
+            if reply is not None and reply.rid == request.rid:
                 return reply.fields
             wait_for([link], POLL_S)
         return None

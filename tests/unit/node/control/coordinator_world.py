@@ -29,6 +29,7 @@ from tiercluster.node.control.actions import (
     TellShard,
 )
 from tiercluster.node.control.coordinator import Coordinator
+from tiercluster.node.control.room_check import RoomStage
 from tiercluster.node.settings import NodeSettings, RecoverySettings
 from tiercluster.tiermap import (
     NO_STATE,
@@ -78,6 +79,7 @@ class World:
         token: str = "t",
         settings: NodeSettings | None = None,
         saved: MapState = NO_STATE,
+        room: RoomStage = RoomStage.PASSED,
     ) -> None:
         self.state = state or MapState()
         for node in others:
@@ -102,6 +104,7 @@ class World:
             lambda: 0.5,
             self.now,
             saved,
+            room=room,
         )
         self.tell(Applied(self.state))
         self.tell(leads)
