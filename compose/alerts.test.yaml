@@ -155,7 +155,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations:
-              summary: a has lost the last complete replica of some slots
+              summary: a has lost the last complete replica of some slots or costly values
               what_to_do: docs/operations.md#missing-replicas
       - alertname: TierclusterValuesLost
         eval_time: 40m

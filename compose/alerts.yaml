@@ -102,7 +102,7 @@ groups:
           what_to_do: docs/operations.md#disk-full
 
       - alert: TierclusterCopiesMissing
-        expr: max by (subject) (tiercluster_finding{kind=~"lacks_copies|at_risk|no_room|out_of_sync"})
+        expr: max by (subject) (tiercluster_finding{kind=~"lacks_copies|at_risk|unreachable|no_room|out_of_sync"})
         for: 30m
         labels:
           severity: warning
@@ -111,11 +111,11 @@ groups:
           what_to_do: docs/operations.md#missing-replicas
 
       - alert: TierclusterValuesLost
-        expr: sum by (instance) (increase(tiercluster_node_events_total{kind="slots_lost"}[15m])) > 0
+        expr: sum by (instance) (increase(tiercluster_node_events_total{kind=~"slots_lost|costly_values_lost"}[15m])) > 0
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has lost the last complete replica of some slots"
+          summary: "{{ $labels.instance }} has lost the last complete replica of some slots or costly values"
           what_to_do: docs/operations.md#missing-replicas
 
       - alert: TierclusterOldCredentials

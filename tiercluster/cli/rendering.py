@@ -16,6 +16,7 @@ from rich.text import Text
 STYLES = {
     "UP": "green",
     "DOWN": "bold red",
+    "LOST": "bold red",
     "LEFT": "dim",
     "DRAINING": "yellow",
     "DRAINED": "yellow",

@@ -25,6 +25,7 @@ from .types import (
     DomainName,
     Evidence,
     Id,
+    Loss,
     Name,
     Namespace,
     NodeId,
@@ -450,6 +451,14 @@ class VoidLedger(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ValuesLost(CommandHeader):
+    """The proposer knows that so many more costly values have no copy. This only makes an event."""
+
+    cause: Loss
+    count: Count
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LimitNamespace(CommandHeader):
     """An operator sets the quota of a namespace; 0 bytes remove it."""
 
@@ -496,6 +505,7 @@ Command = (
     | ReplicaInSync
     | UseLedgers
     | VoidLedger
+    | ValuesLost
     | LimitNamespace
     | Barrier
 )

@@ -64,6 +64,7 @@ from .commands import (
     TierRecovered,
     TierRecovering,
     UseLedgers,
+    ValuesLost,
     VoidLedger,
     VoterReady,
 )
@@ -75,6 +76,7 @@ from .types import (
     FORCED,
     FORCED_RECONFIGURATION_GAP,
     GIVEN_UP,
+    LOST,
     MAX_EVENTS,
     MAX_GRANTORS,
     MAX_MEMBERS,
@@ -93,6 +95,7 @@ from .types import (
     Event,
     Evidence,
     Health,
+    Loss,
     MapState,
     Member,
     MemberState,
@@ -132,6 +135,13 @@ _MOVE_KEYS = (
 )
 _UNPLACED = "left the placement: other nodes take its copies"
 _PLACED = "back in the placement: it has all its copies again"
+_LOSSES = {
+    Loss.DAMAGED: "their last copies were corrupt, or their files were gone",
+    Loss.GIVEN_UP: "their last copies were on a disk or in a ledger that was given up",
+    Loss.EVICTED: "their last copies were evicted for those that a repair or a move brought",
+    Loss.HOLDERS_GONE: "no member has one of their parts any more",
+    Loss.UNREAD: "a ledger without replicas was given up before it was read",
+}
 
 _ForSeveral = TypeVar("_ForSeveral", Restore, RemoveNode)
 
@@ -233,6 +243,8 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return use_ledgers(tier_map)
         case VoidLedger():
             return void_ledger(tier_map, command)
+        case ValuesLost():
+            return done(tier_map)
         case LimitNamespace():
             return limit_namespace(tier_map, command)
         case Barrier():
@@ -244,7 +256,8 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
 def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
     """Normalize the verdict's map, and stamp it as the next version. Returns ``before`` if the
     verdict changes nothing."""
-    if verdict.after is None or verdict.after == before:
+    is_news = isinstance(command, ValuesLost)  # events are found by their versions
+    if verdict.after is None or (verdict.after == before and not is_news):
         return before
     version = max(before.version + 1, verdict.after.recovered_in)
     voted = normalize_reports(normalize_grantors(before, _with_backfills(before, verdict.after)))
@@ -377,6 +390,8 @@ def _events(before: TierMap, after: TierMap, command: Command) -> Iterator[Event
     evidence: Evidence = getattr(command, "evidence", ())
     if before.is_stopped != after.is_stopped:
         yield _stop_event(before, after, command)
+    if isinstance(command, ValuesLost):
+        yield _loss_event(after, command)
     if isinstance(command, LimitNamespace):
         yield _quota_event(before, after, command)
     for member in after.members:
@@ -408,6 +423,13 @@ def _quota_event(before: TierMap, after: TierMap, command: LimitNamespace) -> Ev
     was, is_now = ("LIMITED" if limit else "UNLIMITED" for limit in (old, new))
     facts = ("old_bytes", old), ("new_bytes", new)
     return _event(after, command, CLUSTER, was, is_now, "the quota of a namespace changed", facts)
+
+
+def _loss_event(after: TierMap, command: ValuesLost) -> Event:
+    reason = f"costly or much-read values were lost: {_LOSSES[command.cause]}"
+    count = "unknown" if command.cause is Loss.UNREAD else command.count
+    facts = ("cause", str(command.cause)), ("values", count)
+    return _event(after, command, command.by, "", LOST, reason, facts)
 
 
 def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> Event:

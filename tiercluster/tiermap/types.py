@@ -57,6 +57,7 @@ GIVEN_UP = "drain forced; no other node takes what is left"
 READ_ONLY = "its disk is read-only"  # in place of the reason of such a tier
 FORCED_RECONFIGURATION_GAP = 10_000  # more versions than lost voters can have committed unseen
 CLUSTER = "cluster"  # in place of a node, in the events of a cluster stop and resumption
+LOST = "LOST"  # in place of a state, in the event of a `Loss`
 STOPPED = "stopped"  # reason of a member that is DOWN after a clean stop
 REMOVED_BY_FORCE = "removed while UP"  # prefix of the reason, if a lease may still run
 
@@ -933,6 +934,16 @@ class Event:
     by: Name
     reason: Reason
     evidence: Evidence = ()
+
+
+class Loss(StrEnum):
+    """How costly or much-read values have lost their last copy."""
+
+    DAMAGED = "damaged"
+    GIVEN_UP = "given_up"
+    EVICTED = "evicted"
+    HOLDERS_GONE = "holders_gone"
+    UNREAD = "unread"  # their number is unknown, and counts as one
 
 
 class OutcomeCode(StrEnum):

@@ -6,7 +6,7 @@ import os
 import resource
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -28,12 +28,13 @@ from tiercluster.node.monitoring.unknown_commands import TOOLS
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, Gateway
 from tiercluster.node.workers.resources import raise_limit
-from tiercluster.tiermap import Event
+from tiercluster.tiermap import LOST, Event
 from tiercluster.tiermap.etcd import EtcdError
 
 from .diagnoses import FAIL, OK, WARN, Diagnosis, report
 
 CLOCK_AHEAD_S = 2.0  # an event from further in the future means that clocks differ
+LOSS_SHOWN_S = 7 * 86_400.0  # after its event
 FEW_FILES, ENOUGH_FILES = 1024, 4096
 ASIDE = (FindingKind.DRAINING, FindingKind.NODE_DRAINED)  # these may be about all tiers of a node
 
@@ -219,7 +220,7 @@ def file_limit(limit: int) -> Diagnosis:
     return Diagnosis(OK, "file limit", text)
 
 
-def diagnose_cluster(view: View, events: Iterable[Event], now: float) -> Iterator[Diagnosis]:
+def diagnose_cluster(view: View, events: Sequence[Event], now: float) -> Iterator[Diagnosis]:
     """All lines about a cluster that answered."""
     well = _texts_if_well(view)
     for one in findings(view):
@@ -231,7 +232,19 @@ def diagnose_cluster(view: View, events: Iterable[Event], now: float) -> Iterato
     if calls := view.unknown_commands.get(TOOLS):
         text = f"unsupported monitoring commands or typos were rejected (calls: {calls})"
         yield Diagnosis(OK, "Redis tools", text)
+    yield from _earlier_losses(view, events, now)
     yield _clock(events, now)
+
+
+def _earlier_losses(view: View, events: Iterable[Event], now: float) -> Iterator[Diagnosis]:
+    """The last loss of each node that no longer reports it, as after a restart."""
+    recent = {e.ref: e for e in events if e.to_state == LOST and now < e.time + LOSS_SHOWN_S}
+    for node, event in recent.items():
+        status = view.statuses.get(node)
+        if status is None or not status.count("costly_values_lost"):
+            check = RULES[FindingKind.LOST].topic.format(node)
+            advice = "`tiercluster events` shows when, and how many"
+            yield Diagnosis(WARN, check, event.reason, advice, Runbook.COPIES)
 
 
 def _texts_if_well(view: View) -> dict[str, str]:

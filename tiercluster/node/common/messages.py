@@ -13,7 +13,7 @@ from tiercluster.cluster.protocol.messages import ClusterInfo, Request, Result, 
 from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.security import NodeKeys, RedisSecrets
-from tiercluster.tiermap import TierMap
+from tiercluster.tiermap import Loss, TierMap
 from tiercluster.tiermap.types import TIERS, Evidence, MapState, Tier
 
 from .failures import Failure, FailureKind
@@ -132,6 +132,7 @@ class ShardTurn:
     ``writes_to_disk``: the cold tier takes new entries.
     ``is_read_only``: its disk has refused a write, but can be read.
     ``complete_in``: the map under which the store was sealed with all its entries; 0 for none.
+    ``lost``: the costly values that this process has found lost, by cause.
     """
 
     at: float
@@ -148,6 +149,7 @@ class ShardTurn:
     writes_to_disk: bool = True
     is_read_only: bool = False
     complete_in: int = 0
+    lost: tuple[tuple[Loss, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

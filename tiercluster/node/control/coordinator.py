@@ -85,6 +85,7 @@ from .failure_detector import FailureDetector
 from .handovers import ForcedDrains, HandoverDeadline
 from .identity import Identity
 from .lifecycle import JoinStage, Lifecycle
+from .loss_reports import LossReports
 from .quorum import NextVoters, QuorumStatus, split_brain_proposals
 from .rebalance import Rebalancer
 from .replica_health import ReplicaHealth
@@ -136,6 +137,7 @@ class Coordinator:
         self._detector = FailureDetector(settings.detector, settings.id)
         self._replicas = ReplicaHealth(settings.id)
         self._placement = DiskPlacement()
+        self._losses = LossReports(settings.id)
         self._rebalance = Rebalancer(settings.id)
         self._forced_drains = ForcedDrains()
         self._next_voters = NextVoters(settings.id)
@@ -294,6 +296,7 @@ class Coordinator:
         before, self._state = self._state.map, state
         for one in self._proposer.applied(state, now):
             self._tiers.decided(one.command, one.outcome)
+            self._losses.decided(one.command, now)
             if ejected := self._slow.decided(one.command, one.outcome):
                 self._tiers.ejected(*ejected, now)
             self._log(
@@ -447,6 +450,7 @@ class Coordinator:
         me = map_.member(self._settings.id) if takes_part else None
         self._tiers.use_member(me, now, jitter)
         probes, proposals = self._tiers.tick(now, jitter)
+        proposals += self._losses.proposals(self._turn, now)
         if takes_part:
             proposals += self._tiers.ledger_proposals(self._turn, map_)
             proposals += [

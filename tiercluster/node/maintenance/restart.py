@@ -569,6 +569,7 @@ class Startup:
         if isinstance(answer, ColdFailed):
             self._open_failed(answer.failure, now)
             return
+        self._store.missing.has_unread |= answer.has_lost_ledger
         self.state = DiskState.BARE if answer.marker is None else DiskState.SAVED
         self._reopen_at = inf
         self._found = ledger = FoundLedger(*cbor2.loads(answer.ledger)) if answer.ledger else None

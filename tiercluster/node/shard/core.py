@@ -586,6 +586,8 @@ class ShardCore:
         turn = ShardTurn(now, *facts, is_news, is_full, multiplier, sole_parts, *ledger, *disk)
         if self.engine.store.is_sealed:
             turn = replace(turn, complete_in=self.engine.shutdown.holding.complete_in)
+        if lost := self.engine.store.missing.lost:
+            turn = replace(turn, lost=tuple(lost.items()))
         self._outbox.append(ToControl(turn))
 
 

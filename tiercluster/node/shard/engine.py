@@ -80,6 +80,7 @@ from tiercluster.node.store.entries.walk import Walk
 from tiercluster.node.store.ledger.orphans import Orphans
 from tiercluster.node.store.ledger.restorer import Restorer
 from tiercluster.node.store.ledger.writer import LedgerWriter
+from tiercluster.node.store.losses import Losses
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
 from tiercluster.node.store.probes import Probes, ReadOnlyProber, RoutineProbes
@@ -227,6 +228,7 @@ class ShardEngine:
         )
         self._orphans = Orphans(settings.id, token, store, self._reads, parts.collector, peers)
         self._restorer = Restorer(store, self._reads)
+        self._losses = Losses(view, store, files, parts, self.background.lane())
         self._reclaimer = Reclaimer(store, parts, writer, self._second_chance, self.ledger)
         self.quotas = Quotas(view, store, walk, parts)
         self.probes = Probes(
@@ -446,6 +448,7 @@ class ShardEngine:
             and self._reclaimer.is_idle
             and not self._is_scrub_hurried
             and (not self.store.ledger.restoring or self._restorer.is_idle)
+            and self._losses.is_idle
         )
         return not is_idle or self.shutdown.is_begun or self._census.is_hurried
 
@@ -496,6 +499,7 @@ class ShardEngine:
         self._orphans.tick(now)
         self._light_scrub.tick(now)
         self._deep_scrub.tick(now)
+        self._losses.tick(now)
         self._reclaimer.tick(now)
         self._drains.tick(now)
         self._second_chance.tick(now)
@@ -588,6 +592,7 @@ class ShardEngine:
             self.parts,
             self.ledger,
             self._orphans,
+            self._losses,
             self._recovery,
         )
         return (

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import chain, permutations, takewhile
 
+from tiercluster.cluster.large.placement import counts_as_copy
 from tiercluster.cluster.protocol.messages import Evicts
 from tiercluster.cluster.protocol.routing import (
     Ring,
@@ -40,6 +41,7 @@ class SecondCopies:
         self._moved: set[int] = set()  # the slots whose holders are all about to change
         self._ring = Ring(())
         self._filling_first: dict[str, set[int]] = {}
+        self._is_degraded = False  # some member counts as no copy, or is still arriving
 
     def use_map(self, now: float) -> None:
         tier_map, before = self._view.map, self._away_since
@@ -50,6 +52,9 @@ class SecondCopies:
         }
         self._ring = ring_of(tier_map)
         self._filling_first = _filling_first(tier_map)
+        self._is_degraded = not all(
+            counts_as_copy(m) and m.is_placed and m.serves for m in tier_map.present
+        )
         self._moved = set()
         if tier_map.old_ring:
             serving, copies = serving_nodes(tier_map), tier_map.copies
@@ -67,6 +72,13 @@ class SecondCopies:
 
         Weights cannot prevent that: beside one large disk, small ones get all second copies."""
         return self._filling_first.get(node, set())
+
+    def is_repair(self, evicts: int) -> bool:
+        """Whether a copy that may evict this much is due to a move or a fault. Healthy full disks
+        exchange copies too, and what those evict is an ordinary eviction."""
+        if evicts == Evicts.LESSER:
+            return self._is_degraded
+        return evicts == Evicts.ALWAYS
 
     def evicts(self, node: str, slot: int, now: float) -> Evicts:
         """What a copy in this slot may evict on that node."""

@@ -72,6 +72,7 @@ class FindingKind(StrEnum):
     TIER_LIMITED = auto()
     LACKS_COPIES = auto()
     AT_RISK = auto()
+    UNREACHABLE = auto()
     NO_ROOM = auto()
     OUT_OF_SYNC = auto()
     MOVING = auto()
@@ -151,6 +152,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN, is_awaited=False),
     FindingKind.LACKS_COPIES: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
     FindingKind.AT_RISK: Rule(Level.WARNING, "values on {}", Runbook.COPIES),
+    FindingKind.UNREACHABLE: Rule(Level.WARNING, "values on {}", Runbook.COPIES, is_awaited=False),
     FindingKind.NO_ROOM: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
     FindingKind.OUT_OF_SYNC: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
     FindingKind.MOVING: Rule(Level.WARNING, "owners", None),
@@ -856,6 +858,10 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
         )
         advice = "they are lost unless another node has them; increase --cold, or reduce --shards"
         yield Finding(FindingKind.TOO_LARGE, node, text, advice)
+    if unreachable := status.count("values_unreachable"):
+        text = f"{node} has lost its copy of {costly_values(unreachable)}, and finds no other"
+        advice = "bring back the nodes and disks that are out: only they may still have one"
+        yield Finding(FindingKind.UNREACHABLE, node, text, advice)
     if lost := status.count("slots_lost"):
         text = f"{lost:,} slots have lost their last complete replica since {node} started"
         advice = (
@@ -863,7 +869,7 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
             "`tiercluster events` shows the cause"
         )
         yield Finding(FindingKind.LOST, node, text, advice)
-    if lost := status.count("large_values_lost"):
-        text = f"{lost:,} large values have lost all replicas of a part since {node} started"
+    if lost := status.count("costly_values_lost"):
+        text = f"{node} has found at least {costly_values(lost)} lost since it started"
         advice = "their keys miss until they are written again; see `tiercluster events` for why"
         yield Finding(FindingKind.LOST, node, text, advice)

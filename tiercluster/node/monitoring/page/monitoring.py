@@ -210,6 +210,7 @@ def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
 # Among a shard's counters, but they fall as well as rise.
 _DISK_LEVELS = {
     "parts_held": "Parts of large values stored on this node",
+    "values_unreachable": "Costly values lost here that only an absent node or disk may have",
     "scrub_hurries": "1 while this node searches its disk for missing or damaged copies",
     "parts_to_copy": "Parts whose other copies this node has yet to find or make",
     "part_bytes_to_copy": "Estimated size of the copies of parts that this node has yet to send",

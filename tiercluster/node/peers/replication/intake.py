@@ -73,6 +73,8 @@ class Intake:
         replaced = store.ledger.worth(key, slot)
         hits = wish.hits if wish else 0
         if replaced or self._admits(record, hits, evicts) or store.place_of(key, slot, now) != GONE:
+            if record.flags & PERSISTENT and not replaced and self._rule.is_repair(evicts):
+                store.missing.note_copy(bytes_in(worth_of(record)), now)
             self.place(record, slot, expires, now)
             return
         self._wishes.pop(key, None)

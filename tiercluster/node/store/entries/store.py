@@ -23,12 +23,13 @@ from tiercluster.node.store.changes import Batch, Invalidation
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
 from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
 from tiercluster.node.store.tables.log_table import LogTable
-from tiercluster.node.store.tables.part_table import PartTable
+from tiercluster.node.store.tables.part_table import LargeValue, PartTable
 from tiercluster.node.store.tables.suspended import Baseline, Changes
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
 from tiercluster.node.store.tiers.eviction import MAX_FREQ
 from tiercluster.node.store.tiers.hot import HotTier
+from tiercluster.tiermap import Loss
 from tiercluster.values.serialization import COST, PERSISTENT
 
 from .accounts import Accounts
@@ -122,6 +123,7 @@ class EntryStore:
         self.budget = DiskBudget(settings.cold.capacity_bytes)
         self.log = LogTable(self.budget)
         self.ledger = LedgerTable(self.budget, self.hashes)
+        self.missing = self.ledger.missing
         self.parts = PartTable(self.budget)
         self.packed = PackedEntries(settings, self.log, self.hashes)
         self.warm = self.packed.warm
@@ -429,6 +431,7 @@ class EntryStore:
             self.unchecked.add(slot)
         self.unchecked |= self.ledger.doubt(set(slots) - self.ledger.suspended.keys())
         self.clears.forget_slots(slots)
+        self.missing.forget_slots(slots)  # their keys may have changed unseen
 
     def suspend(self, baselines: Mapping[int, Baseline], unsettled: Mapping[int, Changes]) -> None:
         """Hide the rows of these slots so that they can be restored. Call this before `doubt`."""
@@ -541,6 +544,10 @@ class EntryStore:
             self.left[reason] += count
             self.completeness.lose(self.directory.kept if slots is None else slots)
 
+    def note_missing(self, value: LargeValue, cause: Loss) -> None:
+        """This node is about to lose its parts of the value."""
+        self.missing.note_parts([held.part for held in value.parts.values()], value.band, cause)
+
     def note_evicted(self, count: int, now: float, slots: Iterable[int] | None = None) -> None:
         """The disk has evicted live entries of these slots, or of any (None). If it is short of
         space, the other holders still have them, so a miss must ask those. If it has shrunk or is
@@ -594,6 +601,7 @@ class EntryStore:
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
         """Give up what the ledger has in slots whose index cannot be read back."""
+        self.missing.has_unread = True
         self.ledger.doubt(slots)
         self.lose(set(slots).intersection(self.directory.kept), "unreadable", len(slots))
 
@@ -626,6 +634,8 @@ class EntryStore:
         if place == COLD:
             if self.parts:
                 self.completeness.lose(self.directory.kept)
+            for value in self.parts.values.values():
+                self.note_missing(value, Loss.GIVEN_UP)
             self.parts.clear()
         self._abandon_entries(place)
 

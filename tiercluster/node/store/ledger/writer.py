@@ -49,6 +49,7 @@ from tiercluster.node.store.entries.cold_queue import (
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.store import GRACE_S, EntryStore, Found, Keys, Unknown
 from tiercluster.node.store.tables.batches import (
+    MANIFEST_BIT,
     ROW_BITS,
     ROW_MASK,
     Commit,
@@ -616,6 +617,7 @@ class LedgerWriter:
         A disk that is short of space takes nothing from hot, and an entry that is being read there
         gets a new row."""
         store, policy, slot = self._store, self._store.hot.policy, id >> ROW_BITS
+        worth = self._table.worths.get(id)
         expires, copied = self._table.removed(id, word)
         row = store.directory.rows[slot].get(copied, 0)
         if row and self._budget.is_short:
@@ -627,7 +629,10 @@ class LedgerWriter:
             store.directory.remove(copied, slot)
             store.note_evicted(1, now, (slot,))
             is_intact = bool(key) and store.hashes.word_of(key) == word and slot_of(key) == slot
-            return [(key, slot)] if is_intact and expires > now else []
+            if is_intact and expires > now:
+                if not id & MANIFEST_BIT:  # a large value counts by its parts
+                    store.missing.note_evicted(key, worth, expires, now)
+                return [(key, slot)]
         return []
 
     # --- displaced entries ------------------------------------------------------------------------

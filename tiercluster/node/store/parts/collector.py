@@ -32,9 +32,11 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.errors import SerializationError
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.store.tables.missing import Missing
 from tiercluster.node.store.tables.part_table import LargeValue, PartTable
 from tiercluster.store.parts import Manifest, Part, lease_key, read_manifest
-from tiercluster.tiermap import NodeState
+from tiercluster.store.ranking import is_valuable
+from tiercluster.tiermap import Loss, NodeState
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal
 
@@ -62,7 +64,9 @@ class Collector:
         replicator: Replicator,
         peers: PeerRequests,
         owner_of: Callable[[int], str],
+        missing: Missing,
     ) -> None:
+        self._missing = missing
         self._table, self._files, self._replicator = table, files, replicator
         self._peers, self._owner_of = peers, owner_of
         self._routine, self._hurried = Task(), Task()
@@ -131,7 +135,7 @@ class Collector:
         alive = {}
         for value, its in opened.items():
             if its is None or _has_changed(its[1], tokens):
-                self._end(value.id, "large_values_collected")
+                self.end(value.id, "large_values_collected")
             else:
                 alive[value] = its[0]
         return alive
@@ -145,19 +149,24 @@ class Collector:
 
     def _look_for(self, parts: list[Part]) -> Steps[None]:
         """End the values of which a part is nowhere, as after the loss of all its holders."""
-        for part in (yield from self._nowhere(parts, (PartState.ABSENT, PartState.NO_DISK))):
-            self._end(part.id, "large_values_lost")
+        for part in (yield from self.nowhere(parts, (PartState.ABSENT, PartState.NO_DISK))):
+            value = self._table.values.get(part.id)
+            if value is None:  # its parts here have gone meanwhile, which `Losses` looks into
+                continue
+            if is_valuable(value.band) and not (value.was_evicted or value in self._table.ended):
+                self._missing.lose(self._missing.parts.get(part, Loss.HOLDERS_GONE))
+            self.end(part.id, "large_values_lost")
 
     def gone(self, parts: list[Part]) -> Steps[list[Part]]:
         """Those of the parts that can never be read again: a member knows that their values have
         ended, or nobody has them while no disk is away that might."""
         has_ended = self._table.has_ended
         asked = [part for part in parts if not has_ended(part.id)]
-        nowhere = yield from self._nowhere(asked, (PartState.ABSENT,))
+        nowhere = yield from self.nowhere(asked, (PartState.ABSENT,))
         is_sure = self._files.takes_parts
         return [part for part in parts if has_ended(part.id) or (is_sure and part in nowhere)]
 
-    def _nowhere(self, parts: list[Part], lacks: Container[int]) -> Steps[list[Part]]:
+    def nowhere(self, parts: list[Part], lacks: Container[int]) -> Steps[list[Part]]:
         """The parts for which all members have one of these states, under one map."""
         placement = self._files.placement
         # Any member may have stood in for a holder, and comes back with its parts.
@@ -173,7 +182,8 @@ class Collector:
                     del orders[part]
         return list(orders)
 
-    def _end(self, id: bytes, counter: str) -> None:
+    def end(self, id: bytes, counter: str) -> None:
+        """End a value, and count it unless it had ended before."""
         self._table.counts[counter] += not self._table.has_ended(id)
         self._table.end(id)
 

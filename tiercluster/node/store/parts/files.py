@@ -34,6 +34,7 @@ from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.tables.part_table import HeldPart
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.store.parts import Part
+from tiercluster.tiermap import Loss
 
 from .tasks import Done
 
@@ -204,6 +205,8 @@ class PartFiles:
         """Remove stored parts whose files are missing or corrupt, so that they are sent again."""
         parts = [held for held in damaged if held in self._table]
         for held in parts:
+            band = self._table.values[held.part.id].band
+            self._store.missing.note_parts([held.part], band, Loss.DAMAGED)
             self._table.remove(held)
         if parts:
             self._table.counts["parts_lost"] += len(parts)

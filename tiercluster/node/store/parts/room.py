@@ -37,6 +37,7 @@ from tiercluster.node.store.tables.part_table import LargeValue, room_for
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
 from tiercluster.store.parts import Part
 from tiercluster.store.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank, highest_lesser
+from tiercluster.tiermap import Loss
 
 from .collector import Collector
 from .replicator import Replicator
@@ -121,7 +122,7 @@ class Room:
             self._waiting.pop(None, None)
         elif is_urgent or self._has_waited(None, now):
             victims = self._table.victims(budget.file_bytes - max_bytes, now)
-            self._evict_ranked(self._below(self._lowest_row, victims))
+            self._evict_ranked(self._below(self._lowest_row, victims), now)
 
     @property
     def _lowest_row(self) -> Rank:
@@ -190,7 +191,7 @@ class Room:
                 self._table.counts["large_values_not_admitted"] += 1
                 return PartState.NOT_WORTH_IT
         ranking.newest = value.priority
-        self._evict_ranked(victims)
+        self._evict_ranked(victims, now)
         return None
 
     def _highest_evicted(
@@ -233,10 +234,13 @@ class Room:
         theirs = [one for writer in larger for one in reversed(uploads) if one.writer == writer]
         return _first_of(theirs + victims, excess), LAST
 
-    def _evict_ranked(self, victims: list[LargeValue]) -> None:
+    def _evict_ranked(self, victims: list[LargeValue], now: float) -> None:
         """Evict values for room on the disk. Without second copies, that ends them."""
         highest = max([victim.priority for victim in victims], default=0.0)
         self._budget.ranking.age(min(highest, self._budget.ranking.newest))
+        for victim in victims:
+            if self._store.missing.blame_copies(victim.size_bytes, victim.band, now):
+                self._store.note_missing(victim, Loss.EVICTED)
         self._evict(victims)
         ids = [victim.id for victim in victims]
         if self._view.map.copies == 1:

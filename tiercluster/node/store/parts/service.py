@@ -106,11 +106,12 @@ class PartService:
         self._background = background
         self._lane = background.lane()  # for the copies that arrive
         table.on_removal = self.replicator.forget
-        self.collector = Collector(table, files, self.replicator, peers, owner_of)
+        self.collector = Collector(table, files, self.replicator, peers, owner_of, store.missing)
         self._room = Room(
             view, store, self.collector, outbox, settings.cold.capacity_bytes, self._are_moving
         )
         files.on_damage = self._room.tell_damaged
+        self._rule = rule
         self._offer = ChannelOffer()
         self._tickets: dict[bytes, _Ticket] = {}  # the oldest first
         self._issued = 0
@@ -214,6 +215,8 @@ class PartService:
         """Follow another member's eviction, or else find out that the value lacks a copy."""
         value = self._table.values.get(id)
         budget = self._store.budget
+        if value and (drop.limit_bytes, drop.is_short) != NOT_TO_FOLLOW:
+            value.was_evicted = True
         if drop.is_final or (value and budget.follows(value.band, drop.limit_bytes, drop.is_short)):
             self._table.end(id)
         elif value and (drop.limit_bytes, drop.is_short) == NOT_TO_FOLLOW:
@@ -290,6 +293,8 @@ class PartService:
         if self._room.exceeds_limit(value, args.value_bytes):
             return _moved(PartState.OVER_QUOTA)
         before = counts["large_values_evicted"]
+        if args.is_copy and self._rule.is_repair(args.evicts):
+            self._store.missing.note_copy(part.size_bytes, now, is_offer=True)
         state = self._room.make(value, part, args.evicts, now)
         evicted = counts["large_values_evicted"] - before
         if state is not PartState.READY:

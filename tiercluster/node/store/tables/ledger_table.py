@@ -31,6 +31,7 @@ from tiercluster.values.serialization import is_manifest
 
 from .batches import CHECKED_BYTES, MANIFEST_BIT, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
 from .key_hashes import ALL_WORDS, KeyHashes
+from .missing import Missing
 from .packed_index import Leaf, PackedIndex, size_of
 from .suspended import Baseline, Changes, Suspension
 from .worths import ROW_BYTES, RowWorths, gain_in, hits_in, with_hits, worth_of
@@ -112,6 +113,7 @@ class LedgerTable:
         wanted: The unloaded slots for which requests wait.
         too_large: By key, the slots of entries that got no row, until the other holders are told.
         former: What a ledger may hold that was given up, until the map says that it is void.
+        missing: The valuable rows and parts that may have been lost.
         lifetime: Counts the ledgers that were given up.
     """
 
@@ -128,6 +130,7 @@ class LedgerTable:
         self.displaced: dict[bytes, int] = {}  # with the hits of each
         self.too_large: dict[bytes, int] = {}
         self.former: Rows | None = None
+        self.missing = Missing(hashes)
         self.counts = Counter[str]()
         self._begin()
 
@@ -169,8 +172,12 @@ class LedgerTable:
         """Give up the ledger, because its disk was emptied or is no longer trusted."""
         if self.is_used:
             for copies in self._copies.values():
-                for key in copies.values():
+                for id, key in copies.items():
                     self.displace(key)
+                    self.worths.remove(id)
+            self.missing.note_given_up(self.index, self.worths)
+            if self.unloaded and self._budget.ranking.lowest_row != LAST:
+                self.missing.has_unread = True
             self.former, self.is_open = self.former or self._rows, False
             self.lifetime, self.hidden_in = self.lifetime + 1, self.commit
             self._begin()
@@ -340,6 +347,8 @@ class LedgerTable:
 
     def forget(self, key: bytes, slot: int) -> None:
         """The key's value has ended."""
+        if self.missing.slots:
+            self.missing.note_changed(key, slot)
         if self.unloaded or self.former:
             self._change_unseen(key, slot, None)
         if (number := self.index.remove(key, slot)) and self._release(slot << ROW_BITS | number):
@@ -402,6 +411,7 @@ class LedgerTable:
     def clear(self, prefix: bytes, slots: Sequence[int], is_whole: bool) -> list[Cut]:
         """A mark now hides the keys with this prefix; the next header will have it. If they are a
         whole namespace, their rows leave the index at once, to be given to `release`."""
+        self.missing.note_cleared(prefix, slots)
         words, cuts = self._hashes.words_of(prefix), list[Cut]()
         if any(rows and rows.may_have_any(words, slots) for rows in (self._rows, self.former)):
             self.cleared[prefix] = self.commit
@@ -439,6 +449,10 @@ class LedgerTable:
         if row is None:
             return False
         self.counts["rows_damaged"] += 1
+        leaf, at = row
+        if not self.is_copied(id := id_at(address)):
+            expires = leaf.expiries[at] + self.index.shift_s
+            self.missing.note_damaged(slot, leaf.words[at], self.worths.get(id), expires)
         return self.discard(slot, address, words)
 
     def doubt(self, slots: Iterable[int]) -> set[int]:

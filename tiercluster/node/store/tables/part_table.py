@@ -53,6 +53,7 @@ class LargeValue:
         previous: The id of the value that its key had before, which is about to end.
         sampled: How many of all its parts the collector has looked for.
         writer: The application that last wrote to it here.
+        was_evicted: Another member has evicted its parts, so their absence is no loss.
     """
 
     id: bytes
@@ -70,6 +71,7 @@ class LargeValue:
     previous: bytes = b""
     sampled: int = 0
     writer: int = TRUSTED
+    was_evicted: bool = False
 
     @property
     def rank(self) -> Rank:

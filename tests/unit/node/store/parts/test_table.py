@@ -11,6 +11,8 @@ from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS, Evicts, PartS
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.parts import room
 from tiercluster.node.store.parts.room import COLLECTOR_S, Room
+from tiercluster.node.store.tables.key_hashes import KeyHashes
+from tiercluster.node.store.tables.missing import Missing
 from tiercluster.node.store.tables.part_table import (
     MAX_TOMBSTONES,
     WRITER_S,
@@ -32,7 +34,13 @@ class Disk:
         self.budget = DiskBudget(int((count + 0.5) * SIZE * 64 / 63))
         self.table, self.sent = PartTable(self.budget), []
         self.collector = SimpleNamespace(has_looked=lambda since, now: True)
-        store = SimpleNamespace(is_loading=False, accounts={}, parts=self.table, budget=self.budget)
+        store = SimpleNamespace(
+            is_loading=False,
+            missing=Missing(KeyHashes()),
+            accounts={},
+            parts=self.table,
+            budget=self.budget,
+        )
         store.ledger = SimpleNamespace(is_open=True)
         view = SimpleNamespace(others_up=["n2"], map=SimpleNamespace(copies=1))
         self.room = Room(

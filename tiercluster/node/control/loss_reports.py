@@ -1,0 +1,35 @@
+"""Puts the costly values that the shard has found lost into the events. Pure, level-triggered."""
+
+from __future__ import annotations
+
+from collections import Counter
+from math import inf
+
+from tiercluster.node.common.messages import ShardTurn
+from tiercluster.node.common.proposals import Proposal
+from tiercluster.tiermap import Command, Loss, ValuesLost
+
+PAUSE_S = 30.0  # after a report: each makes a new map, and pushes an older event out
+
+
+class LossReports:
+    """Proposes the losses of ``node``, this one, that no event has yet."""
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._reported = Counter[Loss]()
+        self._due = dict.fromkeys(Loss, -inf)
+
+    def proposals(self, turn: ShardTurn, now: float) -> list[Proposal]:
+        proposals = []
+        for cause, total in turn.lost:
+            reported = self._reported[cause]
+            if total > reported and now >= self._due[cause]:
+                command = ValuesLost(id="", by=self._node, cause=cause, count=total - reported)
+                proposals.append(Proposal(f"lost:{cause}", reported, command))
+        return proposals
+
+    def decided(self, command: Command, now: float) -> None:
+        if isinstance(command, ValuesLost):
+            self._reported[command.cause] += command.count
+            self._due[command.cause] = now + PAUSE_S

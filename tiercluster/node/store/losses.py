@@ -1,0 +1,205 @@
+"""Finds out whether the valuable copies that this node has lost were the last ones.
+
+    a row that could not be read    --its slot is backfilled, and it has not come--> lost
+    a row that made room for a copy --the move is over, and its owner lacks it-----> lost
+    a part                          --no member has it, and its value is current---> lost
+
+While a member or a disk is away that may have such a value, the value is only *unreachable*.
+`control/loss_reports.py` turns the losses into events. See docs/decisions/0104-the-scrub.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from tiercluster.cluster.protocol.messages import PartState
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.store.background import Lane, work_of
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.parts.files import PartFiles
+from tiercluster.node.store.parts.service import PartService
+from tiercluster.node.store.parts.tasks import Steps, Task
+from tiercluster.store.parts import Part, manifest_in
+from tiercluster.tiermap import AdminState, Loss, Member, Tier, has_working_disk
+
+T = TypeVar("T")
+
+PAUSE_S = 2.0  # between two passes
+PAUSE_FACTOR = 10  # times the length of a pass, if that is longer
+PAGE = 128  # parts or keys that are asked about at once
+TURN_ROWS = 2048  # looked at in one turn, and the rest of their slot
+
+_LACKS = PartState.ABSENT, PartState.NO_DISK, PartState.ENDED
+
+
+class Losses:
+    """Goes through the table of missing copies in passes, while it has any."""
+
+    def __init__(
+        self, view: MapView, store: EntryStore, files: PartFiles, parts: PartService, lane: Lane
+    ) -> None:
+        self._view = view
+        self._store = store
+        self._missing = store.missing
+        self._files = files
+        self._collector = parts.collector
+        self._replicator = parts.replicator
+        self._lane = lane
+        self._task = Task()
+        self._due = 0.0
+        self._unreachable = 0  # values, as of the last pass
+        self._lost_ids: set[bytes] = set()  # of the large values that this pass has counted
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return (
+            ("costly_values_lost", self._missing.lost.total()),
+            ("values_unreachable", self._unreachable),
+        )
+
+    @property
+    def is_idle(self) -> bool:
+        return self._task.is_idle
+
+    def tick(self, now: float) -> None:
+        missing = self._missing
+        if missing.has_unread:
+            self._judge_unread()
+        if missing.slots and self._is_drained:  # a drain reports what it leaves behind
+            missing.slots.clear()
+        if not self._task.is_idle:
+            self._task.tick(now)
+        elif not (missing.slots or missing.evicted or missing.parts):
+            self._unreachable = 0
+            missing.excused = 0
+            self._due = now + PAUSE_S
+        elif now >= self._due:
+            self._task.start(self._pass(now), now)
+
+    @property
+    def _is_running(self) -> bool:
+        view = self._view
+        return bool(view.incarnation) and not (view.map.is_stopped or self._store.is_sealed)
+
+    @property
+    def _is_drained(self) -> bool:
+        me = self._view.me
+        return me is not None and me.tier(Tier.COLD).admin is not AdminState.IN
+
+    @property
+    def _is_anybody_away(self) -> bool:
+        return any(map(_is_away, self._view.map.present))
+
+    def _judge_unread(self) -> None:
+        """Nothing is known of those rows, so they are lost for sure only without replicas."""
+        me = self._view.me
+        if self._is_running and me is not None:
+            self._missing.has_unread = False
+            is_handed_over = me.is_backfilling or self._is_drained
+            if self._view.map.copies == 1 and not is_handed_over:
+                self._missing.lose(Loss.UNREAD)
+
+    def _pass(self, began: float) -> Steps[None]:
+        missing = self._missing
+        self._lost_ids.clear()
+        rows = yield from self._judge_rows()
+        keys = yield from self._in_pages([*missing.evicted], self._judge_evicted)
+        ids = yield from self._in_pages([*missing.parts], self._judge_parts)
+        self._unreachable = rows + keys + ids if self._is_anybody_away else 0
+        self._due = self._task.now + max(PAUSE_S, PAUSE_FACTOR * (self._task.now - began))
+
+    def _rest(self, work_s: float) -> Steps[None]:
+        self._lane.spend(work_s, self._task.now)
+        yield [self._task.next_tick]
+        yield from self._task.until(lambda: self._lane.allows(self._task.now))
+
+    def _in_pages(
+        self, items: list[T], judge: Callable[[list[T]], Steps[set[bytes]]]
+    ) -> Steps[int]:
+        """Judge all items, and count the keys or ids that ``judge`` returns as unreachable."""
+        unreachable = set[bytes]()
+        for first in range(0, len(items), PAGE):
+            if not self._is_running:
+                break
+            page = items[first : first + PAGE]
+            unreachable |= yield from judge(page)
+            yield from self._rest(work_of(entries=len(page)))
+        return len(unreachable)
+
+    # --- rows -------------------------------------------------------------------------------------
+
+    def _judge_rows(self) -> Steps[int]:
+        """Judge the slots that have all that their other holders have; count the unreachable."""
+        missing = self._missing
+        unreachable = 0
+        searched = 0
+        for slot in list(missing.slots):
+            if slot not in missing.slots or not self._is_backfilled(slot):
+                continue
+            causes, rows = missing.rows_in(slot, self._task.now)
+            if causes and self._is_anybody_away:
+                unreachable += causes.total()
+            else:
+                missing.lost += causes
+                del missing.slots[slot]
+            if (searched := searched + rows) >= TURN_ROWS:
+                yield from self._rest(work_of(checks=searched))
+                searched = 0
+        return unreachable
+
+    def _is_backfilled(self, slot: int) -> bool:
+        is_complete = slot not in self._store.completeness.incomplete
+        return is_complete and self._is_running and self._files.is_readable
+
+    def _judge_evicted(self, keys: list[bytes]) -> Steps[set[bytes]]:
+        # During a move, a copy on another member proves nothing:
+        # 1. This node joins, and evicts x for a later copy. The old owner still has x.
+        # 2. The move ends, and the old owner gives up the slot.
+        tier_map = self._view.map
+        if tier_map.old_ring or any(m.is_backfilling or m.is_leaving for m in tier_map.up):
+            return set()
+        evicted = self._missing.evicted
+        entries = yield from self._collector.inspect(keys, heads=True)
+        for key, entry in entries.items():
+            if evicted.pop(key) > self._task.now and entry is None:
+                self._missing.lose(Loss.EVICTED)
+        return set(keys).difference(entries)
+
+    # --- parts ------------------------------------------------------------------------------------
+
+    def _judge_parts(self, parts: list[Part]) -> Steps[set[bytes]]:
+        """A member that only believes to have its copy gets here itself, when it finds out."""
+        missing = self._missing.parts
+        placement = self._files.placement
+        asked = [(node, part) for part in parts for node in placement.members(part)]
+        states = yield from self._replicator.find(asked, placement)
+        found = {part for (_, part), state in states.items() if state == PartState.STORED}
+        lacking = [part for part in parts if part not in found]
+        nowhere = yield from self._collector.nowhere(lacking, _LACKS)
+        entries = yield from self._collector.inspect(part.key for part in lacking)
+        for part in parts:
+            if part in found or (part.key in entries and self._is_moot(part, entries[part.key])):
+                del missing[part]
+            elif part in nowhere and part.key in entries:
+                self._lose(part.id, missing.pop(part))
+        return {part.id for part in parts if part in missing}
+
+    def _is_moot(self, part: Part, entry: tuple[int, bytes] | None) -> bool:
+        """Whether the part's value was changed or deleted, or is counted elsewhere."""
+        if self._missing.parts[part] is Loss.EVICTED:  # that itself ends the value
+            return False
+        manifest = manifest_in(entry[1], entry[0]) if entry else None
+        return manifest is None or manifest.id != part.id or self._store.parts.has_ended(part.id)
+
+    def _lose(self, id: bytes, cause: Loss) -> None:
+        if id not in self._lost_ids:
+            self._lost_ids.add(id)
+            self._missing.lose(cause)
+            self._collector.end(id, "large_values_lost")
+
+
+def _is_away(member: Member) -> bool:
+    """Whether the member may have values that cannot be read now."""
+    if member.tier(Tier.COLD).admin is AdminState.OUT:
+        return False
+    return bool(member.out_of_sync) or not (member.serves and has_working_disk(member))
