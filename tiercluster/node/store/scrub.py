@@ -250,13 +250,13 @@ class DeepScrub(_Scrub):
                 break
             size_bytes = sum(map(len, filter(None, outcome.blocks)))
             self._count(0 if heads else size_bytes, work_of(size_bytes, len(page)))
-            # Without damage, a row that is absent may just have been evicted.
-            discard = self._store.discard_damaged if outcome.damaged else self._store.discard
             if outcome.damaged:
                 self._tier.is_doubted = True
+            elif ledger.is_evicting:  # the commit's answer will name the rows that are absent
+                continue
             for (word, address), block in zip(page.values(), outcome.blocks, strict=True):
                 if block is None and lifetime == ledger.lifetime:
-                    discard(slot, address, range(word, word + 1))
+                    self._store.discard_damaged(slot, address, range(word, word + 1))
         return rest
 
     def _page(self, slot: int, words: range) -> tuple[dict[int, tuple[int, int]], range]:

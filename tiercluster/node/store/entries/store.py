@@ -586,17 +586,17 @@ class EntryStore:
         self.left["dropped_too_large"] += 1
         self.completeness.thin((slot,))
 
-    def discard(self, slot: int, address: int, words: range = ALL_WORDS) -> None:
-        """Give up a packed entry that cannot be read. ``words`` shorten the search for a row."""
+    def discard(self, slot: int, address: int) -> None:
+        """Give up a packed entry that cannot be read."""
         if address > 0:
             self.lose((slot,), "unreadable", self.packed.release(address))
         elif self.ledger.is_evicting and self.tier_health.live[COLD] != NOT_LIVE:
-            self.left["evicted"] += self.ledger.discard(slot, address, words)
+            self.left["evicted"] += self.ledger.discard(slot, address)
         else:
-            self.discard_damaged(slot, address, words)
+            self.discard_damaged(slot, address, ALL_WORDS)
 
     def discard_damaged(self, slot: int, address: int, words: range) -> None:
-        """Give up a row of the ledger, so that it is fetched again."""
+        """Give up a row among these words, so that it is fetched again."""
         self.lose((slot,), "unreadable", self.ledger.discard_damaged(slot, address, words))
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
