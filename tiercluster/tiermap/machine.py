@@ -140,6 +140,7 @@ _LOSSES = {
     Loss.GIVEN_UP: "their last copies were on a disk or in a ledger that was given up",
     Loss.EVICTED: "their last copies were evicted for those that a repair or a move brought",
     Loss.HOLDERS_GONE: "no member has one of their parts any more",
+    Loss.UNVERIFIED: "a member returned with them, but nobody knew whether their keys had changed",
     Loss.UNREAD: "a ledger without replicas was given up before it was read",
 }
 

@@ -943,6 +943,7 @@ class Loss(StrEnum):
     GIVEN_UP = "given_up"
     EVICTED = "evicted"
     HOLDERS_GONE = "holders_gone"
+    UNVERIFIED = "unverified"
     UNREAD = "unread"  # their number is unknown, and counts as one
 
 

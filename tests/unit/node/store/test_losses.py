@@ -15,6 +15,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store import losses
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.tables import missing
+from tiercluster.node.store.tables.suspended import Baseline
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import Loss, MapState, apply
 
@@ -69,6 +70,18 @@ def test_a_disk_that_is_given_up_loses_only_what_would_be_alive(make: Make) -> N
     alone.run(alone.api.delete("small1", None))
     alone.wait(4)
     assert store(alone).missing.lost == {Loss.GIVEN_UP: 2 + 8}
+
+
+@pytest.mark.parametrize(("is_refused", "lost"), [(True, 3), (False, 0)])
+def test_suspended_rows_are_a_loss_if_the_log_could_not_vouch_for_them(
+    make: Make, is_refused: bool, lost: int
+) -> None:
+    fill(alone := make(1, 1), small=3, prefix="{slot}")
+    (slot,) = store(alone).ledger.index.leaves
+    store(alone).suspend({slot: Baseline(1)}, {})
+    store(alone).ledger.suspended[slot].is_refused = is_refused
+    alone.wait(3)
+    assert store(alone).missing.lost[Loss.UNVERIFIED] == lost
 
 
 def test_a_value_that_an_absent_member_may_have_is_only_unreachable(three: Nodes) -> None:

@@ -223,6 +223,8 @@ class Peering:
             suspension = ledger.suspended.get(slot)
             if suspension and log.lacks:
                 missed = log.missed_by(self._view.node, suspension.baseline)
+                # Even without a loss, a lagging ledger has rows whose keys were deleted.
+                suspension.is_refused = missed is None and not suspension.baseline.is_lagging
                 if missed is not None:
                     suspension.note(missed)
                     ledger.restoring[slot] = None

@@ -26,6 +26,7 @@ from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
 from tiercluster.node.store.tiers.warm import Numbers
 from tiercluster.store.ranking import LAST, TOKEN_PRIORITY, Rank
+from tiercluster.tiermap import Loss
 from tiercluster.values.keys import is_token
 from tiercluster.values.serialization import is_manifest
 
@@ -450,10 +451,14 @@ class LedgerTable:
             return False
         self.counts["rows_damaged"] += 1
         leaf, at = row
-        if not self.is_copied(id := id_at(address)):
-            expires = leaf.expiries[at] + self.index.shift_s
-            self.missing.note_damaged(slot, leaf.words[at], self.worths.get(id), expires)
+        if not self.is_copied(id_at(address)):
+            self._note_missing(slot, leaf, at, leaf.expiries[at], Loss.DAMAGED)
         return self.discard(slot, address, words)
+
+    def _note_missing(self, slot: int, leaf: Leaf, at: int, expires: float, cause: Loss) -> None:
+        """Remember a row that is being given up. ``expires`` is on the ledger's clock."""
+        worth = self.worths.get(slot << ROW_BITS | leaf.locations[at] & ROW_MASK)
+        self.missing.note_row(slot, leaf.words[at], worth, expires + self.index.shift_s, cause)
 
     def doubt(self, slots: Iterable[int]) -> set[int]:
         """Make the rows of these slots unchecked, and return the slots that may have any."""
@@ -516,6 +521,9 @@ class LedgerTable:
         given_up = (self.suspended.keys() & slots) - self.restoring.keys()
         self.doubt(given_up & self.unloaded)
         for slot in given_up - self.unloaded:
+            if (suspension := self.suspended[slot]).is_refused:
+                for row in suspension.unchanged(self.index.leaves.get(slot, ())):
+                    self._note_missing(slot, *row, Loss.UNVERIFIED)
             self._delete_unchecked(slot)
 
     def _delete_unchecked(self, slot: int) -> None:

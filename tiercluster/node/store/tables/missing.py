@@ -30,12 +30,12 @@ class _MissingRows:
     """The rows that one slot has lost.
 
     Attributes:
-        damaged: The expiry of each unreadable row, by its word.
+        single: By its word, why each row was given up, and when it expires.
         ledgers: The tables of ledgers that were given up. A row without a worth is accounted for.
         cleared: The hashes of the namespaces that have had a prefix delete since.
     """
 
-    damaged: dict[int, float] = field(default_factory=dict)
+    single: dict[int, tuple[Loss, float]] = field(default_factory=dict)
     ledgers: list[tuple[PackedIndex, RowWorths]] = field(default_factory=list)
     cleared: set[int] = field(default_factory=set)
 
@@ -44,7 +44,7 @@ class Missing:
     """What may be lost, and what is.
 
     Attributes:
-        slots: The rows that were damaged, or given up with their ledger.
+        slots: The rows that were damaged, not restored, or given up with their ledger.
         evicted: By key, the expiries of the rows that have made room for copies.
         parts: Why each part is gone.
         has_unread: Rows were given up before their index was read back.
@@ -70,9 +70,9 @@ class Missing:
 
     # --- rows that cannot be read -----------------------------------------------------------------
 
-    def note_damaged(self, slot: int, word: int, worth: int, expires: float) -> None:
+    def note_row(self, slot: int, word: int, worth: int, expires: float, cause: Loss) -> None:
         if is_valuable(band_in(worth)):
-            self.slots[slot].damaged[word] = expires
+            self.slots[slot].single[word] = cause, expires
 
     def note_given_up(self, index: PackedIndex, worths: RowWorths) -> None:
         """Remember all rows of a ledger. This takes over its ``worths``, and reads its index."""
@@ -82,7 +82,7 @@ class Missing:
     def note_changed(self, key: bytes, slot: int) -> None:
         """The key was written, deleted or fetched again, so its old row is no loss."""
         if rows := self.slots.get(slot):
-            rows.damaged.pop(self._hashes.word_of(key), None)
+            rows.single.pop(self._hashes.word_of(key), None)
             for index, worths in rows.ledgers:
                 if found := index.find(key, slot):
                     worths.remove(slot << ROW_BITS | found[0])
@@ -101,7 +101,7 @@ class Missing:
     def rows_in(self, slot: int, now: float) -> tuple[Counter[Loss], int]:
         """Count the slot's missing rows that would be alive. Also return how many were searched."""
         rows = self.slots[slot]
-        found = [(Loss.DAMAGED, word, expires) for word, expires in rows.damaged.items()]
+        found = [(cause, word, expires) for word, (cause, expires) in rows.single.items()]
         searched = len(found)
         for index, worths in rows.ledgers:
             for word, number, expires in index.rows(slot, ALL_WORDS):

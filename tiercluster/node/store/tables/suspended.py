@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -107,11 +107,13 @@ class Suspension:
         baseline: That of the oldest among them.
         changed: The keys whose rows must not be restored.
         hidden: The locations and the expiries of the leaves that were hidden, the oldest first.
+        is_refused: The owner lacks entries, but its log does not cover the gap.
     """
 
     baseline: Baseline
     changed: Changes = field(default_factory=Changes)
     hidden: list[tuple[array[int], array[float]]] = field(default_factory=list)
+    is_refused: bool = False
 
     def note(self, changes: Changes) -> None:
         """Add to ``changed``. Too many prefixes are replaced by their namespaces."""
@@ -129,6 +131,13 @@ class Suspension:
     def show(self, leaves: Iterable[Leaf], ended: Container[int]) -> None:
         """Give the unchecked rows of unchanged keys their expiries back. ``ended`` has the numbers
         of the rows under a deleted prefix."""
+        for leaf, at, expires in self.unchanged(leaves, ended):
+            leaf.expiries[at] = expires
+
+    def unchanged(
+        self, leaves: Iterable[Leaf], ended: Container[int] = ()
+    ) -> Iterator[tuple[Leaf, int, float]]:
+        """Yield the place and the former expiry of each row that `show` would restore."""
         expiries = {
             location: expires
             for columns in self.hidden
@@ -139,4 +148,4 @@ class Suspension:
         for leaf in leaves:
             for at, (word, location, expires, _) in enumerate(zip(*leaf.columns, strict=True)):
                 if expires == UNCHECKED and fingerprint(word, location >> ADDRESS_BITS) not in keys:
-                    leaf.expiries[at] = expiries.get(location, UNCHECKED)
+                    yield leaf, at, expiries.get(location, UNCHECKED)
