@@ -26,10 +26,10 @@ from tiercluster.tiermap import TierMap
 # What a node gets through when it does nothing else.
 BYTES_PER_S = 64 * 2**20
 PART_BYTES_PER_S = 256 * 2**20  # these do not pass through the shard
-ENTRIES_PER_S = 10_000
+ENTRIES_PER_S = 8000
 CHECKS_PER_S = 40_000  # entries or parts that are looked up, but not read
 
-MIN_SHARE = 0.1
+MIN_SHARE = 0.05
 REQUEST_S = 0.01  # for which a client is taken to wait, beside the work that it asks for
 BUSY_LOAD = 0.5  # if clients wait for this share of the time, only MIN_SHARE is left
 LOAD_S = 1.0  # over which that share is averaged
@@ -120,8 +120,8 @@ class BackgroundBudget:
 
     def rest_s(self, lane: Lane, work_s: float, now: float) -> float:
         """Return how long the lane has to rest for this work."""
-        in_use = [other for other in self._lanes if other is lane or other.due > now]
-        return work_s * len(in_use) * (1 / self.share(now) - 1)
+        others = sum([other.use(now) for other in self._lanes if other is not lane])
+        return work_s * (1 + others) * (1 / self.share(now) - 1)
 
 
 class Lane:
@@ -133,7 +133,14 @@ class Lane:
 
     def __init__(self, budget: BackgroundBudget) -> None:
         self._budget = budget
+        self._resting = RecentRate(LOAD_S)
         self.due = -inf
+
+    def use(self, now: float) -> float:
+        """Return how much of its share the lane has used lately, from 0 to 1."""
+        if now > self.due + LOAD_S:
+            return 0.0
+        return 1.0 if now < self.due else min(self._resting.at(now), 1.0)
 
     def allows(self, now: float) -> bool:
         """Whether the next step may begin."""
@@ -153,6 +160,7 @@ class Lane:
         Several workers of one lane take turns if each waits for that time, instead of `allows`.
         """
         rest_s = self.rest_s(work_s, now)
+        self._resting.add(rest_s, now)
         self.due = min(max(self.due, now - CREDIT_S) + rest_s, now + MAX_REST_S)
         return self.due
 

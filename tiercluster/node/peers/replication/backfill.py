@@ -70,6 +70,7 @@ class _BackfillJob:
       again.
     - ``wanted``: in a repair, which has no slots, the keys that are still to be copied.
     - ``check``: what the replica already has of this page, and perhaps of the next ones.
+    - ``unpaid_s``: the work of the current step, which the budget has yet to be charged.
     """
 
     node: str
@@ -83,6 +84,7 @@ class _BackfillJob:
     check: Check | None = None
     is_busy: bool = False
     due: float = 0.0
+    unpaid_s: float = 0.0
 
 
 class Backfill:
@@ -186,8 +188,10 @@ class Backfill:
     def _step(self, job: _BackfillJob, now: float) -> Step:
         return step_of(is_small=self._meets_clients(job, now))
 
-    def _spend(self, job: _BackfillJob, work_s: float, now: float) -> None:
-        job.due = max(job.due, self._lane.spend(work_s, now))
+    def _pay(self, job: _BackfillJob, now: float) -> None:
+        """Charge the budget for the job's step, and let the job rest."""
+        job.due = max(job.due, self._lane.spend(job.unpaid_s, now))
+        job.unpaid_s = 0.0
 
     def tick(self, now: float) -> None:
         """Take one step of each backfill. Drop those that are done, whose stream has ended, or
@@ -234,6 +238,7 @@ class Backfill:
             is_ours = self._store.directory.owned[slot]
             if is_ours and isinstance(one, Found) and (job.node or one.place == REMOTE):
                 self._copy(job, key, slot, one, now)
+        self._pay(job, now)
         self._tiering.make_room(now)
 
     def _begin_own(self, now: float) -> None:
@@ -289,7 +294,8 @@ class Backfill:
         job.is_busy = False
         if self._jobs.get(job.node) is job:
             self._checks.vouch(check, same)
-            self._spend(job, work_of(checks=len(same)), now)
+            job.unpaid_s += work_of(checks=len(same))
+            self._pay(job, now)
 
     def _listed(
         self, job: _BackfillJob, seen: Fetched, page: tuple[list[bytes], int] | None, now: float
@@ -299,7 +305,7 @@ class Backfill:
             job.is_busy, job.due = False, now + PAUSE_S
             return
         keys, job.position = page
-        self._spend(job, PAGE_S + work_of(checks=len(keys)), now)
+        job.unpaid_s += PAGE_S + work_of(checks=len(keys))
         job.page = [slot for slot in job.page if slot << WORD_BITS < job.position]
         job.keys = [(key, slot_of(key)) for key in keys]
         job.seen = {address: one for address, one in seen.items() if isinstance(one, Record)}
@@ -342,11 +348,12 @@ class Backfill:
                 job.keys.append((key, slot))
             elif one is not None and check and check.has(slot, one.version):
                 same.append((slot, one.version, one.expires))
-                self._spend(job, work_of(len(one.value)), now)
+                job.unpaid_s += work_of(len(one.value))
             elif one is not None and (job.node or one.place == REMOTE):
                 self._copy(job, key, slot, one, now)
         if check:
             self._checks.vouch(check, same)
+        self._pay(job, now)
         self._tiering.make_room(now)
         if not job.keys:
             self._end_page(job)
@@ -358,7 +365,7 @@ class Backfill:
         self.entries += 1
         self.bytes += len(found.value)
         self._background.copied.add(len(key) + len(found.value), now)
-        self._spend(job, work_of(len(found.value), entries=1), now)
+        job.unpaid_s += work_of(len(found.value), entries=1)
         if job.node:
             # The replica knows the worth of a row, but not that of an entry in its log.
             is_popular = found.place == HOT and self._store.directory.was_read(key, slot)
