@@ -85,6 +85,7 @@ from .subscribers import Subscribers
 STATS_PERIOD_S = 1.0
 TICK_S = 0.01  # while the shard has work under way
 TIDY_S = 0.25  # otherwise, for expiries
+WHOLE_TICK_S = 0.1  # for all else, while a node with clients repairs
 LONG_TURN_S = 2 * TICK_S  # the most that one turn counts towards a deadline of the disk
 ADMIN_TIMEOUT_S = 10.0  # by then the caller of an admin request has given up
 MAX_ADMIN_REQUESTS = 256  # waiting at one time
@@ -122,6 +123,7 @@ class ShardCore:
         self._next_stats = self._next_tidy = self._ticked_at = 0.0
         self._reported_serving: tuple[bool, str] | None = None
         self._reported_turn: object = None
+        self._whole_tick_at = 0.0
         self._is_dismissed = False
         self.has_work = False  # this turn has left something to do at its end
         self._is_continued = False  # this turn has brought what background work may wait for
@@ -237,7 +239,11 @@ class ShardCore:
             self._requests.expire(now)
             self._subscribers.expire(now)
             self._pending_admin.expire(now)
-        if is_untidy or self.engine.is_working:
+        is_recent = now < self._whole_tick_at + WHOLE_TICK_S and not is_untidy
+        if is_recent and self._background.has_clients(now) and self.engine.only_repairs:
+            self.engine.tick_repair(now)
+        elif is_untidy or self.engine.is_working:
+            self._whole_tick_at = now
             self.engine.tick(now)
         else:
             self._sender.tick(now)

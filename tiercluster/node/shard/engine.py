@@ -435,15 +435,28 @@ class ShardEngine:
     def is_working(self) -> bool:
         """True while there is background work that `tick` can continue when an answer arrives."""
         is_disk_idle = self.cold_queue.unanswered == self.parts.moving  # those need no ticks
+        is_answered = is_disk_idle and self.peers.is_idle and self.writer.is_idle
+        if self._is_repairing or not is_answered:
+            return True
+        return (self.store.ledger.is_used and not self.ledger.is_idle) or self._has_other_work
+
+    @property
+    def only_repairs(self) -> bool:
+        """Whether a repair is under way, and `tick_repair` continues all work that is."""
+        return self._is_repairing and not self._has_other_work
+
+    @property
+    def _is_repairing(self) -> bool:
+        return self.receiver.is_asking or not (self._backfill.is_idle and self.reconciler.is_idle)
+
+    @property
+    def _has_other_work(self) -> bool:
         is_idle = (
-            (is_disk_idle and self.peers.is_idle and not self._reads.ready)
-            and (self.writer.is_idle and not self.tiering.held_writers)
+            not (self._reads.ready or self.tiering.held_writers)
             and not (
                 self._purge.is_ready or self._second_chance.is_needed or self.tiering.is_overfull
             )
-            and (self._backfill.is_idle and not self.receiver.is_asking and self.reconciler.is_idle)
             and (self._drains.is_idle and self._routine.is_idle and self.parts.is_idle)
-            and (not self.store.ledger.is_used or self.ledger.is_idle)
             and not (self.store.accounts and self.quotas.is_working)
             and self._reclaimer.is_idle
             and not self._is_scrub_hurried
@@ -462,6 +475,16 @@ class ShardEngine:
         if self.store.accounts and self.quotas.is_ready:
             return True
         return is_due or self._backfill.is_ready(now) or self._drains.is_ready(now)
+
+    def tick_repair(self, now: float) -> None:
+        """Run only the deadlines and the repair. It may last for hours, and a whole `tick` for each
+        of its small steps would cost the clients more than the copies do."""
+        self.cold_queue.tick(now)
+        self.store.watch_tiers()
+        self.peers.tick(now)
+        self.reconciler.tick(now)
+        self._backfill.tick(now)
+        self.sender.tick(now)
 
     def tick(self, now: float) -> None:
         """Run what is due: deadlines, a slice of the sweep, of each drain and of each walk."""
