@@ -41,7 +41,10 @@ def copied(cluster: Cluster) -> int:
     return cluster["n1"].counter("backfilled_entries")
 
 
-def test_an_idle_cluster_copies_without_a_rest(cluster: Cluster) -> None:
+def test_an_idle_cluster_copies_without_a_rest(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(background, "PORTION", 2)
     unplace_n2(cluster)
     cluster.tick(0.001, 2)
     assert copied(cluster) == COUNT
