@@ -260,10 +260,11 @@ class Stream:
         self.size += cost
 
     def put_logs(self, logs: Sequence[SlotHistory], now: float) -> None:
-        """Queue these logs of changed keys. They begin new messages, as they precede the ops."""
+        """Queue these logs of changed keys. They get messages of their own, which they may fill."""
         for at in range(0, len(logs), MESSAGE_LOGS):
             self.open = None
             self.message(now).logs = tuple(logs[at : at + MESSAGE_LOGS])
+        self.open = None
 
     def forget(self, is_kept: Callable[[int], bool]) -> list[Op]:
         """Drop the ops of slots that the peer does not keep, so that they are not sent (again), and
