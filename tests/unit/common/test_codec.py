@@ -17,6 +17,7 @@ from tiercluster.common.codec import (
     dumps,
     form_of,
     loads,
+    nested,
     packed,
     parse,
     record,
@@ -109,3 +110,18 @@ def test_no_tag_is_decoded_whichever_cbor2_knows() -> None:
         cause = raised.value.__context__
         assert cause is not None
         assert "not allowed" in f"{cause} {cause.__cause__}", tag
+
+
+@pytest.mark.parametrize("points", [(), (Point(1), Point(2, Colour.RED))])
+def test_nested_items_travel_as_one_string(points: tuple[Point, ...]) -> None:
+    form = nested(Point, 100, 20)
+    assert type(form.plain(points)) is bytes
+    assert form.unpack(form.plain(points)) == points
+
+
+@pytest.mark.parametrize(
+    "plain", [[], b"\xff", cbor2.dumps([1]), cbor2.dumps(["x" * 100]), cbor2.dumps([""] * 21)]
+)
+def test_nested_items_are_checked_and_limited(plain: object) -> None:
+    with pytest.raises((ValueError, TypeError)):
+        nested(str, 100, 20).unpack(plain)
