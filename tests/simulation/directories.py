@@ -62,7 +62,7 @@ class Stray(SimNode):
         consensus.losses = consensus.lags = 0.0
         checkers: Any = _Unchecked(world)
         super().__init__(world.loop, world.network, consensus, checkers, start.settings, False)
-        self.disk, self.boot, self._start = _copied(member.disk), member.boot, start
+        self.disk, self.boot, self._start = copy_of_disk(member.disk), member.boot, start
         self.disk.evicted = lambda keys: None
         consensus.seat(self)
         consensus.seats[self.name].applied = len(log) - 1
@@ -187,7 +187,7 @@ class Directories:
     def _back_up(self, node: SimNode) -> Work:
         yield from self._end(node, is_clean=True)
         raft = self._consensus.copy_files(node.name)
-        self._copies[node.name] = Copy(_copied(node.disk), node.saved, raft)
+        self._copies[node.name] = Copy(copy_of_disk(node.disk), node.saved, raft)
         node.start()
 
     def _strike(self, node: SimNode, damage: str, flags: str) -> Work:
@@ -224,7 +224,7 @@ class Directories:
             node.disk.wipe()
         if damage == "older_copy":
             old = self._copies[node.name]
-            node.disk, node.saved = _copied(old.disk), old.saved
+            node.disk, node.saved = copy_of_disk(old.disk), old.saved
             self._consensus.put_files(node.name, old.raft)
 
     def _with_flags(self, node: SimNode, flags: str) -> NodeSettings:
@@ -292,7 +292,7 @@ class Directories:
         return False
 
 
-def _copied(disk: Disk) -> Disk:
+def copy_of_disk(disk: Disk) -> Disk:
     other = copy(disk)
     other.blocks, other.files = dict(disk.blocks), dict(disk.files)
     other.ledger = disk.ledger and Ledger(disk.ledger)

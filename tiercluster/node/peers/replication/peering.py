@@ -51,6 +51,7 @@ class Peering:
         self._began = [0] * SLOTS  # the version with which each slot's interval began, or a later
         self._held_in = 0  # the version of the last map in which this node held slots
         self._inherited: Mapping[int, Changes] = {}
+        self._unshared: dict[int, Changes] = {}  # unsettled until the replicas have the slot's log
         self._ticket = 0  # of the last loss that the logs know of
         self._close_at = inf
 
@@ -75,6 +76,12 @@ class Peering:
                     found[slot].add_prefix(prefix, version)
         for slot, changes in self._inherited.items():
             found[slot].update(changes)
+        # The end of a stream settles nothing:
+        # 1. We send x = 2 to B, which is frozen. C takes its place, and we leave before C has our
+        #    log. So C's own log does not name x.
+        # 2. We return and restore x = 2, which is read. Then B returns and restores x = 1.
+        for slot in self._unshared.keys() & self._sender.unpeered():
+            found[slot].update(self._unshared[slot])
         return found
 
     def inherit(self, version: int, unsettled: Mapping[int, Changes]) -> None:
@@ -94,7 +101,26 @@ class Peering:
         """Suspend the rows that `ReplicaState` is about to hide."""
         store = self._store
         if store.ledger.is_used and (slots := store.hidden_by(self._state.min_epochs)):
-            store.suspend(dict.fromkeys(slots, Baseline(self._held_in)), self.unsettled())
+            # Rows have no baseline if only skipped maps hide them:
+            # 1. We replicate a slot, skip a map, and hide its rows. No holder has begun a log.
+            # 2. The owner deletes x, and both crash before our ledger has that.
+            # 3. Our header would say that the logs have all changes since the suspension.
+            logged = (self._surely_logged() | store.ledger.suspended.keys()) & set(slots)
+            store.suspend(dict.fromkeys(logged, Baseline(self._held_in)), self.unsettled())
+
+    def _surely_logged(self) -> set[int]:
+        """Return the slots in which an interval has begun since the last map that was applied."""
+        old = self._map
+        new = self._view.map
+        me = self._view.me
+        if me is None or me.emptied_in > old.version:
+            return set(range(SLOTS))
+        stayed = _stayed(old, new)
+        return {
+            slot
+            for slot, was in enumerate(_holders_in(old))
+            if _begins_interval(was, self._state.table[slot], stayed)
+        }
 
     def use_map(self, now: float) -> list[SlotHistory]:
         """Begin the new intervals, and return the logs to send. Call this after the store has the
@@ -125,9 +151,9 @@ class Peering:
         for slot, (was, nodes) in enumerate(zip(before, after, strict=True)):
             if is_known and was == nodes and stayed.issuperset(was):
                 continue
-            left = tuple([node for node in was if node not in nodes or node not in stayed])
+            left = _departed(was, nodes, stayed)
             last = self._began[slot]
-            begins = bool(left) or was[:1] != nodes[:1] or not is_known
+            begins = _begins_interval(was, nodes, stayed) or not is_known
             if begins:
                 self._began[slot] = new.holders_version
             is_held = self._view.node in self._state.table[slot]
@@ -142,6 +168,8 @@ class Peering:
                     log.forget_until(log.began)
             if slot in self._logs:
                 moved.append(slot)
+        if moved:
+            self._unshared = unsettled(())
         return moved
 
     def _begin_interval(self, slot: int, last: int, *, is_anew: bool) -> SlotLog:
@@ -179,6 +207,8 @@ class Peering:
 
     def tick(self, now: float) -> None:
         """Close the logs when they are needed no longer, or send those of slots with a new loss."""
+        if self._unshared and not self._sender.unpeered():
+            self._unshared = {}
         if now >= self._close_at:
             self._logs.clear()
         if lacking := self._note_losses():
@@ -241,6 +271,15 @@ def stood_in_for(node: str, tier_map: TierMap) -> frozenset[int]:
 
 def _holders_in(tier_map: TierMap) -> Choices:
     return holders(tier_map) if tier_map.version and not tier_map.is_stopped else ((),) * SLOTS
+
+
+def _departed(was: Sequence[str], nodes: Sequence[str], stayed: set[str]) -> tuple[str, ...]:
+    return tuple([node for node in was if node not in nodes or node not in stayed])
+
+
+def _begins_interval(was: Sequence[str], nodes: Sequence[str], stayed: set[str]) -> bool:
+    """Whether a slot has changed its owner, or lost a holder."""
+    return was[:1] != nodes[:1] or bool(_departed(was, nodes, stayed))
 
 
 def _stayed(old: TierMap, new: TierMap) -> set[str]:

@@ -143,6 +143,7 @@ class Walk:
 
         def arrived(now: float) -> None:
             mine = self._own_keys(listing, everywhere, now)
+            self._note_deletion(listing, everywhere)  # a holder may have left during the read
             incomplete.update(completeness.lost_since(ticket))
             lacking = incomplete | completeness.thinned.keys()
             doubtful = [
@@ -179,10 +180,7 @@ class Walk:
             else:
                 then(None, now)
 
-        if (
-            everywhere and listing.prefix
-        ):  # the keys will be deleted, and no suspended row is listed
-            self._store.note_cleared(listing.prefix, listing.slots, ANY_VERSION)
+        self._note_deletion(listing, everywhere)
         # A slot counts as incomplete if it was so at any moment from now on:
         # 1. The page is chosen while its slot lacks x. Some of it must be read from disk.
         # 2. Meanwhile a backfill brings x, and completes the slot.
@@ -190,6 +188,12 @@ class Walk:
         completeness = self._store.completeness
         incomplete, ticket = set(completeness.incomplete), completeness.ticket
         self.read(listing, arrived, now)
+
+    def _note_deletion(self, listing: Listing, is_final: bool) -> None:
+        """If the listed keys are to be deleted, no row that is hidden now may return."""
+        if is_final and listing.prefix:
+            self._store.note_cleared(listing.prefix, listing.slots, ANY_VERSION)
+            self._store.ledger.unlisted_in = self._store.ledger.hidden_in
 
     def _own_keys(self, listing: Listing, is_final: bool, now: float) -> list[bytes] | None:
         """A scan gives up the entries in a tier that is out. Else they could return with it, after

@@ -328,6 +328,12 @@ class LedgerWriter:
         # 2. Client B reads x, and misses at once.
         # 3. The power fails. After the start B reads the value that it has seen gone.
         table = self._table
+        # So does a replica's list of keys to delete:
+        # 1. Our disk is out, so we give up the rows that we cannot list. The owner lacks x, too.
+        # 2. The delete is acknowledged. No stream has named x, so no log of changes will.
+        # 3. We crash, the disk works again, and x would be restored.
+        if origin.kind is Kind.REPLICA_KEYS:
+            return table.unlisted_in if table.unlisted_in > table.durable else 0
         if origin.kind not in _ABOUT_ALL_KEYS:
             return table.due_for(origin.keys)
         # A scan lists no hidden row, so no delete follows that would wait for its removal.
@@ -430,6 +436,8 @@ class LedgerWriter:
         if now < self._sent_at + BATCH_S and not self._store.is_sealed:
             return False
         if table.read and self._store.is_sealed:  # a process that only reads has no other commit
+            return True
+        if table.resumed_in > table.durable:  # or a crash would hide the restored rows again
             return True
         # A key is dirty without any row if it changed before its slot was read back.
         has_changes = table.pending or table.cleared or table.dirty

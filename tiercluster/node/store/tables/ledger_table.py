@@ -108,6 +108,8 @@ class LedgerTable:
         suspended: By slot, the rows that are hidden, but may be restored.
         restoring: Those slots whose rows only wait for `restorer.py`, the most urgent first.
         hidden_in: The last commit that ends rows which were given up with their keys unknown.
+        unlisted_in: What that was when keys were last listed in order to be deleted.
+        resumed_in: The first commit whose header knows of the last suspension that has ended.
         pending: By id, the rows that the disk may lack.
         read: By id, the worth and the priority that a read has given a row on the disk.
         deferred: By slot and key, a new expiry, or None for any other change.
@@ -125,6 +127,7 @@ class LedgerTable:
         self.commit, self.lifetime = 1, 0
         self.last_row = self.last_sent = self.hidden_in = 0
         self.durable = self.awaited = 0
+        self.unlisted_in = self.resumed_in = 0
         self.stands_in: frozenset[int] = frozenset()
         self.dirty: dict[bytes, int] = {}
         self.cleared: dict[bytes, int] = {}
@@ -161,6 +164,7 @@ class LedgerTable:
         self.last_row = self.last_sent = found.last_row
         self.durable = found.commit
         self.hidden_in = self.awaited = 0  # its commits have other numbers
+        self.unlisted_in = self.resumed_in = 0
         self.unloaded.update(range(SLOTS))
         self._budget.restored()
         ranking = self._budget.ranking
@@ -497,7 +501,8 @@ class LedgerTable:
 
     def suspend(self, slot: int, baseline: Baseline, changed: Changes) -> None:
         """Hide the slot's rows, if it may have any. Those of ``changed`` keys are not to return."""
-        if slot not in self.index.leaves and slot not in self.unloaded:
+        # The rows of a cleared namespace leave the index before they leave the disk.
+        if not (slot in self.index.leaves or slot in self.unloaded or changed.prefixes):
             return
         suspension = self.suspended.setdefault(slot, Suspension(baseline))
         suspension.note(changed)
@@ -529,6 +534,7 @@ class LedgerTable:
     def _delete_unchecked(self, slot: int) -> None:
         """The first header that does not name the slot as suspended comes with these deletes."""
         del self.suspended[slot]
+        self.resumed_in = self.commit
         for word, number in self.index.unchecked(slot):
             self.index.pop(slot, word, number)
             self._release(slot << ROW_BITS | number)
