@@ -48,6 +48,7 @@ class _Copy:
     until: float  # it has the persistent values that were acknowledged by then
     is_away: bool = False  # the map has gone on without it since then
     outlasts_crash: bool = False  # writes waited for its ledger
+    moves: int = 0  # how often the slot's holders have changed since then
     owners: set[str] = field(default_factory=set)  # that maps have named while it was away
     servers: set[str] = field(default_factory=set)  # whose processes may have changed keys past it
 
@@ -151,7 +152,10 @@ class IntactDisks:
         table = holders(new)
         working = {member.id for member in new.members if has_working_disk(member)}
         for slot in self._slots.values():
+            before = slot.holders
             slot.holders = () if new.is_stopped else table[slot.number]
+            for copy in slot.copies.values() if slot.holders != before else ():
+                copy.moves += 1
             keeper = next((name for name in slot.holders if name in working), "")
             if keeper != slot.keeper:
                 slot.keeper = keeper
@@ -212,7 +216,7 @@ class IntactDisks:
 
     def _collect(self, slot: _Slot, name: str) -> None:
         copy = slot.copies[name]
-        if copy.servers and self._count_changes(copy.until) > internals.max_changed_keys():
+        if copy.servers and self._count_changes(slot, copy) > internals.max_changed_keys():
             self._give_up(slot, name, Reason.RECORD_FULL)
             return
         if copy.is_away:
@@ -223,8 +227,10 @@ class IntactDisks:
         slot.release(name, copy.until)
         slot.repaid_at = self._loop.now
 
-    def _count_changes(self, since: float) -> int:
-        return sum(at > since for keys in self._changed_at.values() for at in keys.values())
+    def _count_changes(self, slot: _Slot, copy: _Copy) -> int:
+        """A slot's record may name a key once more after each change of its holders."""
+        keys = sum(at > copy.until for at in self._changed_at[slot.number].values())
+        return keys * max(copy.moves, 1)
 
     def _is_member(self, node: SimNode) -> bool:
         member = self._map.member(node.name)

@@ -14,6 +14,7 @@ from tiercluster.node.common.effects import Origin
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.control.replica_health import REST_S
 from tiercluster.node.failover.tier_health import NOT_LIVE
+from tiercluster.node.store.entries import change_log
 from tiercluster.node.store.entries.store import EntryStore, Found
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS
 from tiercluster.node.store.tables.ledger_table import address_of, id_at
@@ -76,8 +77,8 @@ def has_slots(node: SimNode) -> bool:
 
 
 def max_changed_keys() -> int:
-    """How many changed keys a node remembers for the disks that are away."""
-    return 2**18
+    """How many changed keys of one slot a node remembers for the disks that are away."""
+    return change_log.MAX_CHANGES
 
 
 def not_persisted(node: SimNode) -> int:

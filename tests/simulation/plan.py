@@ -217,6 +217,7 @@ class Plan:
     has_persistence: bool = False  # most values are persistent, and must survive (`durability`)
     crashes: tuple[str, ...] = ()  # of all nodes, one after the other; from BEFORE_A_CRASH
     absence: str = ""  # in place of those; from ABSENCES
+    max_changes: int = 0  # keys in the log of one slot; 0: as many as on a real node
     meanwhile: str = ""  # during the absence: a "join", a "drain" or a second "fault"
     limited: tuple[bytes, ...] = ()  # the namespaces that get quotas (`quotas`)
     begins_full: bool = False  # of cheap values, among which some are worth much (`precious`)
@@ -531,6 +532,7 @@ def absences_plan(plan: Plan) -> Plan:
         crashes=(),
         absence=absence,
         meanwhile=meanwhile,
+        max_changes=random.choice((0, 0, 0, 0, 1, 3)),
         nodes=nodes + late,
         late=late,
         voters=voters or nodes * late,

@@ -34,6 +34,7 @@ from tiercluster.tiermap import machine
 from .checkers import NO_LEASE
 from .copies import OLDER
 from .misses import COMPLETE, LOST
+from .planted_absences import ABSENCE_BUGS
 from .planted_checks import CHECK_BUGS, NO_MIN_EPOCHS, SAME_VERSIONS
 from .planted_clocks import CLOCK_BUGS
 from .planted_copies import COPY_BUGS
@@ -173,6 +174,7 @@ BUGS: dict[str, Bug] = (
     | PRECIOUS_BUGS
     | DIRECTORY_BUGS
     | RETURN_BUGS
+    | ABSENCE_BUGS
     | STOP_BUGS
     | CLOCK_BUGS
     | VOTER_BUGS

@@ -18,6 +18,7 @@ from .plan import (
     MANY,
     SMALL_TIER_BYTES,
     Plan,
+    absences_plan,
     crashes_plan,
     directories_plan,
     domains_plan,
@@ -125,6 +126,7 @@ class Bug(NamedTuple):
     has_returns: bool = False  # likewise
     has_stops: bool = False  # likewise
     has_crashes: bool = False  # likewise
+    has_absences: bool = False  # likewise
     has_moves: bool = False  # likewise
     has_directories: bool = False  # likewise
     has_ordeals: bool = False  # likewise
@@ -141,6 +143,8 @@ class Bug(NamedTuple):
             return directories_plan(plan_of(seed))
         if self.has_crashes:
             return crashes_plan(plan_of(seed))
+        if self.has_absences:
+            return absences_plan(plan_of(seed))
         if self.has_moves:
             return moves_plan(plan_of(seed))
         if self.has_stops:

@@ -24,7 +24,7 @@ from tiercluster.node.failover import recovery
 from tiercluster.node.peers.membership.timeout_multiplier import MANY
 from tiercluster.node.peers.replication import backfill, intake
 from tiercluster.node.store import second_copies
-from tiercluster.node.store.entries import accounts, store
+from tiercluster.node.store.entries import accounts, change_log, store
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.writer import MAX_HELD
 from tiercluster.store.operations import GetOp, StoreOp
@@ -270,6 +270,8 @@ class World:
             stack.enter_context(patch.object(accounts, "MIN_SLACK_BYTES", SLACK_BYTES))
             if "disks_away" in self.plan.crashes or self.plan.absence:
                 stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
+            if self.plan.max_changes:
+                stack.enter_context(patch.object(change_log, "MAX_CHANGES", self.plan.max_changes))
             if self.plan.has_short_pages:
                 stack.enter_context(patch.object(backfill, "PORTION", 2))
             for module in (second_copies, intake) if self.plan.begins_full else ():
