@@ -83,7 +83,8 @@ class Ledger(LedgerTables):
                 for prefix, slots, version in head.marks
             )
             is_owned = self.holding is not None and slot in self.holding.owned
-            if is_owned and not (is_unchecked or has_expired or is_cleared):
+            is_hidden = is_unchecked or slot in head.suspended
+            if is_owned and not (is_hidden or has_expired or is_cleared):
                 return put.version
         return 0
 

@@ -28,6 +28,7 @@ ONCE_FAILED = [  # kinds and seeds
     ("many", 91001870),
     ("users", 91002366),
     ("directories", 91005131),
+    ("absences", 89),
     *[("crashes", seed) for seed in (1276, 1574, 1628, 1812, 2277, 2493, 2687, 2757, 2836, 2946)],
 ]
 
