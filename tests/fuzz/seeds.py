@@ -80,6 +80,7 @@ from tiercluster.tiermap import (
     TierRef,
     UseLedgers,
     ValuesLost,
+    Visit,
     VoidLedger,
     VoterReady,
     apply,
@@ -231,6 +232,7 @@ def _commands() -> tuple[Command, ...]:
         VoidLedger(id="l2", node="n1", known=4, **who),
         DiskUnplaced(id="p1", node="n3", incarnation="n3#1", **who),
         DiskPlaced(id="p2", node="n3", known=4, **who),
+        Visit(id="g1", node="n3", incarnation="i3", slots=(0, 1023), **who),
         DiskReadOnly(id="p3", node="n3", incarnation="i3", is_read_only=True, **who),
         Barrier(id="b", **who),
     )

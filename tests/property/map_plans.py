@@ -46,6 +46,7 @@ from tiercluster.tiermap import (
     TierRecovering,
     TierRef,
     UseLedgers,
+    Visit,
     VoidLedger,
     VoterReady,
     apply,
@@ -129,6 +130,13 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
         node=nodes,
         incarnation=incarnations.filter(bool),
         is_read_only=flags,
+    ),
+    st.builds(
+        Visit,
+        **envelope,
+        node=nodes,
+        incarnation=incarnations.filter(bool),
+        slots=st.sampled_from([(), (0,), (0, 31, 62)]),
     ),
     st.builds(DiskPlaced, **envelope, node=nodes, known=st.integers(0, 40)),
     st.builds(

@@ -54,6 +54,7 @@ def any_command(random: Random, tier_map: TierMap, number: int) -> Command:
         "entries": 0,
         "cause": Loss.DAMAGED,
         "count": 1,
+        "slots": random.choice([(), (0,)]),
         "cluster": "c",
         "namespace": b"team",
         "limit_bytes": 2**30,

@@ -19,7 +19,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Status,
 )
-from tiercluster.cluster.protocol.routing import holders, slot_of
+from tiercluster.cluster.protocol.routing import holders_and_guests, slot_of
 from tiercluster.cluster.session.attempt import Attempt
 from tiercluster.cluster.session.event_loop import MergedRead
 from tiercluster.node.common.cold_messages import ColdCommand, ColdRead, ColdWrite
@@ -143,7 +143,7 @@ class Checkers:
     def _judge_holders(self, old: TierMap, new: TierMap) -> None:
         """A node that skips this map will trust that it took no slot from a serving member."""
         serving = {m.id for m in new.serving if m.out_of_sync_version < new.version}
-        before, after = holders(old), holders(new)
+        before, after = holders_and_guests(old), holders_and_guests(new)
         for was, now in set(zip(before, after, strict=True)) if before is not after else ():
             if lost := serving.intersection(was).difference(now):
                 raise Violation(GAPS_ARE_KNOWN, f"map {new.version} displaces {min(lost)}")
@@ -257,7 +257,10 @@ class Checkers:
         kept = [slot for slot in self._slots if before[slot] == min_epochs[slot] != NOBODYS]
         for version in range(old.version + 1, new.version) if kept else ():
             skipped = self._maps[version]
-            me, tables = skipped.member(name), [holders(one) for one in (old, new, skipped)]
+            me, tables = (
+                skipped.member(name),
+                [holders_and_guests(one) for one in (old, new, skipped)],
+            )
             if me is None or old.is_stopped or skipped.is_stopped:
                 return
             for slot in kept:

@@ -291,3 +291,8 @@ def _watch_bulk(verbs: Any, judge: Judge) -> None:
         return answered
 
     verbs.get = get
+
+
+def lost_values(node: SimNode) -> int:
+    """Return how many costly values the node has found lost."""
+    return _engine(node).store.missing.lost.total()

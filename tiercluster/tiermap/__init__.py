@@ -115,6 +115,7 @@ if TYPE_CHECKING:
         TierRecovering,
         UseLedgers,
         ValuesLost,
+        Visit,
         VoidLedger,
         VoterReady,
     )
@@ -216,6 +217,7 @@ __all__ = [
     "TierState",
     "UseLedgers",
     "ValuesLost",
+    "Visit",
     "VoidLedger",
     "VoterChange",
     "VoterReady",

@@ -34,6 +34,7 @@ from .types import (
     Reason,
     Secret,
     Share,
+    Slots,
     Tier,
     TierRef,
     Voters,
@@ -436,6 +437,16 @@ class ReplicaInSync(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Visit(CommandHeader):
+    """The node is a guest in exactly these slots: one more replica, until their holders have the
+    persistent values that it has brought back from an absence."""
+
+    node: NodeId
+    incarnation: Id
+    slots: Slots
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class UseLedgers(CommandHeader):
     """A member has a persistent entry. From now on every member keeps a ledger, and a crash of all
     counts as a cluster stop."""
@@ -503,6 +514,7 @@ Command = (
     | HandedOver
     | ReplicaOutOfSync
     | ReplicaInSync
+    | Visit
     | UseLedgers
     | VoidLedger
     | ValuesLost

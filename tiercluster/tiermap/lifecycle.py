@@ -98,8 +98,9 @@ LEGAL_FLAGS: dict[str, Set[MemberState]] = {
     "out_of_sync": UP | {DOWN},
     "catching_up": UP | {DOWN},
     "unreachable_by": UP,
+    "visits": OWNING,
 }
-_FROZEN_BY_STOP = {"backfilling", "handed_over", "out_of_sync", "catching_up"}
+_FROZEN_BY_STOP = {"backfilling", "handed_over", "out_of_sync", "catching_up", "visits"}
 
 
 def violations(before: TierMap, command: Command, after: TierMap) -> Iterator[str]:

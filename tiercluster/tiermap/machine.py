@@ -65,6 +65,7 @@ from .commands import (
     TierRecovering,
     UseLedgers,
     ValuesLost,
+    Visit,
     VoidLedger,
     VoterReady,
 )
@@ -132,6 +133,7 @@ _MOVE_KEYS = (
     HandedOver,
     ReplicaOutOfSync,
     ReplicaInSync,
+    Visit,
 )
 _UNPLACED = "left the placement: other nodes take its copies"
 _PLACED = "back in the placement: it has all its copies again"
@@ -240,6 +242,8 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return replica_out_of_sync(tier_map, command)
         case ReplicaInSync():
             return replica_in_sync(tier_map, command)
+        case Visit():
+            return visit(tier_map, command)
         case UseLedgers():
             return use_ledgers(tier_map)
         case VoidLedger():
@@ -319,7 +323,14 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
         or (before.ring, before.copies) != (after.new_ring, after.copies)
         or any(host for *_, host in before.ring)
         or _may_release_temporary_replicas(before, after)
+        or _ends_visit(before, after)
     )
+
+
+def _ends_visit(before: TierMap, after: TierMap) -> bool:
+    """Whether a guest leaves a slot in this step, although it could have stayed."""
+    guests = ((after.member(node), slots) for node, slots in before.guests)
+    return any(m and m.may_visit and set(slots).difference(m.visits) for m, slots in guests)
 
 
 def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
@@ -1463,6 +1474,19 @@ def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
     )
 
 
+def visit(tier_map: TierMap, command: Visit) -> Verdict:
+    """Record in which slots a member is a guest. The member corrects a command that comes late."""
+    member = _up_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    if member.visits == command.slots:
+        return noop(f"{member.id} visits those slots already")
+    if not member.may_visit:
+        return stale(f"{member.id} does not serve, or is out of sync")
+    after = with_member(tier_map, replace(member, visits=command.slots))
+    return done(after, f"{member.id} visits {len(command.slots)} slots")
+
+
 def _replica_of_proposer(
     tier_map: TierMap, command: ReplicaOutOfSync | ReplicaInSync
 ) -> Member | Verdict:
@@ -1574,6 +1598,7 @@ def _with_replication_state(
         catching_up=tuple(a for a in owners if a not in out_of_sync),
         out_of_sync_version=version if is_newly_out_of_sync else member.out_of_sync_version,
         emptied_in=version if begins else member.emptied_in,
+        visits=member.visits if member.may_visit and not begins else (),
     )
 
 

@@ -45,6 +45,7 @@ MIN_WEIGHT = 1e-7  # negligible beside the default weight of the smallest disk
 MAX_WEIGHT = 1e6
 MAX_REPLICAS = 3
 MAX_QUOTAS = 100
+MAX_SLOTS = 1024  # all that there are
 
 DEFAULT_MAX_UNAVAILABLE = 1 / 3
 DEFAULT_REPLICAS = 2
@@ -116,6 +117,7 @@ Share = Annotated[float, Range(0, 1)]
 DomainNumber = Annotated[int, Range(0, MAX_MEMBERS)]
 Place = tuple[NodeId, Weight, DomainNumber, DomainNumber]  # the numbers are of zone and host
 Namespace = Annotated[bytes, Size(194), _check_namespace]  # as `values.keys` allows them
+Slots = Annotated[tuple[Annotated[int, Range(0, MAX_SLOTS - 1)], ...], Size(MAX_SLOTS)]
 Secret = Annotated[bytes, Size(32)]
 Quotas = Annotated[tuple[tuple[Namespace, Count], ...], Size(MAX_QUOTAS)]  # with bytes, sorted
 Places = Annotated[tuple[Place, ...], Size(MAX_MEMBERS)]  # sorted
@@ -366,6 +368,7 @@ class Member:
     unplaced_in: Count = 0  # the version in which its disk left the placement; 0: it is placed
     whole_in: Count = 0  # the last resumption, if it had all its entries while others had crashed
     declines_vote: bool = False  # the autopilot gives it none (`start --no-vote`)
+    visits: Slots = ()  # the slots that it replicates as a guest (`Visit`)
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -449,6 +452,11 @@ class Member:
     def serves(self) -> bool:
         """Whether the member may own keys: it is SERVING or LEAVING."""
         return self.lifecycle in OWNING
+
+    @property
+    def may_visit(self) -> bool:
+        """Whether the member may be a guest: it serves, and the writes of all owners reach it."""
+        return self.serves and not self.out_of_sync
 
     @property
     def is_backfilling(self) -> bool:
@@ -751,7 +759,12 @@ class TierMap:
         is_moving = bool(self.old_ring) or any(
             m.lifecycle in (MemberState.BACKFILLING, MemberState.LEAVING) for m in self.members
         )
-        return self.copies > 1 or is_moving or bool(self.unplaced)
+        return self.copies > 1 or is_moving or bool(self.unplaced or self.guests)
+
+    @_CachedProperty
+    def guests(self) -> tuple[tuple[str, Slots], ...]:
+        """The members that visit slots, each with those slots."""
+        return tuple([(m.id, m.visits) for m in self.members if m.visits])
 
     @_CachedProperty
     def unplaced(self) -> frozenset[str]:
@@ -827,7 +840,7 @@ class TierMap:
             )
             for m in self.present
         )
-        return members, self.copies, self.old_ring, self.new_ring, self.unplaced
+        return members, self.copies, self.old_ring, self.new_ring, self.unplaced, self.guests
 
     @property
     def identity(self) -> tuple[str, str]:

@@ -35,6 +35,7 @@ NODES = {
     Kind.ROWS_EVICTED,
     Kind.OFFER_ROWS,
     Kind.WANT_ROWS,
+    Kind.HAS_FETCHED,
     Kind.TRANSACT,
     Kind.TRANSACT_READ,
     Kind.PEER_PING,

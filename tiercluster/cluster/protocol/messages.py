@@ -1041,6 +1041,13 @@ class StartBackfill(Fields):
     has_more: bool = False
 
 
+@message
+class HasFetched(Fields):
+    """From a guest of these slots: acknowledge if you need no more entries from it."""
+
+    slots: Int32s
+
+
 def _check_worths(keys: tuple[bytes, ...], worths: tuple[int, ...]) -> None:
     if len(worths) != len(keys) or not all(0 <= worth <= 0xFFFF for worth in worths):
         raise WireError("each key needs a worth of 16 bits")
@@ -1209,6 +1216,7 @@ class Kind(IntEnum):
     ROWS_EVICTED = 52, RowsEvicted, Ack, Role.NODE, Route.ENGINE
     OFFER_ROWS = 53, OfferRows, RowStates, Role.NODE, Route.ENGINE
     WANT_ROWS = 54, WantRows, Ack, Role.NODE, Route.ENGINE
+    HAS_FETCHED = 55, HasFetched, Ack, Role.NODE, Route.ENGINE
 
     reply: type[Result]
     spec: Spec | None

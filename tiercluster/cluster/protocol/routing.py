@@ -265,6 +265,19 @@ def holders(tier_map: TierMap) -> Choices:
     return _holders(ring, upcoming, *roles, out_of_sync, catching_up, copies)
 
 
+def holders_and_guests(tier_map: TierMap) -> Choices:
+    """For every slot the nodes that get its writes: its `holders`, and then its guests."""
+    table = holders(tier_map)
+    if not tier_map.guests:
+        return table
+    found = list(table)
+    for node, slots in tier_map.guests:
+        for slot in slots:
+            if found[slot] and node not in found[slot]:
+                found[slot] += (node,)
+    return tuple(found)
+
+
 @lru_cache(CACHED)
 def _holders(
     ring: Ring,

@@ -133,6 +133,7 @@ class ShardTurn:
     ``is_read_only``: its disk has refused a write, but can be read.
     ``complete_in``: the map under which the store was sealed with all its entries; 0 for none.
     ``lost``: the costly values that this process has found lost, by cause.
+    ``visits``: the slots in which this node wants to be a guest.
     """
 
     at: float
@@ -150,6 +151,7 @@ class ShardTurn:
     is_read_only: bool = False
     complete_in: int = 0
     lost: tuple[tuple[Loss, int], ...] = ()
+    visits: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ A backfilling node proposes `NodeBackfilled`, and so begins to serve, once it ha
 that it will own. An owner proposes `ReplicaOutOfSync` for a replica that does not confirm its
 writes, which would otherwise keep waiting. It proposes `ReplicaInSync` once the replica has been
 responsive for a while. The replica then catches up, and reports the end with `NodeBackfilled`.
+A node that has returned with values of slots that have moved proposes a `Visit`, and then its end.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from tiercluster.tiermap import (
     ReplicaInSync,
     ReplicaOutOfSync,
     TierMap,
+    Visit,
     evidence,
 )
 
@@ -47,6 +49,7 @@ class ReplicaHealth:
         self._damper = ReplicaDamper()
         self._is_fully_synced = self._is_full = False
         self._timeout_multiplier = 1.0
+        self._visits: tuple[int, ...] = ()
         self._without_quorum_at = -inf
         self._shard_version = 0  # of the map in the shard's last report
         self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is backfilling
@@ -55,6 +58,7 @@ class ReplicaHealth:
     def shard_turned(self, turn: ShardTurn) -> None:
         """Record which peers the shard cannot reach, and whether this node is fully synced."""
         self._shard_version = turn.version
+        self._visits = turn.visits
         self._unreachable, self._is_fully_synced = turn.unreachable, turn.fully_synced
         self._is_full, self._timeout_multiplier = turn.is_full, turn.timeout_multiplier
         self._silent_since = {n: self._silent_since.get(n, turn.at) for n in turn.unreachable}
@@ -106,6 +110,9 @@ class ReplicaHealth:
         # 3. The proposal is committed, and it would own its keys without their entries.
         if me.catching_up and me.serves and self.has_all(me, tier_map):
             changes.append(self._backfilled(tier_map, me))
+        if me.may_visit and me.visits != self._visits and self._shard_version >= tier_map.version:
+            visit = Visit(id="", by=me.id, node=me.id, incarnation=incarnation, slots=self._visits)
+            found.append(Proposal("visit", (incarnation, self._visits), visit))
         return found + self._damper.due(
             changes, tier_map, max(timeout_multiplier, self._timeout_multiplier), now
         )

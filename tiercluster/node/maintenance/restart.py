@@ -37,7 +37,7 @@ from typing import assert_never
 
 import cbor2
 
-from tiercluster.cluster.protocol.routing import SLOTS, holders
+from tiercluster.cluster.protocol.routing import SLOTS, holders, holders_and_guests
 from tiercluster.node.common.cold_messages import (
     ColdClose,
     ColdDied,
@@ -687,7 +687,7 @@ class Startup:
             return
         for slot, (baseline, changed) in header.suspended.items():
             store.suspend({slot: Baseline(*baseline)}, {slot: Changes.of(changed)})
-        table = holders(then.map)
+        table = holders_and_guests(then.map)
         held = [slot for slot in slots if slot in then.slots]
         current = then.slots
         if self.has_crashed:
@@ -764,7 +764,8 @@ class Startup:
     def _valid_slots(self, holding: Holding) -> frozenset[int]:
         """The slots whose saved entries may be served without a check."""
         tier_map, node = self._view.map, self._view.node
-        were, are = holders(holding.map), holders(tier_map)
+        were = holders_and_guests(holding.map)
+        are = holders_and_guests(tier_map)
         whole = {m.id for m in tier_map.members if m.whole_in}
         owned = self._still_owned(holding)
         if self.has_crashed:

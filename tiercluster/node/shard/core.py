@@ -586,10 +586,13 @@ class ShardCore:
         ledger = self.engine.store.ledger.is_used, self.engine.ledger.version_to_void
         health = self.engine.tier_health
         disk = COLD in health.writable, health.tiers[COLD].is_read_only
-        gist = facts, is_full, sole_parts > 0, ledger, disk
+        visits = self.engine.visits.wanted
+        gist = facts, visits, is_full, sole_parts > 0, ledger, disk
         is_news, self._reported_turn = gist != self._reported_turn, gist
         multiplier = self._lease.timeout_multiplier
-        turn = ShardTurn(now, *facts, is_news, is_full, multiplier, sole_parts, *ledger, *disk)
+        turn = ShardTurn(
+            now, *facts, is_news, is_full, multiplier, sole_parts, *ledger, *disk, visits=visits
+        )
         if self.engine.store.is_sealed:
             turn = replace(turn, complete_in=self.engine.shutdown.holding.complete_in)
         if lost := self.engine.store.missing.lost:

@@ -20,6 +20,7 @@ from tiercluster.cluster.protocol.messages import (
     DropValues,
     Fault,
     FindParts,
+    HasFetched,
     Locks,
     LocksQuery,
     MovePart,
@@ -64,6 +65,7 @@ from tiercluster.node.peers.replication.replica_reads import ReplicaAnswers, Rep
 from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.peers.replication.returns import Returns
 from tiercluster.node.peers.replication.sender import ReplicationSender
+from tiercluster.node.peers.replication.visits import Visits
 from tiercluster.node.redis.owner import Transactions
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.background import BackgroundBudget
@@ -147,6 +149,10 @@ class ShardEngine:
         self._backfill = Backfill(
             store, tiering, lookup, walk, replicas, sender, self._checks, background, intake
         )
+        self._returns = Returns(view, store, self.replica_state, peers)
+        self.visits = Visits(
+            view, store, self.replica_state, sender, self._returns, peers, self._backfill.gives_up
+        )
         self.receiver = ReplicationReceiver(
             settings.id,
             self.view,
@@ -162,6 +168,7 @@ class ShardEngine:
             intake,
             background,
             peering,
+            self.visits,
         )
         self.reconciler = Reconciler(
             view,
@@ -188,7 +195,6 @@ class ShardEngine:
             self._backfill.gives_up,
             background,
         )
-        self._returns = Returns(view, store, self.replica_state, peers)
         self.auditor = Auditor(view, store, self.replica_state, peers)
         self.locks = LockRequests(settings.id, view, store.directory, peers)
         self.denials = Denials()
@@ -336,6 +342,7 @@ class ShardEngine:
         self.receiver.release_unchecked(now)
         if is_new_table:
             self._backfill.stop()
+            self.visits.use_holders()
         self.peers.give_up(lambda node: node not in self.view.others_up, now)
         self.quotas.use_map()
         self.reconciler.use_map()
@@ -373,6 +380,8 @@ class ShardEngine:
                 return self._returns.heard(args)
             case StartBackfill():
                 return self.receiver.start_backfill(request)
+            case HasFetched():
+                return self.visits.answer(args, request.map_version)
             case NoteReads() | RowsEvicted() | OfferRows() | WantRows():
                 return self.reconciler.handle(args, now)
             case FindParts() | MovePart() | DropValues():
@@ -508,6 +517,7 @@ class ShardEngine:
         self.reconciler.tick(now)
         self._backfill.tick(now)
         self._returns.tick(now)
+        self.visits.tick(now)
         self._versions.tick(now)
         self.sender.tick(now)
         self.auditor.tick(now)

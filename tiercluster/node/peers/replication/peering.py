@@ -22,7 +22,13 @@ from functools import cache
 from math import inf
 
 from tiercluster.cluster.protocol.messages import Departure, SlotHistory
-from tiercluster.cluster.protocol.routing import SLOTS, Choices, holders, slots_of
+from tiercluster.cluster.protocol.routing import (
+    SLOTS,
+    Choices,
+    holders,
+    holders_and_guests,
+    slots_of,
+)
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.change_log import SlotLog
 from tiercluster.node.store.entries.store import EntryStore
@@ -270,7 +276,8 @@ def stood_in_for(node: str, tier_map: TierMap) -> frozenset[int]:
 
 
 def _holders_in(tier_map: TierMap) -> Choices:
-    return holders(tier_map) if tier_map.version and not tier_map.is_stopped else ((),) * SLOTS
+    is_running = tier_map.version and not tier_map.is_stopped
+    return holders_and_guests(tier_map) if is_running else ((),) * SLOTS
 
 
 def _departed(was: Sequence[str], nodes: Sequence[str], stayed: set[str]) -> tuple[str, ...]:
@@ -290,4 +297,4 @@ def _stayed(old: TierMap, new: TierMap) -> set[str]:
 
 def _is_anybody_away(tier_map: TierMap) -> bool:
     """Whether a member may yet come back to a slot that it has left."""
-    return any(not m.serves or m.out_of_sync or m.catching_up for m in tier_map.present)
+    return any(not m.serves or m.out_of_sync or m.catching_up or m.visits for m in tier_map.present)

@@ -70,6 +70,7 @@ from .peering import Peering
 from .replica_state import ReplicaState
 from .stream import Clear, Op, keeps_in
 from .uncommitted_suffix import UncommittedSuffix
+from .visits import Visits
 
 REQUEST_AGAIN_S = 1.0  # for slots that are still incomplete
 REQUEST_SOON_S = 0.1  # while no messages arrive
@@ -121,6 +122,7 @@ class ReplicationReceiver:
         intake: Intake,
         background: BackgroundBudget,
         peering: Peering,
+        visits: Visits,
     ) -> None:
         self._node = node
         self._store = store
@@ -136,6 +138,7 @@ class ReplicationReceiver:
         self._background = background
         self._lane = background.lane()
         self._peering = peering
+        self._visits = visits
         self._checks_due = math.inf  # when unchecked entries are given up
         self._min_epochs = list(replica_state.min_epochs)  # as of the last `use_min_epochs`
         self.temporary_replicas = TemporaryReplicas(node)
@@ -208,9 +211,9 @@ class ReplicationReceiver:
         is_expected = me is not None and _expects_slots(me) and not self._view.is_of_predecessor
         others = {slot for slot in store.unchecked if min_epochs[slot] == NOBODYS}
         # A log of changes may cover any absence, so suspended rows wait without a deadline.
-        waiting = others if is_expected else set()
-        if is_late:
-            waiting = waiting & store.ledger.suspended.keys()
+        if is_expected:
+            self._visits.brought.update(store.ledger.suspended)
+        waiting = others if is_expected and not is_late else others & self._visits.brought
         store.forget_packed(others - waiting)
         if not is_late:
             waiting = waiting | store.completeness.incomplete

@@ -166,7 +166,7 @@ class Reconciler:
         return Amount(whole.values + some.values, whole.size_bytes + some.size_bytes)
 
     def use_map(self) -> None:
-        self._offers.use_holders(self._replica_state.table)
+        self._offers.use_holders(self._replica_state.residents)
 
     def tick(self, now: float) -> None:
         if now >= self._aged_at + YOUNG_S:

@@ -29,7 +29,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum, auto
 
 from tiercluster.cluster.protocol.messages import PRIOR_S
-from tiercluster.cluster.protocol.routing import SLOTS, Choices, holders, ring_of
+from tiercluster.cluster.protocol.routing import (
+    SLOTS,
+    Choices,
+    holders,
+    holders_and_guests,
+    ring_of,
+)
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.store.entries.store import NOBODYS, Completeness
 from tiercluster.node.store.tiers.entry import DIVERGENT
@@ -101,6 +107,7 @@ class ReplicaState:
     """The copies of slots that one process of ``node`` keeps.
 
     - ``table``: by slot, its holders: the owner, and then the replicas.
+    - ``residents``: the same without guests (`visits`).
     - ``states``: by slot, its `CopyState`.
     - ``epoch``: the current epoch, which only rises.
     - ``min_epochs``: by slot, the epoch below which entries are invisible; NOBODYS if it is not
@@ -118,6 +125,7 @@ class ReplicaState:
         self.incarnation = ""  # of this process while it keeps anything
         self._signature: object = None
         self.table: Choices = ((),) * SLOTS
+        self.residents: Choices = self.table
         self.since_version = 0  # of the map that last changed the table
         self.min_epochs = [NOBODYS] * SLOTS
         self.states = [CopyState.NEVER_KEPT] * SLOTS
@@ -180,7 +188,8 @@ class ReplicaState:
         elif signature == self._signature and not has_gap:
             return False
         self._signature, self.since_version = signature, new.version
-        before, self.table = self.table, holders(new)
+        before = self.table
+        self._use_holders(new, me.visits)
         # Members that were backfilling together with this node may lack the same entries.
         was_backfilling = any(m.is_backfilling and m.id == self._node for m in old.members)
         sources = {m.incarnation for m in old.members if not (was_backfilling and m.is_backfilling)}
@@ -191,6 +200,11 @@ class ReplicaState:
         self._compare(before, has_gap, old)
         self.count_lost(lost)
         return True
+
+    def _use_holders(self, tier_map: TierMap, visits: Iterable[int]) -> None:
+        self.table = holders_and_guests(tier_map)
+        self.residents = holders(tier_map)
+        self._completeness.visited = {s for s in visits if self._node not in self.residents[s]}
 
     def resume(
         self, held_under: TierMap, saved: Mapping[int, int], incomplete: Iterable[int]
@@ -205,7 +219,8 @@ class ReplicaState:
         me = held_under.member(self._node)
         assert me is not None
         self._map, self.incarnation, self._signature = held_under, me.incarnation, None
-        self.table, self.epoch = holders(held_under), self.epoch + 1
+        self._use_holders(held_under, me.visits)
+        self.epoch += 1
         for slot, kept_by in enumerate(self.table):
             if self._node in kept_by:
                 self.min_epochs[slot] = saved.get(slot, self.epoch)
@@ -226,6 +241,8 @@ class ReplicaState:
         # 2. The owner dies. A and B both lack entries, and each counts on the other.
         # 3. B's backfill completes the slot with what the two have, and the loss would go
         #    unreported.
+        if self._map.copies == 1:  # a guest makes up for a loss that is not counted
+            slots = [slot for slot in slots if self.table[slot] == self.residents[slot]]
         self.count_lost(filter(self._completeness.lacks_for_good, slots))
 
     def _lost_slots(
@@ -257,7 +274,7 @@ class ReplicaState:
         if not self.incarnation:
             return False
         self.incarnation, self._signature = "", None
-        self.table = ((),) * SLOTS
+        self._use_holders(TierMap(), ())
         self.states = [next_state(state, CopyEvent.RELEASED) for state in self.states]
         self.min_epochs = [NOBODYS] * SLOTS
         self._completeness.complete(range(SLOTS))
@@ -416,14 +433,16 @@ def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
 
     Replicas that were out of sync or catching up, with that owner or with one before it on the
     slot's list, come last, and those without a disk before them. Among the rest, those outside the
-    owner's failure domain come first: the others may be dead too, and not voted out yet."""
+    owner's failure domain come first: the others may be dead too, and not voted out yet. A guest is
+    chosen only if there is nobody else."""
     order = ring_of(old).preference(slot)
     owners = set(order[: order.index(owner) + 1])
     behind = {m.id for m in old.members if not owners.isdisjoint(m.out_of_sync + m.catching_up)}
     lost = old.member(owner)
     beside = {m.id for m in old.members if lost and m.domain == lost.domain}
     near = {m.id for m in old.members if lost and m.machine == lost.machine}
-    doubts = behind, old.unplaced, beside, near
+    guests = set(replicas).difference(holders(old)[slot]) if old.guests else set()
+    doubts = guests, behind, old.unplaced, beside, near
     return min(replicas, key=lambda node: [node in some for some in doubts])
 
 

@@ -42,6 +42,7 @@ class Returns:
         self._peers = peers
         self._due = 0.0
         self._untold: set[int] = set()  # slots with entries that can be read, here or on a replica
+        self._unanswered: list[tuple[int, ...]] = []  # the slots of each message under way
 
     def use_map(self) -> None:
         """Count the loss if such a slot has left this node: its entries here are given up now."""
@@ -72,6 +73,10 @@ class Returns:
         for node, its in by_node.items():
             self._tell(node, tuple(its), now)
 
+    def has_told(self, slots: set[int]) -> bool:
+        """Return whether the others have confirmed all that was ready to be told of these slots."""
+        return all(map(slots.isdisjoint, (self._untold, *self._unanswered)))
+
     @property
     def _has_all_back(self) -> bool:
         store = self._store
@@ -93,10 +98,12 @@ class Returns:
     def _tell(self, node: str, slots: tuple[int, ...], now: float) -> None:
         to = self._view.members[node].incarnation
         fields = StartBackfill(self._view.node, self._state.incarnation, to, slots, has_more=True)
+        self._unanswered.append(slots)
         if not self._peers.send(node, Kind.BACKFILL, fields, b"", partial(self._told, slots), now):
             self._told(slots, None, now)
 
     def _told(self, slots: tuple[int, ...], reply: Reply | None, now: float) -> None:
+        self._unanswered.remove(slots)
         if reply is None or not isinstance(reply.fields, Ack):
             self._untold.update(slots)
 

@@ -730,7 +730,9 @@ class Completeness:
     holder may have it, so a miss there still asks the replicas.
 
     ``passed_over``: slots in which *other* holders may lack entries without knowing it, because
-    they were backfilled while the tier that has those entries here was out."""
+    they were backfilled while the tier that has those entries here was out.
+
+    ``visited``: slots in which this node is only a guest, and wants no backfill."""
 
     def __init__(self) -> None:
         self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
@@ -740,6 +742,7 @@ class Completeness:
         self.backfillable: dict[int, int] = {}
         self.thinned: dict[int, int] = {}
         self.passed_over: set[int] = set()
+        self.visited: set[int] = set()
         self._written_off: set[int] = set()
         self.never_complete: set[int] = set()  # since this node began to keep them
         self.ticket = 0
@@ -827,4 +830,4 @@ class Completeness:
     def due(self, now: float) -> list[int]:
         """The incomplete slots that are worth a backfill now, in order."""
         again = (slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
-        return sorted(self.backfillable or again)
+        return sorted(self.backfillable.keys() - self.visited or set(again) - self.visited)

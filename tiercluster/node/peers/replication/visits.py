@@ -1,0 +1,149 @@
+"""A member that has returned visits the slots that have moved meanwhile, to bring its rows there.
+
+    suspended while the member is away --it serves, but does not hold the slot--> Visit in the map
+    a guest --the holders have fetched what it has restored--> Visit without that slot
+
+A *guest* is one more replica, so `peering` restores its rows and `returns` tells the holders. It
+needs no backfill and counts as no copy: if nothing was lost, a visit costs two maps. It is not
+fully synced, so planned work waits for it. But the guest waits only for members that such work
+needs anyway, and for its own tiers as long as a backfill would.
+
+See docs/decisions/0102-the-change-log.md. A pure core.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable
+from functools import partial
+
+from tiercluster.cluster.protocol.messages import OK, Ack, HasFetched, Kind, Reply
+from tiercluster.node.common.effects import Answer
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.store.entries.lookup import NOT_NOW
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.tiermap import relied_on
+
+from .replica_state import ReplicaState
+from .returns import Returns
+from .sender import ReplicationSender
+
+ASK_AGAIN_S = 0.1  # after a holder has said that it is not done
+
+_Questions = deque[tuple[str, HasFetched]]  # with the holder to ask
+
+
+class Visits:
+    """Decides which slots this node wants to visit, and answers the guests of its own slots.
+
+    Attributes:
+        brought: The slots whose rows have outlasted an absence, and may be lacking elsewhere.
+    """
+
+    def __init__(
+        self,
+        view: MapView,
+        store: EntryStore,
+        state: ReplicaState,
+        sender: ReplicationSender,
+        returns: Returns,
+        peers: PeerRequests,
+        gives_up: Callable[[float], bool],
+    ) -> None:
+        self._view = view
+        self._store = store
+        self._state = state
+        self._sender = sender
+        self._returns = returns
+        self._peers = peers
+        self._gives_up = gives_up
+        self.brought: set[int] = set()
+        self._owners: dict[int, str] = {}  # of the slots that are being visited
+        self._questions: _Questions | None = None  # that are left; None until the holders are told
+        self._is_asking = False
+        self._ask_at = 0.0
+
+    @property
+    def wanted(self) -> tuple[int, ...]:
+        """The slots in which this node wants to be a guest."""
+        residents = self._state.residents
+        return tuple(sorted(s for s in self.brought if self._view.node not in residents[s]))
+
+    def use_holders(self) -> None:
+        """Ask all holders anew. A new owner may not have been told of the restored rows."""
+        completeness = self._store.completeness
+        before = self._owners
+        self._owners = {slot: self._state.owner_of(slot) for slot in completeness.visited}
+        self._questions = None
+        for slot, _ in self._owners.items() - before.items():
+            self.brought.add(slot)
+            if slot not in self._store.ledger.suspended:
+                completeness.passed_over.add(slot)
+
+    def tick(self, now: float) -> None:
+        """Ask the next holder, or end the visit."""
+        if not self.brought:
+            return
+        store = self._store
+        self.brought &= store.ledger.suspended.keys() | self._owners.keys()
+        slots = self.brought.intersection(self._owners)
+        if not slots:
+            return
+        is_restored = slots.isdisjoint((*store.ledger.restoring, *store.completeness.passed_over))
+        if store.has_entries_out and self._gives_up(now):
+            self.brought -= slots
+        elif not (is_restored and self._returns.has_told(slots)):
+            self._questions = None
+        elif self._questions is None:
+            self._questions = self._questions_about(slots)
+        elif not self._questions:
+            self._leave(slots)
+        elif not self._is_asking and now >= self._ask_at:
+            self._ask(self._questions, now)
+
+    def _leave(self, slots: set[int]) -> None:
+        """Leave these slots, except where rows could not be restored. Only a backfill shows which
+        of those are lost, so the guest takes one, and stays until `losses` has counted them."""
+        store = self._store
+        refused = {slot for slot, rows in store.ledger.suspended.items() if rows.is_refused}
+        uncounted = store.missing.slots.keys() - store.completeness.incomplete
+        store.completeness.visited -= refused
+        self.brought -= slots - refused - uncounted
+
+    def _questions_about(self, slots: set[int]) -> _Questions:
+        """The owners come first, because they tell the replicas that there is more to fetch."""
+        relied = {member.id for member in relied_on(self._view.map.serving)}
+        owned = defaultdict[str, list[int]](list)
+        replicated = defaultdict[str, list[int]](list)
+        for slot in sorted(slots):
+            owner, *replicas = self._state.residents[slot]
+            owned[owner].append(slot)
+            for node in relied.intersection(replicas):
+                replicated[node].append(slot)
+        asked = *owned.items(), *sorted(replicated.items())
+        return deque((node, HasFetched(tuple(held))) for node, held in asked)
+
+    def _ask(self, questions: _Questions, now: float) -> None:
+        node, question = questions[0]
+        answered = partial(self._answered, questions)
+        self._is_asking = True
+        if not self._peers.send(node, Kind.HAS_FETCHED, question, b"", answered, now):
+            answered(None, now)
+
+    def _answered(self, questions: _Questions, reply: Reply | None, now: float) -> None:
+        self._is_asking = False
+        if reply is not None and isinstance(reply.fields, Ack):
+            questions.popleft()
+        else:
+            self._ask_at = now + ASK_AGAIN_S
+
+    def answer(self, question: HasFetched, version: int) -> Answer:
+        """Tell a guest, whose map has this version, whether this holder can do without it."""
+        slots = set(question.slots)
+        is_peered = self._state.has_table_of(version) and slots.isdisjoint(self._sender.unpeered())
+        is_relied_on = self._view.me in relied_on(self._view.map.serving)
+        is_fetching = is_relied_on and not slots.isdisjoint(self._store.completeness.incomplete)
+        if is_peered and self._returns.has_told(slots) and not is_fetching:
+            return OK, Ack(), b""
+        return NOT_NOW
