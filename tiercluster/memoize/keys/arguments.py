@@ -54,7 +54,8 @@ def require_class(cached: Any, args: Sequence[Any]) -> None:
         TypeError: The class is missing.
     """
     owner, _, name = getattr(cached, "__qualname__", "").rpartition(".")
-    classes = args[0].__mro__ if args and isinstance(args[0], type) else ()
+    # `isinstance` would read `__class__`, and so load a lazy object.
+    classes = args[0].__mro__ if args and issubclass(type(args[0]), type) else ()
     if not owner or any(kind.__qualname__ == owner for kind in classes):
         return
     if _is_class_method(cached, owner, name):
