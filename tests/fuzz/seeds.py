@@ -19,10 +19,12 @@ from tiercluster.cluster.protocol.codec import encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     KINDS,
+    Departure,
     EncodedKey,
     FindParts,
     Int32,
     Kind,
+    LedgerLag,
     MapUpdate,
     MovePart,
     Prefix,
@@ -31,6 +33,7 @@ from tiercluster.cluster.protocol.messages import (
     Replicate,
     Reply,
     Request,
+    SlotHistory,
     Status,
     Store,
     Ttl,
@@ -100,6 +103,15 @@ from tiercluster.values.serialization import Encoding, ValueCodec
 from .fields import fields_of
 
 _ONE: dict[Any, Any] = {
+    LedgerLag: LedgerLag(1, 3, 2, is_awaited=True),
+    SlotHistory: SlotHistory(
+        slot=1,
+        since=2,
+        intervals=((3, (4,), ((b"\0p", 5),)),),
+        departures=(Departure("n1", 3, 6, 2),),
+        lacks=True,
+        is_partial=False,
+    ),
     int: 1,
     Unsigned: 2,
     float: 1.5,

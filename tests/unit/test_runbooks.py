@@ -26,6 +26,10 @@ ELSEWHERE = {
         "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
         "integration/test_cluster_members.py::test_a_non_voter_joins_owns_keys_and_leaves",
     ],
+    "Unequal disks": [
+        "cli/run/test_disk_size.py::test_the_default_weight_follows_the_size",
+        "cli/run/test_foreign_disks.py::test_a_swapped_disk_is_refused_but_not_a_new_one",
+    ],
     "Remove a node": ["integration/test_cluster_members.py::test_a_non_voter_joins_owns_keys"],
     "Change the number of shards": [
         "chaos/test_shards.py::test_a_machine_that_is_the_whole_cluster_changes_its_shards",

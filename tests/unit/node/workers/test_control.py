@@ -72,6 +72,7 @@ class Bench:
             ),
             on_ready=self.ready.set,
             on_end=self.ended.set,
+            ask_statuses=Mock(),
         )
 
     def tell(self, event: object) -> None:
