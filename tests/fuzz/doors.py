@@ -189,7 +189,8 @@ class Doors:
         return cls(*map(self._field, fields_of(cls)))
 
     def _field(self, field: Field) -> Any:
-        edges = (*EDGES[field.item], *[None] * 3 * field.is_optional)
+        values = EDGES.get(field.item) or (seeds.SAMPLES[field.item],)
+        edges = (*values, *[None] * 3 * field.is_optional)
         if field.item is float and field.range:  # the encoder refuses any value outside of it
             edges = (field.range.least, field.range.most)
         if field.is_list:

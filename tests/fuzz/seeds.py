@@ -102,7 +102,7 @@ from tiercluster.values.serialization import Encoding, ValueCodec
 
 from .fields import fields_of
 
-_ONE: dict[Any, Any] = {
+SAMPLES: dict[Any, Any] = {
     LedgerLag: LedgerLag(1, 3, 2, is_awaited=True),
     SlotHistory: SlotHistory(
         slot=1,
@@ -129,7 +129,7 @@ _PART = _MANIFEST.part(b"\x00key", 0).pack()
 
 def _filled(cls: type[Any]) -> Any:
     """A message whose every field holds something of its kind."""
-    return cls(*[(_ONE[f.item],) * 2 if f.is_list else _ONE[f.item] for f in fields_of(cls)])
+    return cls(*[(SAMPLES[f.item],) * 2 if f.is_list else SAMPLES[f.item] for f in fields_of(cls)])
 
 
 def requests() -> list[list[bytes]]:

@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.fuzz.fields import Field, fields_of
+from tests.fuzz.seeds import SAMPLES
 from tests.harness.budgets import assert_within
 from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.codec import (
@@ -61,6 +62,8 @@ ONE: dict[Any, st.SearchStrategy[Any]] = {
     bytes: st.binary(max_size=40),
     EncodedKey: KEYS | st.binary(max_size=9).map(lambda end: b"\0\xff" + end),
     Int32: st.integers(-(2**31), 2**31 - 1),
+    wire.LedgerLag: st.deferred(lambda: messages(wire.LedgerLag)),
+    wire.SlotHistory: st.just(SAMPLES[wire.SlotHistory]),
 }
 
 
