@@ -57,6 +57,7 @@ class MapDelta:
     taken_in: Count = 0
     returned_after: Count = 0
     holders_version: Count = 0
+    previous_holders_version: Count = 0
     quotas: Quotas = ()
     hash_secret: Secret = field(default=b"", repr=False)
     autopilot: AutopilotState = AUTOPILOT_IDLE

@@ -272,6 +272,7 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
     is_new_ring = (before.ring, _serving(before.members)) != (normalized.ring, _serving(members))
     is_new_ring |= before.is_stopped != normalized.is_stopped
     may_take, may_return = _moves_of_slots(before, normalized)
+    may_move = _may_move(before, normalized)
     return replace(
         normalized,
         version=version,
@@ -281,14 +282,18 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
         displaced_in=version if _may_displace(before, normalized) else before.displaced_in,
         taken_in=version if may_take else before.taken_in,
         returned_after=before.taken_in if may_return else before.returned_after,
-        holders_version=version if _may_move(before, normalized) else before.holders_version,
+        holders_version=version if may_move else before.holders_version,
+        previous_holders_version=(
+            before.holders_version if may_move else before.previous_holders_version
+        ),
     )
 
 
 def _may_move(before: TierMap, after: TierMap) -> bool:
     """Whether this step may change the holders of a slot. A stop does so only when it ends."""
-    is_new = before.is_stopped or (before.roles, before.recovery) != (after.roles, after.recovery)
-    return is_new and not after.is_stopped
+    if before.is_stopped or after.is_stopped:
+        return not after.is_stopped
+    return before.holders_signature != after.holders_signature or before.recovery != after.recovery
 
 
 def _moves_of_slots(before: TierMap, after: TierMap) -> tuple[bool, bool]:
@@ -315,6 +320,8 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
         return True
     if before.is_stopped or after.is_stopped:
         return not after.is_stopped
+    if before.roles == after.roles:
+        return False
     was, now = ({m.id: m.is_leaving for m in one.serving} for one in (before, after))
     return (
         any(node not in was or was[node] > is_leaving for node, is_leaving in now.items())

@@ -680,6 +680,7 @@ class TierMap:
         taken_in: The last version that may have given a serving owner's slot to another member.
         returned_after: The last such version after which a slot may have come back to that owner.
         holders_version: The last version of a running cluster that may have changed any holders.
+        previous_holders_version: The last such version before that one.
         quotas: The namespaces that have a limit, each with its bytes. Only members get them.
         hash_secret: Keys the hashes in every index. Set by the first node; only members get it.
     """
@@ -704,6 +705,7 @@ class TierMap:
     taken_in: Count = 0
     returned_after: Count = 0
     holders_version: Count = 0
+    previous_holders_version: Count = 0
     quotas: Quotas = ()
     hash_secret: Secret = field(default=b"", repr=False)
     autopilot: AutopilotState = AUTOPILOT_IDLE
@@ -829,18 +831,15 @@ class TierMap:
     def roles(self) -> object:
         """Everything that the holders of the slots depend on. Most maps change none of it."""
         members = tuple(
-            (
-                m.id,
-                m.incarnation,
-                m.serves,
-                m.is_backfilling,
-                m.is_leaving,
-                m.out_of_sync,
-                m.catching_up,
-            )
+            (m.id, m.serves, m.is_backfilling, m.is_leaving, m.out_of_sync, m.catching_up)
             for m in self.present
         )
         return members, self.copies, self.old_ring, self.new_ring, self.unplaced, self.guests
+
+    @property
+    def holders_signature(self) -> object:
+        """The `roles`, and the incarnations that have them."""
+        return self.roles, tuple(member.incarnation for member in self.present)
 
     @property
     def identity(self) -> tuple[str, str]:

@@ -148,7 +148,7 @@ class Peering:
 
     def _use_holders(self, old: TierMap, new: TierMap) -> list[int]:
         """Update the logs, and return the slots with a log whose holders may have changed."""
-        is_known = new.follows(old) and new.recovery == old.recovery and old.version > 0
+        is_known = self._is_one_change(old, new)
         before = _holders_in(old)
         after = _holders_in(new)
         stayed = _stayed(old, new)
@@ -177,6 +177,13 @@ class Peering:
         if moved:
             self._unshared = unsettled(())
         return moved
+
+    def _is_one_change(self, old: TierMap, new: TierMap) -> bool:
+        """Whether the slots have had no holders but those of these two maps."""
+        if not old.version or new.recovery != old.recovery:
+            return False
+        has_run_on = self._view.node in _stayed(old, new)  # so no stop of the cluster was skipped
+        return new.follows(old) or (has_run_on and new.previous_holders_version <= old.version)
 
     def _begin_interval(self, slot: int, last: int, *, is_anew: bool) -> SlotLog:
         """``last``: the version with which the previous interval began."""

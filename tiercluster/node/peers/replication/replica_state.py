@@ -176,7 +176,7 @@ class ReplicaState:
         me = new.member(self._node)
         if me is None or not (me.serves or me.is_backfilling) or me.process != self._token:
             return self._drop_all()
-        signature = new.roles
+        signature = new.holders_signature
         has_gap = not (new.follows(old) or new.leaves_slots_with(self._node, old))
         # The incarnation does not show every time that this node held nothing:
         # 1. Our last tier fails, and the others acknowledge writes without us.
