@@ -9,7 +9,7 @@ Rows are restored only if an owner has lacked entries. Otherwise the backfill ke
 A change is *unsettled* while some holder, or a ledger that counts, may lack it. Nobody knows on
 which side of a departure such a change lies. So those that stay add it to the log, and the member
 that leaves does not restore its key. No answer shows a key in the log before all replicas have that
-log (`Barrier`). A new holder can therefore rely on its own log, even if its owner never sends one.
+log (`barriers`). So a new holder can rely on its own log, even if its owner never sends one.
 
 The name and the idea are Ceph's. See docs/decisions/0102-the-change-log.md. A pure core.
 """

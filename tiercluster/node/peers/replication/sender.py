@@ -44,12 +44,11 @@ from tiercluster.node.store.tables.ledger_table import LedgerTable
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import NodeState, Tier, TierMap
 
+from .barriers import Barriers
 from .contact import Contact
 from .lag import Clear, Lagging
 from .stream import (
     OP_BYTES,
-    Barrier,
-    HeldAnswer,
     HeldAnswers,
     Keep,
     Message,
@@ -120,7 +119,7 @@ class ReplicationSender:
         self.is_pressed = False
         self.contact = Contact()
         self._answers = HeldAnswers(outbox)
-        self._barriers: list[Barrier] = []
+        self._barriers = Barriers(self._answers, change_log)
         self.now = 0.0
         self.sent = self.resent = self.refused = 0
 
@@ -142,7 +141,7 @@ class ReplicationSender:
             self._answers.fail_all()
             self._strike(b"")
             self._streams.clear()
-            self._barriers.clear()
+            self._barriers.raised.clear()
             self._replicated = self._position
             self.contact.clear(now)
             self._incarnation = incarnation
@@ -187,7 +186,9 @@ class ReplicationSender:
         would silently miss writes (I4), and an answer that waits for no message would wait
         forever."""
         require(self._streams.keys() == self.owned.peers.keys(), "each replica has a stream")
-        is_waiting = self._answers.has_dirty or (len(self._answers) > 0 and not self._barriers)
+        is_waiting = self._answers.has_dirty or (
+            len(self._answers) > 0 and not self._barriers.raised
+        )
         require(
             not is_waiting or any(stream.unconfirmed for stream in self._streams.values()),
             "keys and answers wait only for unconfirmed messages",
@@ -239,7 +240,7 @@ class ReplicationSender:
     def _end(self, stream: Stream) -> None:
         """End the stream to a node, and stop waiting for its confirmations. That is safe because
         the node is gone, has restarted, or no longer replicates our slots."""
-        self._lift_barriers(stream, inf, inf)
+        self._barriers.lift(stream, inf, inf)
         self._mark_replicated(stream.abandon())
 
     def _give_up_moved(self, is_same_ring: bool) -> None:
@@ -339,7 +340,7 @@ class ReplicationSender:
             )
         keys = [op.key for ops, _ in changes for op in ops if op.kind != _ANSWER]
         clears = [clear for _, clear in changes if clear]
-        awaited = {barrier.stream.node for barrier in self._barriers if barrier.due}
+        awaited = {barrier.stream.node for barrier in self._barriers.raised if barrier.due}
         for node, stream in self._streams.items():
             if node in lagging or node in awaited:
                 messages = stream.replica_lag.messages
@@ -358,30 +359,12 @@ class ReplicationSender:
             if theirs := [log for log in logs if self.owned.is_kept_by(node, log.slot)]:
                 stream.put_logs(theirs, self.now)
                 slots = frozenset(log.slot for log in theirs)
-                names = partial(self._is_logged, slots)
-                self._add_barrier(Barrier(stream, names, stream.seq, self._position, slots=slots))
-
-    def _is_logged(self, slots: Container[int], keys: Sequence[bytes]) -> bool:
-        placed = zip(keys, slots_of(keys), strict=True)
-        return any(slot in slots and self._change_log.may_name(key, slot) for key, slot in placed)
+                self._barriers.await_logs(stream, slots, self._position)
 
     def unpeered(self) -> set[int]:
         """Return the slots in which a replica may be about to restore rows, by a log that it has
         not confirmed yet. Until then, its answers do not prove that a key is absent."""
-        return set[int]().union(*[barrier.slots for barrier in self._barriers])
-
-    def _add_barrier(self, barrier: Barrier) -> None:
-        self._barriers.append(barrier)
-        self._answers.hold_also(barrier)
-
-    def _lift_barriers(self, stream: Stream, applied: float, durable: float) -> None:
-        barriers = self._barriers
-        self._barriers = []
-        for barrier in barriers:
-            if barrier.stream is stream and barrier.seq <= applied and barrier.due <= durable:
-                self._answers.count_confirmation(barrier.held)
-            else:
-                self._barriers.append(barrier)
+        return set[int]().union(*[barrier.slots for barrier in self._barriers.raised])
 
     def _note_lag(self, stream: Stream, reply: Confirmed, messages: list[Message]) -> None:
         """Take what a replica says of its ledger, with the messages that it has just confirmed."""
@@ -393,15 +376,14 @@ class ReplicationSender:
                 self._add_lagging(stream, message, lag)
         durable = lag.durable if lag else inf
         stream.replica_lag.forget(durable)
-        self._lift_barriers(stream, reply.applied, durable)
+        self._barriers.lift(stream, reply.applied, durable)
 
     def _add_lagging(self, stream: Stream, message: Message, lag: LedgerLag) -> None:
         keys = (op.key for op in message.ops if op.kind != _COPY)
         lagging = Lagging(lag.due, frozenset(keys), message.clear)
         stream.replica_lag.add(lagging, is_awaited=lag.is_awaited)
         if lag.is_awaited:
-            barrier = Barrier(stream, lagging.names, message.seq, message.position, due=lag.due)
-            self._add_barrier(barrier)
+            self._barriers.await_commit(stream, message, lagging)
 
     def _own_lag(self, stream: Stream, message: Message) -> LedgerLag | None:
         prefix = message.clear[0] if message.clear else b""
@@ -600,7 +582,7 @@ class ReplicationSender:
         """Whether the answer to this request could show a change that a replica may lack."""
         if origin.kind in _OF_OWNERS:
             return False
-        if self._barriers and self._barriers_for(origin):
+        if self._barriers.raised and self._barriers.holding(origin):
             return True
         if not origin.keys:
             return any(stream.unconfirmed for stream in self._streams.values())
@@ -610,7 +592,7 @@ class ReplicationSender:
     def is_busy(self) -> bool:
         """Whether any change or message is unconfirmed. The shard then ticks more often, so that
         lost messages are resent promptly."""
-        if self._answers.has_dirty or self._barriers:
+        if self._answers.has_dirty or self._barriers.raised:
             return True
         for stream in self._streams.values():  # noqa: SIM110 - asked for each request
             if stream.unconfirmed:
@@ -621,12 +603,9 @@ class ReplicationSender:
         """Hold the answer until everything queued so far has been confirmed, so that no client sees
         a change that could be lost with this node (I4)."""
         newest = [s.unconfirmed[-1].held for s in self._streams.values() if s.unconfirmed]
-        if self._barriers:
-            newest += self._barriers_for(origin)
+        if self._barriers.raised:
+            newest += self._barriers.holding(origin)
         self._answers.hold(origin, answer, newest)
-
-    def _barriers_for(self, origin: Origin) -> list[list[HeldAnswer]]:
-        return [barrier.held for barrier in self._barriers if barrier.holds(origin)]
 
     # --- the streams ----------------------------------------------------------------------------
 
@@ -674,7 +653,7 @@ class ReplicationSender:
             self._set_pressure(node, reply.pressure)
         if (
             reply.lag
-            or self._barriers
+            or self._barriers.raised
             or stream.replica_lag.messages
             or stream.replica_lag.unknown_until
         ):
@@ -689,7 +668,7 @@ class ReplicationSender:
             self._answers.count_confirmation(message.held)
         if self._replicated < self._position:
             oldest = [s.unconfirmed[0].position for s in self._streams.values() if s.unconfirmed]
-            oldest += [barrier.position for barrier in self._barriers]
+            oldest += [barrier.position for barrier in self._barriers.raised]
             self._replicated = min(oldest, default=self._position)
 
     def tick(self, now: float) -> None:
@@ -707,7 +686,7 @@ class ReplicationSender:
 
     def _poll_s(self, stream: Stream) -> float:
         """After how long an idle stream gets an empty message."""
-        is_awaited = any(barrier.stream is stream for barrier in self._barriers)
+        is_awaited = any(barrier.stream is stream for barrier in self._barriers.raised)
         if is_awaited or self.pressure_of(stream.node) > Pressure.NO_ROOM:
             return POLL_S
         lag = stream.replica_lag

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import chain, islice
 from operator import attrgetter
@@ -443,31 +442,6 @@ class HeldAnswer:
         self.waits = 0
 
 
-@dataclass(slots=True, eq=False)
-class Barrier:
-    """Holds the answers about some keys for something other than a change of those keys.
-
-    Attributes:
-        stream: That of the replica which is waited for.
-        names: Tells whether it holds an answer about these keys. It holds all that name no key.
-        seq: It falls when the replica has confirmed this message,
-        due: and its ledger has made this commit.
-        slots: Those whose logs are in the messages up to ``seq``.
-        position: Until then, the other replicas must remember the changes after this position.
-    """
-
-    stream: Stream
-    names: Callable[[Sequence[bytes]], bool]
-    seq: int
-    position: int
-    due: int = 0
-    slots: frozenset[int] = frozenset()
-    held: list[HeldAnswer] = field(default_factory=list)
-
-    def holds(self, origin: Origin) -> bool:
-        return not origin.keys or self.names(origin.keys)
-
-
 class HeldAnswers:
     """Which keys have unconfirmed changes, and which answers wait for them."""
 
@@ -520,12 +494,12 @@ class HeldAnswers:
             held.waits += 1
         self._held[held] = None
 
-    def hold_also(self, barrier: Barrier) -> None:
-        """Make the answers that already wait also wait for a new barrier, if it concerns them."""
-        for held in self._held:
-            if barrier.holds(held.origin):
-                barrier.held.append(held)
-                held.waits += 1
+    def hold_also(self, concerns: Callable[[Origin], bool]) -> list[HeldAnswer]:
+        """Make the held answers to these requests wait for one more confirmation; return them."""
+        answers = [held for held in self._held if concerns(held.origin)]
+        for held in answers:
+            held.waits += 1
+        return answers
 
     def count_confirmation(self, answers: list[HeldAnswer]) -> None:
         """Count a confirmation for each of these answers, and release those that need no more."""

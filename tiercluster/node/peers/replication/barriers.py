@@ -1,0 +1,88 @@
+"""What an owner's answers wait for, beside the confirmations of their own keys' changes.
+
+An answer waits while a replica lacks a log that names its key (`peering`), and while a replica's
+ledger that stands in for the owner's lacks a change of that key (`lag`). A pure core.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from tiercluster.cluster.protocol.routing import slots_of
+from tiercluster.node.common.effects import Origin
+from tiercluster.node.store.entries.change_log import ChangeLog
+
+from .lag import Lagging
+from .stream import HeldAnswer, HeldAnswers, Message, Stream
+
+
+@dataclass(slots=True, eq=False)
+class Barrier:
+    """Holds the answers about some keys until one replica has caught up.
+
+    Attributes:
+        stream: The stream to that replica.
+        names: Tells whether it holds an answer about these keys. It holds all that name no key.
+        seq: The message that the replica must confirm.
+        position: The other replicas must remember the changes after this position meanwhile.
+        due: The commit that the replica's ledger must make; 0 for none.
+        slots: The slots whose logs are in the messages up to ``seq``.
+        held: The answers that wait.
+    """
+
+    stream: Stream
+    names: Callable[[Sequence[bytes]], bool]
+    seq: int
+    position: int
+    due: int = 0
+    slots: frozenset[int] = frozenset()
+    held: list[HeldAnswer] = field(default_factory=list)
+
+    def holds(self, origin: Origin) -> bool:
+        return not origin.keys or self.names(origin.keys)
+
+
+class Barriers:
+    """Raises and lifts the barriers of one owner.
+
+    Attributes:
+        raised: Empty in a healthy cluster, so requests test that first.
+    """
+
+    def __init__(self, answers: HeldAnswers, change_log: ChangeLog) -> None:
+        self._answers = answers
+        self._change_log = change_log
+        self.raised: list[Barrier] = []
+
+    def await_logs(self, stream: Stream, slots: frozenset[int], position: int) -> None:
+        """Hold the answers about the keys in these slots' logs, which have just been queued."""
+        names = partial(self._is_logged, slots)
+        self._raise(Barrier(stream, names, stream.seq, position, slots=slots))
+
+    def await_commit(self, stream: Stream, message: Message, lagging: Lagging) -> None:
+        """Hold the answers about a confirmed message's keys until the replica's ledger has it."""
+        self._raise(Barrier(stream, lagging.names, message.seq, message.position, due=lagging.due))
+
+    def _is_logged(self, slots: Container[int], keys: Sequence[bytes]) -> bool:
+        placed = zip(keys, slots_of(keys), strict=True)
+        return any(slot in slots and self._change_log.may_name(key, slot) for key, slot in placed)
+
+    def _raise(self, barrier: Barrier) -> None:
+        barrier.held = self._answers.hold_also(barrier.holds)
+        self.raised.append(barrier)
+
+    def lift(self, stream: Stream, applied: float, durable: float) -> None:
+        """Lift the stream's barriers up to this message and this commit of its replica."""
+        barriers = self.raised
+        self.raised = []
+        for barrier in barriers:
+            if barrier.stream is stream and barrier.seq <= applied and barrier.due <= durable:
+                self._answers.count_confirmation(barrier.held)
+            else:
+                self.raised.append(barrier)
+
+    def holding(self, origin: Origin) -> list[list[HeldAnswer]]:
+        """Return the `Barrier.held` list of each barrier that concerns this request."""
+        return [barrier.held for barrier in self.raised if barrier.holds(origin)]
