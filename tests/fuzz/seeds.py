@@ -103,7 +103,7 @@ from tiercluster.values.serialization import Encoding, ValueCodec
 from .fields import fields_of
 
 SAMPLES: dict[Any, Any] = {
-    LedgerLag: LedgerLag(1, 3, 2, is_awaited=True),
+    LedgerLag: LedgerLag(1, 3, is_awaited=True),
     SlotHistory: SlotHistory(
         slot=1,
         since=2,

@@ -8,6 +8,7 @@ import pytest
 
 from tiercluster.calls.scans import delete_group
 from tiercluster.errors import TierclusterError
+from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 
 from .directories import copy_of_disk
@@ -54,23 +55,18 @@ def test_a_write_that_the_owners_ledger_lacks_is_logged_by_its_heir(make: Make) 
     judge(cluster, may_miss=ANY)
 
 
-def test_what_a_crashed_replica_had_not_committed_is_logged_by_the_owner(make: Make) -> None:
+@pytest.mark.parametrize("crashing", ["3", "23"])
+def test_a_crashed_replica_restores_nothing_that_it_had_not_committed(
+    make: Make, crashing: str
+) -> None:
+    """The owner logs those keys. If it has crashed too, nobody knows them."""
     cluster, key = stocked(make, "n2", "n3")
     cluster.nodes[2].disk.commit_s = SYNC_S
     cluster.delete(key)
-    crash_and_heal(cluster, "3")
+    crash_and_heal(cluster, crashing)
     cluster.wait(VOTED_OUT_S)
-    kill_disk(cluster, "2")
-    come_back(cluster, "3")
-    judge(cluster, may_miss=ANY)
-
-
-def test_a_crashed_replica_restores_nothing_if_nobody_knows_its_lag(make: Make) -> None:
-    cluster, key = stocked(make, "n2", "n3")
-    cluster.nodes[2].disk.commit_s = SYNC_S
-    cluster.delete(key)
-    crash_and_heal(cluster, "23")
-    cluster.wait(VOTED_OUT_S)
+    if cluster.nodes[1].is_running:
+        kill_disk(cluster, "2")
     come_back(cluster, "3")
     judge(cluster, may_miss=ANY)
 
@@ -136,4 +132,23 @@ def test_an_older_copy_of_a_disk_restores_nothing(make: Make, crashing: str) -> 
     cluster.nodes[1].disk = older
     cluster.checkers.excuses.wiped(cluster.nodes[1])
     come_back(cluster, crashing)
+    judge(cluster, may_miss=ANY)
+
+
+@pytest.mark.parametrize(("copied", "other"), ["23", "32"])
+def test_a_copy_from_after_the_last_ping_restores_nothing(
+    make: Make, monkeypatch: pytest.MonkeyPatch, copied: str, other: str
+) -> None:
+    """The message that lets the other holder forget the delete also names its commit."""
+    cluster, key = stocked(make, "n2", "n3")
+    (node,) = cluster.named(copied)
+    older = copy_of_disk(node.disk)
+    monkeypatch.setattr(ReplicationSender, "durable", 0)  # what the pings say
+    cluster.delete(key)
+    cluster.wait(1.0)
+    leave(cluster, copied, "crash")
+    node.disk = older
+    cluster.checkers.excuses.wiped(node)
+    kill_disk(cluster, other)
+    come_back(cluster, copied)
     judge(cluster, may_miss=ANY)

@@ -249,13 +249,11 @@ class LedgerLag:
     Attributes:
         seq: The last message with such a change.
         due: The commit that makes this message durable, and all before it.
-        durable: The last commit that the disk is known to have.
         is_awaited: Answers must wait for ``due``, as this ledger stands in for the owner's.
     """
 
     seq: Unsigned
     due: Unsigned
-    durable: Unsigned
     is_awaited: bool
 
 
@@ -547,6 +545,7 @@ class Confirmed(Result):
     is_of_query: bool = False
     rest_ms: Unsigned = 0
     lag: LedgerLag | None = None  # of the replica
+    durable: Unsigned = 0  # the last commit of its ledger
 
 
 @message
@@ -1007,6 +1006,7 @@ class Replicate(Fields):
     kept_ttls: Ttls = ()
     kept_spans: Int64s = ()
     lag: LedgerLag | None = None  # of the owner
+    durable: Unsigned = 0  # the last commit of its ledger
     logs: SlotHistories = ()  # they are applied before the ops
 
     def check(self, body_bytes: int) -> None:

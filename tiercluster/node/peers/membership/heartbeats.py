@@ -385,7 +385,7 @@ class Heartbeats:
             self._outbox.append(ToControl(report))
             fully_synced_in = ping.map_version if is_fully_synced and not ping.leaving else 0
             self._sender.contact.ping_received(ping.node, fully_synced_in, ping.hands_over)
-            self._sender.contact.commits[ping.node] = ping.commit
+            self._sender.contact.note_commit(ping.node, ping.commit)
         return Pong(
             self._settings.id,
             self._ownership.incarnation,

@@ -55,6 +55,11 @@ class Contact:
         if hands_over:
             self.handing_over.add(node)
 
+    def note_commit(self, node: str, commit: int) -> None:
+        """Record a commit of a member's ledger. A disk that returns without it is an older copy."""
+        if commit > self.commits.get(node, 0):
+            self.commits[node] = commit
+
     def clear(self, now: float) -> None:
         """Reset for a new incarnation of this node, which has pinged nobody yet."""
         self._heard.clear()

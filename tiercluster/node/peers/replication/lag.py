@@ -47,7 +47,7 @@ class OwnLag:
         if self.due <= ledger.durable or not (ledger.dirty or ledger.cleared):
             self.due = self._awaited = 0
             return None
-        return LedgerLag(self._seq, self.due, ledger.durable, self._awaited > ledger.durable)
+        return LedgerLag(self._seq, self.due, self._awaited > ledger.durable)
 
 
 class Lagging(NamedTuple):

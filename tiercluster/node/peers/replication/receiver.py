@@ -252,7 +252,17 @@ class ReplicationReceiver:
         lag = None
         if applied and (own_lag := self._sources[message.node].lag).due:
             lag = own_lag.report(self._store.ledger)
-        confirmed = Confirmed(mine, message.epoch, applied, why, pressure, is_query, rest_ms, lag)
+        confirmed = Confirmed(
+            mine,
+            message.epoch,
+            applied,
+            why,
+            pressure,
+            is_query,
+            rest_ms,
+            lag,
+            self._store.ledger.durable,
+        )
         return OK, confirmed, b""
 
     def _count_copies(self, message: Replicate, now: float) -> int:
@@ -302,6 +312,8 @@ class ReplicationReceiver:
             raise InvariantError("a stream is applied in order, each message once")
         source.applied = message.seq
         self._messages += 1
+        if message.durable:
+            self._contact.note_commit(message.node, message.durable)
         self._replica_state.dedup_window.message_from(message.node, now)
         # Only a client's write has an idempotency key; those of a backfill are all zeros.
         if message.idempotency_keys != bytes(len(message.idempotency_keys)):
@@ -351,7 +363,7 @@ class ReplicationReceiver:
         lag = message.lag
         due = lag.due if lag and message.seq <= lag.seq else 0
         self._uncommitted.add(message.incarnation, message.position, ops, clear, due)
-        durable = lag.durable if lag else math.inf
+        durable = message.durable if lag else math.inf
         self._uncommitted.mark_replicated(message.incarnation, message.replicated, durable)
 
     def _forget_divergent_writes(self, slots: set[int]) -> None:

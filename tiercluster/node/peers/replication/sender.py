@@ -374,7 +374,7 @@ class ReplicationSender:
         for message in messages:
             if lag and message.seq <= lag.seq:
                 self._add_lagging(stream, message, lag)
-        durable = lag.durable if lag else inf
+        durable = reply.durable if lag else inf
         stream.replica_lag.forget(durable)
         self._barriers.lift(stream, reply.applied, durable)
 
@@ -629,7 +629,7 @@ class ReplicationSender:
         lag = self._own_lag(stream, message) if self._ledger.dirty or self._ledger.cleared else None
         if lag or self._replicated < self._position:
             stream.is_unsettled = True
-        marks = sent_ms, self._position, self._replicated, lag
+        marks = sent_ms, self._position, self._replicated, lag, self._ledger.durable
         fields, body = stream.pack(message, self._node, self._incarnation, now, *marks)
         self._outbox.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
 
@@ -646,6 +646,8 @@ class ReplicationSender:
         if stream is None or (reply.incarnation, reply.epoch) != (stream.to, stream.epoch):
             return
         messages = stream.confirm(reply, now)
+        if reply.durable:
+            self.contact.note_commit(node, reply.durable)
         self.refused += bool(reply.why)
         if reply.rest_ms:
             stream.rests_until = end_of_rest(reply.rest_ms, now)

@@ -329,9 +329,10 @@ class Stream:
         position: int,
         replicated: int,
         lag: LedgerLag | None,
+        durable: int,
     ) -> tuple[Replicate, bytes]:
         """Encode a message for the wire, as fields and body. ``node`` and ``incarnation`` identify
-        the sender; `ReplicationSender._send` explains the last four arguments."""
+        the sender; `ReplicationSender._send` explains the last five arguments."""
         prefix, cleared, version = message.clear or (b"", (), 0)
         columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
         kinds, _, keys, versions, flags, expiries, values, idempotency_keys = columns
@@ -360,6 +361,7 @@ class Stream:
             replicated,
             *(_kept(message.keeps, now) if message.keeps else ((), (), ())),
             lag,
+            durable,
             message.logs,
         )
         return fields, values[0] if len(values) == 1 else b"".join(values)

@@ -35,8 +35,9 @@ DUE = 8  # the commit that ends a lag
 
 def confirm_lagging(world: World, message: tuple[str, Replicate], *, is_awaited: bool) -> None:
     node, sent = message
-    lag = LedgerLag(sent.seq, DUE, DUE - 1, is_awaited)
-    world.streams.confirmed(node, Confirmed(sent.to, sent.epoch, sent.seq, "", lag=lag), world.now)
+    lag = LedgerLag(sent.seq, DUE, is_awaited)
+    reply = Confirmed(sent.to, sent.epoch, sent.seq, "", lag=lag, durable=DUE - 1)
+    world.streams.confirmed(node, reply, world.now)
 
 
 def write(world: World) -> bytes:
