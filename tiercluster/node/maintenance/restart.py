@@ -16,10 +16,12 @@ cluster stop took slots from the node, the disk is valid for all its slots, and 
 continues where it ended. Otherwise the disk is valid only for the slots that the node owned.
 
 After a crash there is no marker, but there may be a ledger. Its *header* is an index without any
-blocks, and is adopted in the same way. It is valid only for the slots that the node owned, because
-only an owner waits for its ledger. The last writes may have reached only that ledger, or only a
-replica, so one of them must give way: the ledger if a replica is *whole* (`Member.whole_in`), and
-otherwise the replicas.
+blocks, and is adopted in the same way. It is valid only for the slots that the node owned. The last
+writes may have reached only that ledger, or only a replica, so one of them must give way: the
+ledger if a replica is *whole* (`Member.whole_in`), and otherwise the replicas.
+
+Where a disk is not valid, its rows are *suspended*. Those whose keys have not changed are restored
+later, if the slot's owner lacks entries (`replication/peering.py`).
 
 A running process that was declared stopped (`AwaitDisks`) also seals its store, and later resumes
 in the same way, from memory.
@@ -679,27 +681,29 @@ class Startup:
     def _doubt(self, opened: ColdOpened, slots: Sequence[int]) -> None:
         """Make the entries of these slots unchecked. Rows are suspended if they have a baseline."""
         store = self._store
-        node = self._view.node
         header = header_in(opened.index)
-        then = holding_in(opened.index)
-        if self.has_crashed and then.map.version <= self._view.members[node].ledger_void_until:
-            store.doubt(slots)
-            return
-        for slot, (baseline, changed) in header.suspended.items():
-            store.suspend({slot: Baseline(*baseline)}, {slot: Changes.of(changed)})
-        table = holders_and_guests(then.map)
-        held = [slot for slot in slots if slot in then.slots]
-        current = then.slots
-        if self.has_crashed:
-            held = [slot for slot in slots if node in table[slot]]
-            current = then.owned | stood_in_for(node, then.map)
-        version = self._view.previous.version if self._has_held_on(then) else then.map.version
-        baselines = {
-            slot: Baseline(version, store.ledger.durable, is_lagging=slot not in current)
-            for slot in held
-        }
-        store.suspend(baselines, header.unsettled_changes)
+        holding = holding_in(opened.index)
+        void_until = self._view.members[self._view.node].ledger_void_until
+        if not self.has_crashed or holding.map.version > void_until:
+            for slot, (baseline, changed) in header.suspended.items():
+                store.suspend({slot: Baseline(*baseline)}, {slot: Changes.of(changed)})
+            store.suspend(self._baselines(holding, slots), header.unsettled_changes)
         store.doubt(slots)
+
+    def _baselines(self, holding: Holding, slots: Sequence[int]) -> dict[int, Baseline]:
+        """Return how far the disk has followed each of these slots, if the node held it."""
+        node = self._view.node
+        last_map = self._view.previous if self._has_held_on(holding) else holding.map
+        baseline = Baseline(last_map.version, self._store.ledger.durable)
+        if not self.has_crashed:
+            return {slot: baseline for slot in slots if slot in holding.slots}
+        table = holders_and_guests(holding.map)
+        awaited = holding.owned | stood_in_for(node, holding.map)
+        return {
+            slot: baseline._replace(is_lagging=slot not in awaited)
+            for slot in slots
+            if node in table[slot]
+        }
 
     def _may_be_checked(self, opened: ColdOpened) -> bool:
         """Whether a check, or a log of changes, can rely on the versions on this disk.

@@ -13,6 +13,7 @@ See docs/decisions/0104-the-scrub.md.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
@@ -54,7 +55,7 @@ ROTATION_S = 6.5 * DAY_S  # in which the first slot of a process goes round; no 
 HURRIED_BYTES = 2**30  # are read without pauses after the last damage
 
 
-class _Scrub:
+class _Scrub(ABC):
     """What both kinds share: a lap is a task, which waits while the disk cannot be read."""
 
     def __init__(self, store: EntryStore, queue: ColdQueue, files: PartFiles, lane: Lane) -> None:
@@ -67,8 +68,9 @@ class _Scrub:
         self._due = -inf  # of the next command, unless the scrub hurries
 
     @property
+    @abstractmethod
     def is_hurried(self) -> bool:
-        raise NotImplementedError
+        """Whether to go on without the usual pauses."""
 
     @property
     def _may_read(self) -> bool:

@@ -4,8 +4,8 @@ One command is under way at a time, so the changes that come meanwhile share the
 commit begins at once if an answer waits for it, and otherwise after at most BATCH_S.
 
 Each commit has a *header* with the map under which the ledger is complete. The next process trusts
-the ledger unless its own map *voids* that header (`TierMap.voids_ledger`). That is how a sick disk
-is left behind:
+the ledger unless its own map *voids* that header (`TierMap.releases_ledger`). That is how a sick
+disk is left behind:
 
     VALID <--the disk fails, or works again--> FAILING
       ^                                           | an answer waits, so VoidLedger is applied
