@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tiercluster.cluster.protocol.routing import SLOTS, holders, holders_and_guests
-from tiercluster.tiermap import NodeStopped, ReplicaOutOfSync, Visit
+from tiercluster.tiermap import NodeStopped, ReplicaOutOfSync, UseLedgers, Visit
 
 from .test_placement_commands import DONE, STALE, Log
 
@@ -24,6 +24,15 @@ def test_a_guest_comes_after_the_holders_and_replaces_none() -> None:
         nodes if "n1" in nodes else (*nodes, "n1") for nodes in before
     ]
     assert log.map.holders_version == log.map.version
+
+
+def test_the_map_knows_its_last_two_changes_of_holders() -> None:
+    log = Log()
+    log.commit(Visit, slots=ALL, **GUEST)
+    first = log.map.version
+    log.commit(UseLedgers)
+    log.commit(Visit, slots=(), **GUEST)
+    assert (log.map.previous_holders_version, log.map.holders_version) == (first, first + 2)
 
 
 def test_only_slots_that_exist_can_be_visited() -> None:

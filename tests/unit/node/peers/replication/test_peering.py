@@ -40,8 +40,13 @@ class Node:
         self.store.ledger.is_open = True
         self.store.ledger.keep(Record(self.key, 1, PERSISTENT, b"v"), self.slot, NEVER, False)
 
-    def use(self, version: int, *members: Member) -> None:
-        tier_map = replace(map_of(version, *members), holders_version=version)
+    def use(self, version: int, *members: Member, previous: int = 0) -> None:
+        """``previous``: the last earlier map that has changed holders; by default, the last."""
+        tier_map = replace(
+            map_of(version, *members),
+            holders_version=version,
+            previous_holders_version=previous or version - 1,
+        )
         self.engine.use_map(MapState(tier_map), NOW)
         self.engine.use_ownership(members[0].incarnation, True, NOW)
 
@@ -108,6 +113,12 @@ def test_a_replica_that_has_skipped_its_own_departure_suspends_its_rows() -> Non
     node = Node("n2", "n1")
     node.use(5, replace(N1, incarnation="n1#2"), N2, N3)
     assert node.may_restore
+
+
+def test_skipped_maps_that_have_changed_no_holders_cost_no_log() -> None:
+    node = Node("n2", "n3")
+    node.use(5, N1, down(N2, 5), down(N3, 5), previous=1)
+    assert not node.logs_key_for("n2")
 
 
 def test_a_new_holder_that_has_skipped_maps_vouches_for_no_absence() -> None:
