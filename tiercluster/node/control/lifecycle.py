@@ -31,7 +31,7 @@ from tiercluster.node.common.messages import (
     StopServing,
     StoreClosed,
 )
-from tiercluster.node.common.proposals import Proposal
+from tiercluster.node.common.proposals import AGAIN_S, Proposal
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     STOPPED,
@@ -195,10 +195,18 @@ class Lifecycle:
         if (me and me.stopping) or (is_caught_up and tier_map.stop.ordered > old.version):
             actions += self.stop(now)
         if me and me.stopping and _stopping(tier_map) - _stopping(old):
-            # Without replicas the others would have to hold all our values, and may lack the room.
-            is_costly = tier_map.copies == 1 or not _keeps_quorum(tier_map)
-            self._gathers_until = now + (self._settings.stop_together_s if is_costly else GATHER_S)
+            self._gathers_until = now + self._gather_s(me, tier_map)
         return actions
+
+    def _gather_s(self, me: Member, tier_map: TierMap) -> float:
+        """Return how long a handover waits for further members to announce their stops."""
+        # Without replicas the others would have to hold all our values, and may lack the room.
+        if tier_map.copies == 1 or not _keeps_quorum(tier_map):
+            return self._settings.stop_together_s
+        # The members of a machine get the same signal, so a missing announcement was probably lost.
+        if any(m.machine == me.machine and not m.stopping for m in tier_map.serving):
+            return AGAIN_S + GATHER_S
+        return GATHER_S
 
     @property
     def _me(self) -> Member | None:

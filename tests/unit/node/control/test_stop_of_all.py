@@ -18,8 +18,9 @@ from tiercluster.node.common.messages import (
     StoreClosed,
     TierStats,
 )
+from tiercluster.node.common.proposals import AGAIN_S
 from tiercluster.node.control.actions import Finish, StopRequested
-from tiercluster.node.control.lifecycle import ELECTION_S
+from tiercluster.node.control.lifecycle import ELECTION_S, GATHER_S
 from tiercluster.node.failover.tier_failover import OPEN_STATS
 from tiercluster.tiermap import (
     AdminState,
@@ -229,6 +230,24 @@ def test_a_node_whose_keys_have_no_replicas_waits_for_the_signals_of_the_others(
     world.commit(command(NodeStopping, "n2"))
     assert world.of(StopServing)
     assert world.state.map.awaited == ("n1", "n2")
+
+
+@pytest.mark.parametrize(("host", "waits"), [("h1", True), ("h2", False)])
+def test_a_member_waits_until_another_of_its_machine_could_repeat_a_lost_announcement(
+    host: str, waits: bool
+) -> None:
+    state = after(MapState(), replace(join("n2"), host=host, replicas=2), join("n3"))
+    world = World(state=state, settings=replace(SETTINGS, host="h1", replicas=2))
+    world.others = ["n2", "n3"]
+    world.fully_synced = {"n2", "n3"}
+    for node in NODES:
+        world.commit(command(NodeBackfilled, node, known=world.state.map.version))
+    world.commit(command(Rebalanced, known=world.state.map.version))
+    world.tell(StopRequested())
+    world.run(AGAIN_S + 0.2)
+    assert bool(world.of(HandedOver)) is not waits
+    world.run(GATHER_S)
+    assert world.of(HandedOver)
 
 
 def test_a_disk_saves_nothing_if_others_take_over_keys_that_were_not_handed_over() -> None:
