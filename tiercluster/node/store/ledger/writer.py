@@ -67,6 +67,7 @@ BATCH_S = 0.2  # between two commits for which nobody waits
 MAX_LAG_S = 0.6  # writers of new keys wait while a commit has been under way for longer
 ROW_S = 0.0005  # added to a commit's deadline for each row
 PAUSE_S = 0.1  # after a failure
+REFUSED_PAUSE_S = 0.4  # while the disk is still working on a late command
 TRIP_FAILURES = 3  # in a row; reads and probes may succeed on a disk whose syncs do not
 SWEEP_S = 5.0  # for which rows that may be removed wait for others
 SWEPT_BYTES = 2**18  # of given-up rows in one commit, while clients wait
@@ -202,6 +203,7 @@ class LedgerWriter:
         self._is_stopped = False
         self._sent_at = -inf
         self._pause_until = -inf
+        self._timed_out_at = -inf  # of the last timeout that counted as a failure
         self._fetch_at = -inf
         self.on_evicted: Callable[[Keys], None] = lambda keys: None
 
@@ -593,6 +595,13 @@ class LedgerWriter:
         self._queue.submit(command, finish, now, self._deadline_s + more_s)
 
     def _failed(self, failure: Failure, operation: FailedOperation, now: float) -> None:
+        # Until a late command has ended, the cold process refuses the next ones at once. If each
+        # refusal counted, one slow sync would take a busy disk out. So one counts per deadline.
+        if failure.kind is FailureKind.TIMEOUT:
+            if now < self._timed_out_at + self._deadline_s:
+                self._pause_until = now + REFUSED_PAUSE_S
+                return
+            self._timed_out_at = now
         self._failures += 1
         self._pause_until = now + PAUSE_S
         is_hopeless = self._failures >= TRIP_FAILURES or failure.kind is FailureKind.CORRUPT

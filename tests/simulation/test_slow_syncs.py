@@ -1,0 +1,44 @@
+"""A sync that waits behind the writes of large files is no reason to give up a disk."""
+
+from __future__ import annotations
+
+from math import inf
+
+import pytest
+
+from tiercluster.node.store.entries.cold_queue import SYNC_S
+
+from .test_intact_disks import LARGE, SMALL, Cluster, Make, make
+
+__all__ = ["make"]
+
+pytestmark = pytest.mark.slow
+
+
+def has_failed(cluster: Cluster) -> bool:
+    return any(event.to_state == "DOWN" for event in cluster.consensus.state.events)
+
+
+def test_a_commit_that_never_ends_takes_the_disk_out(make: Make) -> None:
+    cluster = make(nodes=1, replicas=1)
+    cluster.fill()
+    cluster.nodes[0].disk.commit_s = inf
+    cluster.store("late", 1, SMALL)
+    cluster.wait(9.0)
+    assert has_failed(cluster)
+
+
+def test_one_late_commit_does_not_take_the_disk_out(make: Make) -> None:
+    cluster = make(nodes=1, replicas=1)
+    cluster.fill()
+    cluster.nodes[0].disk.commit_s = inf
+    cluster.store("late", 1, SMALL)
+    cluster.wait(2 * SYNC_S)
+    cluster.delete("small0")  # does not wait for the disk any more
+    cluster.store("meanwhile", 1, LARGE)
+    cluster.heal_disks("1")
+    cluster.wait(2 * SYNC_S)
+    assert not has_failed(cluster)
+    cluster.crash("1")
+    cluster.get_well()
+    assert not cluster.wrong()
