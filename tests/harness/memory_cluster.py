@@ -285,17 +285,22 @@ class MemoryNode:
         reply = self._reply_to(request)
         return reply.status, reply.fields, reply.body
 
-    def ask(self, fields: Fields, body: bytes = b"") -> Reply:
-        """A request of the test itself, which passes no hook."""
+    def ask(
+        self, fields: Fields, body: bytes = b"", wait: Callable[[], None] | None = None
+    ) -> Reply:
+        """A request of the test itself, which passes no hook. If the answer is held, ``wait`` is
+        called once, to move the clock."""
         with self._cluster.lock:
             kind, version = _KIND_OF[type(fields)], self._cluster.map.version
             request = Request(
                 kind, next(self._cluster.rids), version, 0, _TEST, False, fields, body
             )
-            return self._reply_to(request)
+            return self._reply_to(request, wait)
 
-    def _reply_to(self, request: Request) -> Reply:
+    def _reply_to(self, request: Request, wait: Callable[[], None] | None = None) -> Reply:
         self._serve(_TEST, request)
+        if wait and request.rid not in self._replies:
+            wait()
         return self._replies.pop(request.rid)
 
     # --- the shell ------------------------------------------------------------------------------

@@ -100,7 +100,8 @@ class Nodes:
             node = self.cluster[operation.answered_by]
             if not node.is_running:
                 raise Unavailable(f"{node.id} does not run")
-            reply = node.ask(*build_request(operation, (index,)))
+            # An owner without a disk answers only after it has polled its replicas' ledgers.
+            reply = node.ask(*build_request(operation, (index,)), wait=lambda: self.wait(0.1))
             assert reply.status is Status.OK, reply
             assert not read_reply(operation, (index,), reply)
 
