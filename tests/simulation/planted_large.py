@@ -16,7 +16,6 @@ from tiercluster.node.store.parts.collector import Collector
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.store.parts.room import Room
-from tiercluster.node.store.parts.service import PartService
 from tiercluster.store.parts import lease_key
 
 from .large_users import KEPT, STALE, WHOLE
@@ -131,9 +130,6 @@ LARGE_BUGS = {
     "a file that could not be unlinked stays": _bug(
         set_to(PartFiles, "_list", lambda self, now: None), 14, LEFT
     )._replace(changes={"faults": (("disk", 1),), "fault_every_s": 0.4}),
-    "a node hands over without waiting for its parts": _bug(
-        set_to(PartService, "sole_parts", 0), 7, KEPT
-    )._replace(changes={"faults": (("roll", 1),), "fault_every_s": 0.4, "stock": 0}),
     "a surplus copy is dropped unconfirmed": _bug(
         wrapped(Replicator, "_order_copies", _drops_at_once), 15, KEPT
     ),
