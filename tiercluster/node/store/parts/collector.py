@@ -72,6 +72,7 @@ class Collector:
         self._routine, self._hurried = Task(), Task()
         self._changes, self._changed_at = 0, -inf
         self._clean_since = -inf
+        self._hurried_at = 0.0  # when the last hurried round began
 
     def tick(self, now: float) -> None:
         table = self._table
@@ -87,8 +88,13 @@ class Collector:
         """Whether a round that began at this time or later has found no value that had ended. If
         not, begin one: live values are evicted only after that."""
         if self._clean_since < since and self._hurried.is_idle:
+            self._hurried_at = now
             self._hurried.start(self._hurried_round(now), now)
         return self._clean_since >= since
+
+    def looking_s(self, now: float) -> float:
+        """Return how long the round that `has_looked` began has been under way; 0 if none is."""
+        return 0.0 if self._hurried.is_idle else now - self._hurried_at
 
     # --- rounds -----------------------------------------------------------------------------------
 

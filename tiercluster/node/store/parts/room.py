@@ -166,6 +166,10 @@ class Room:
         if self._store.is_loading and now < since + LOADING_S:
             self._loading_at = now
             return False
+        # A disk that is too large already waits only once for a round that a silent member holds
+        # up. Otherwise it would outgrow its size again after each eviction.
+        if part is None:
+            since = min(since, now - self._collector.looking_s(now))
         since = min(max(since, self._loading_at), since + LOADING_S)
         return self._collector.has_looked(since, now) or now >= since + COLLECTOR_S
 

@@ -17,7 +17,9 @@ from tiercluster.node.failover.recovery import SHRINK_QUIET_S
 from tiercluster.node.failover.recovery_table import SHRINK_LIMIT
 from tiercluster.node.settings import MiB, TierSettings
 from tiercluster.node.store.ledger.writer import LedgerWriter
-from tiercluster.node.store.parts.room import LOADING_S
+from tiercluster.node.store.parts.collector import Collector
+from tiercluster.node.store.parts.room import COLLECTOR_S, LOADING_S
+from tiercluster.node.store.parts.tasks import Steps
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import Tier
 from tiercluster.values.limits import MAX_COST_S
@@ -136,6 +138,31 @@ def test_the_log_takes_the_room_of_dead_files_and_of_no_live_one(make: Make, wai
     one.wait(wait_s)
     small += fill(one, "small", 140, 3 * PIECE)
     assert (kept(one, small), kept(one, live)) == (200, 4)
+
+
+@pytest.mark.slow
+def test_a_disk_that_is_too_large_waits_only_once_for_a_collector_without_answers(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def never_answered(*asked: object, **how: object) -> Steps[None]:
+        yield [lambda done, now: True]
+
+    def write_rows(name: str) -> None:
+        for number in range(30):
+            data = value(number, PIECE // 2)
+            assert nodes.run(nodes.api.set(f"{name}{number}", data, None, (), 3600, True))
+
+    nodes = alone(make)
+    fill(nodes, "large", 10)
+    nodes.wait(SOON_S)
+    monkeypatch.setattr(Collector, "inspect", never_answered)
+    write_rows("first")
+    nodes.wait(2 * COLLECTOR_S)
+    evicted = nodes.count("large_values_evicted")
+    write_rows("second")
+    nodes.wait(COLLECTOR_S - 0.1)
+    assert nodes.count("large_values_evicted") > evicted > 0
+    assert used_bytes(nodes) + nodes.count("ledger_bytes") <= MiB
 
 
 @pytest.mark.slow
