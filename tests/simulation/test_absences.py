@@ -6,8 +6,9 @@ import pytest
 
 from tiercluster.calls.scans import delete_prefix
 from tiercluster.errors import TierclusterError
+from tiercluster.node.store import losses
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
-from tiercluster.tiermap import Tier
+from tiercluster.tiermap import LOST, Tier
 
 from . import internals
 from .absences import BACK_S, bring_back, take_away
@@ -74,6 +75,15 @@ def judge(cluster: Cluster, may_miss: tuple[str, ...] = ()) -> None:
     assert not stale
     lost = [key for key in wrong if not key.startswith(may_miss)]
     assert not lost, f"{len(lost)} are lost"
+    if not may_miss:
+        assert not reported(cluster)
+
+
+def reported(cluster: Cluster) -> set[object]:
+    """Return the causes of the losses in the events, once the nodes have had time to judge."""
+    cluster.wait(2 * losses.PAUSE_S)
+    events = cluster.consensus.state.events
+    return {dict(event.evidence)["cause"] for event in events if event.to_state == LOST}
 
 
 def operators_of(cluster: Cluster) -> Operators:

@@ -143,7 +143,7 @@ _LOSSES = {
     Loss.EVICTED: "their last copies were evicted for those that a repair or a move brought",
     Loss.HOLDERS_GONE: "no member has one of their parts any more",
     Loss.UNVERIFIED: "a member returned with them, but nobody knew whether their keys had changed",
-    Loss.UNREAD: "a ledger without replicas was given up before it was read",
+    Loss.UNACCOUNTED: "slots lost their last complete copy, and no member brought one back",
 }
 
 _ForSeveral = TypeVar("_ForSeveral", Restore, RemoveNode)
@@ -445,9 +445,10 @@ def _quota_event(before: TierMap, after: TierMap, command: LimitNamespace) -> Ev
 
 
 def _loss_event(after: TierMap, command: ValuesLost) -> Event:
-    reason = f"costly or much-read values were lost: {_LOSSES[command.cause]}"
-    count = "unknown" if command.cause is Loss.UNREAD else command.count
-    facts = ("cause", str(command.cause)), ("values", count)
+    is_counted = command.cause is not Loss.UNACCOUNTED
+    verb = "were" if is_counted else "may have been"
+    reason = f"costly or much-read values {verb} lost: {_LOSSES[command.cause]}"
+    facts = ("cause", str(command.cause)), ("values" if is_counted else "slots", command.count)
     return _event(after, command, command.by, "", LOST, reason, facts)
 
 

@@ -956,7 +956,7 @@ class Loss(StrEnum):
     EVICTED = "evicted"
     HOLDERS_GONE = "holders_gone"
     UNVERIFIED = "unverified"
-    UNREAD = "unread"  # their number is unknown, and counts as one
+    UNACCOUNTED = "unaccounted"  # counted in slots, whose values nobody knows
 
 
 class OutcomeCode(StrEnum):

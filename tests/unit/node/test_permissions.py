@@ -35,6 +35,7 @@ NODES = {
     Kind.ROWS_EVICTED,
     Kind.OFFER_ROWS,
     Kind.WANT_ROWS,
+    Kind.HAD_CUSTODY,
     Kind.HAS_FETCHED,
     Kind.TRANSACT,
     Kind.TRANSACT_READ,

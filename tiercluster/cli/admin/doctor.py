@@ -237,7 +237,7 @@ def diagnose_cluster(view: View, events: Sequence[Event], now: float) -> Iterato
 
 
 def _earlier_losses(view: View, events: Iterable[Event], now: float) -> Iterator[Diagnosis]:
-    """The last loss of each node that no longer reports it, as after a restart."""
+    """The last loss of each node that does not report it itself, as after a restart."""
     recent = {e.ref: e for e in events if e.to_state == LOST and now < e.time + LOSS_SHOWN_S}
     for node, event in recent.items():
         status = view.statuses.get(node)

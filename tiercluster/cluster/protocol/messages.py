@@ -451,7 +451,7 @@ class PartStates(Result):
 
 @message
 class RowStates(Result):
-    """A `RowState` for each key."""
+    """A `RowState` for each key, or each slot."""
 
     states: bytes
 
@@ -1048,6 +1048,15 @@ class HasFetched(Fields):
     slots: Int32s
 
 
+@message
+class HadCustody(Fields):
+    """Has your custody of these slots lasted through the map of this version? For each slot the
+    answer is HELD, LACKING, or WANTED while its rows may yet be restored."""
+
+    slots: Int32s
+    version: Unsigned
+
+
 def _check_worths(keys: tuple[bytes, ...], worths: tuple[int, ...]) -> None:
     if len(worths) != len(keys) or not all(0 <= worth <= 0xFFFF for worth in worths):
         raise WireError("each key needs a worth of 16 bits")
@@ -1217,6 +1226,7 @@ class Kind(IntEnum):
     OFFER_ROWS = 53, OfferRows, RowStates, Role.NODE, Route.ENGINE
     WANT_ROWS = 54, WantRows, Ack, Role.NODE, Route.ENGINE
     HAS_FETCHED = 55, HasFetched, Ack, Role.NODE, Route.ENGINE
+    HAD_CUSTODY = 56, HadCustody, RowStates, Role.NODE, Route.ENGINE
 
     reply: type[Result]
     spec: Spec | None

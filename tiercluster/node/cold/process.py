@@ -295,11 +295,7 @@ class ColdWorker:
             self._send(ColdNote("error", "cold_store_damaged", (("note", opened.note),)))
         log = self._store.oldest, self._store.size_bytes
         ledger = cbor2.dumps(opened.ledger) if opened.ledger else b""
-        self._send(
-            ColdOpened(
-                command.token, opened.marker, opened.index, *log, ledger, opened.has_lost_ledger
-            )
-        )
+        self._send(ColdOpened(command.token, opened.marker, opened.index, *log, ledger))
 
     def _close(self, command: ColdClose, started: float) -> None:
         self._await_ledger()

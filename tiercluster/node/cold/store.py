@@ -47,13 +47,12 @@ T = TypeVar("T")
 @dataclass(frozen=True, slots=True)
 class Opened:
     """``marker`` and ``index`` come from the last clean close. ``note`` describes a damaged file
-    that was set aside. ``has_lost_ledger``: there was one, but it is damaged or gone."""
+    that was set aside."""
 
     marker: tuple[str, int] | None = None
     index: bytes = b""
     note: str = ""
     ledger: FoundLedger | None = None
-    has_lost_ledger: bool = False
 
 
 class ColdStore:
@@ -110,7 +109,6 @@ class ColdStore:
     def _open(self, wipe: bool, process: str) -> Opened:
         self._directory = directory = ColdDirectory(self._path, self._data, self._node)
         last, note = (None, "") if wipe else self._last_close(directory)
-        had_ledger = not wipe and _size_of(os.path.join(self._path, f"{LEDGER}-commit")) > 0
         ledger = None
         try:
             if not wipe and self.has_ledger:
@@ -119,10 +117,9 @@ class ColdStore:
         except Damaged as damage:
             self._remove_ledger()
             note = f"{note}; {damage}".removeprefix("; ")
-        has_lost_ledger = had_ledger and ledger is None
         if last is None:
             self._start_empty(directory)
-            return Opened(note=note, ledger=ledger, has_lost_ledger=has_lost_ledger)
+            return Opened(note=note, ledger=ledger)
         # A marker is good for one start. The disk is never told of a write or a delete; only the
         # node's index knows which entries are still valid. If the marker stayed good:
         # 1. A node stops cleanly. Its index, in the marker, says that key k is in block 7.
@@ -133,7 +130,7 @@ class ColdStore:
         # session, which that marker would not match.
         remove_marker(self._path)
         self._start(directory, last.store, last.segments)
-        return Opened(last.marker, last.index, note, ledger, has_lost_ledger)
+        return Opened(last.marker, last.index, note, ledger)
 
     def _last_close(self, directory: ColdDirectory) -> tuple[CleanClose | None, str]:
         """The state saved by the last clean close if it is intact, and a note on any damage."""

@@ -274,7 +274,6 @@ class ColdOpened:
 
     ``marker`` and ``index`` come from the last clean close; opening removes them. Without a marker
     the store has no blocks. ``ledger``: a `FoundLedger`, if there is one.
-    ``has_lost_ledger``: there was one, but it is damaged or gone.
     """
 
     token: int
@@ -283,7 +282,6 @@ class ColdOpened:
     oldest: int
     size_bytes: int
     ledger: _Copied = field(default=b"", repr=False)
-    has_lost_ledger: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -571,7 +571,6 @@ class Startup:
         if isinstance(answer, ColdFailed):
             self._open_failed(answer.failure, now)
             return
-        self._store.missing.has_unread |= answer.has_lost_ledger
         self.state = DiskState.BARE if answer.marker is None else DiskState.SAVED
         self._reopen_at = inf
         self._found = ledger = FoundLedger(*cbor2.loads(answer.ledger)) if answer.ledger else None
@@ -742,6 +741,8 @@ class Startup:
         self._resume_replication(
             holding, unreplicated_in(opened.index, self._wall, now), [0] * SLOTS
         )
+        if lacks_ledger:
+            store.missing.custody.forget(slots)
 
     def _is_seal_valid(self, holding: Holding) -> bool:
         """Whether the sealed entries still count: no map since the seal has made this node start
@@ -812,6 +813,7 @@ class Startup:
         )
         version = self._held_until(holding)
         saved = {slot: min_epochs[slot] for slot in self._valid_slots(holding)}
+        store.missing.custody.resume(saved, holding.map.version)
         state.resume(
             replace(holding.map, members=members, version=version), saved, holding.incomplete
         )

@@ -3,6 +3,7 @@
     a row that could not be read    --its slot is backfilled, and it has not come--> lost
     a row that made room for a copy --the move is over, and its owner lacks it-----> lost
     a part                          --no member has it, and its value is current---> lost
+    a slot whose rows are unknown   --no member has kept its `custody`-------------> may be lost
 
 While a member or a disk is away that may have such a value, the value is only *unreachable*.
 `control/loss_reports.py` turns the losses into events. See docs/decisions/0104-the-scrub.md.
@@ -13,13 +14,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from tiercluster.cluster.protocol.messages import PartState
+from tiercluster.cluster.protocol.messages import (
+    OK,
+    HadCustody,
+    Kind,
+    PartState,
+    RowState,
+    RowStates,
+)
+from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.node.common.effects import Answer
 from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.background import Lane, work_of
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
-from tiercluster.node.store.parts.tasks import Steps, Task
+from tiercluster.node.store.parts.tasks import Steps, Task, ask
 from tiercluster.store.parts import Part, manifest_in
 from tiercluster.tiermap import AdminState, Loss, Member, Tier, has_working_disk
 
@@ -37,11 +48,19 @@ class Losses:
     """Goes through the table of missing copies in passes, while it has any."""
 
     def __init__(
-        self, view: MapView, store: EntryStore, files: PartFiles, parts: PartService, lane: Lane
+        self,
+        view: MapView,
+        store: EntryStore,
+        files: PartFiles,
+        parts: PartService,
+        peers: PeerRequests,
+        lane: Lane,
     ) -> None:
         self._view = view
         self._store = store
         self._missing = store.missing
+        self._custody = store.missing.custody
+        self._peers = peers
         self._files = files
         self._collector = parts.collector
         self._replicator = parts.replicator
@@ -52,8 +71,9 @@ class Losses:
         self._lost_ids: set[bytes] = set()  # of the large values that this pass has counted
 
     def counters(self) -> tuple[tuple[str, int], ...]:
+        lost = self._missing.lost
         return (
-            ("costly_values_lost", self._missing.lost.total()),
+            ("costly_values_lost", lost.total() - lost[Loss.UNACCOUNTED]),
             ("values_unreachable", self._unreachable),
         )
 
@@ -63,13 +83,13 @@ class Losses:
 
     def tick(self, now: float) -> None:
         missing = self._missing
-        if missing.has_unread:
-            self._judge_unread()
+        if self._custody.unaccounted and not self._may_have_rows:
+            self._custody.unaccounted.clear()
         if missing.slots and self._is_drained:  # a drain reports what it leaves behind
             missing.slots.clear()
         if not self._task.is_idle:
             self._task.tick(now)
-        elif not (missing.slots or missing.evicted or missing.parts):
+        elif not (missing.slots or missing.evicted or missing.parts or self._custody.unaccounted):
             self._unreachable = 0
             missing.excused = 0
             self._due = now + PAUSE_S
@@ -90,18 +110,17 @@ class Losses:
     def _is_anybody_away(self) -> bool:
         return any(map(_is_away, self._view.map.present))
 
-    def _judge_unread(self) -> None:
-        """Nothing is known of those rows, so they are lost for sure only without replicas."""
-        me = self._view.me
-        if self._is_running and me is not None:
-            self._missing.has_unread = False
-            is_handed_over = me.is_backfilling or self._is_drained
-            if self._view.map.copies == 1 and not is_handed_over:
-                self._missing.lose(Loss.UNREAD)
+    @property
+    def _may_have_rows(self) -> bool:
+        tier_map = self._view.map
+        disks = (member.tier(Tier.COLD) for member in tier_map.present)
+        return tier_map.has_ledgers and any(disk.admin is not AdminState.OUT for disk in disks)
 
     def _pass(self, began: float) -> Steps[None]:
         missing = self._missing
         self._lost_ids.clear()
+        for version in sorted(set(self._custody.unaccounted.values())):
+            yield from self._judge_slots(version)
         rows = yield from self._judge_rows()
         keys = yield from self._in_pages([*missing.evicted], self._judge_evicted)
         ids = yield from self._in_pages([*missing.parts], self._judge_parts)
@@ -125,6 +144,44 @@ class Losses:
             unreachable |= yield from judge(page)
             yield from self._rest(work_of(entries=len(page)))
         return len(unreachable)
+
+    # --- slots ------------------------------------------------------------------------------------
+
+    def answer(self, question: HadCustody) -> Answer:
+        """Tell a member for which of the slots that it has written off this node can account."""
+        return OK, RowStates(self._states(question)), b""
+
+    def _states(self, question: HadCustody) -> bytes:
+        return bytes(self._state_of(slot, question.version) for slot in question.slots[:SLOTS])
+
+    def _state_of(self, slot: int, version: int) -> RowState:
+        ledger = self._store.ledger
+        if slot in ledger.unloaded or self._view.version < version:
+            return RowState.WANTED
+        if self._custody.has_lasted(slot, version):
+            return RowState.HELD
+        may_return = slot in ledger.suspended or not self._is_running
+        return RowState.WANTED if may_return else RowState.LACKING
+
+    def _judge_slots(self, version: int) -> Steps[None]:
+        """Ask all members about the slots that were written off under this version. That does not
+        wait for those that are away, because the others forget their custody when they restart."""
+        unaccounted = self._custody.unaccounted
+        slots = tuple(slot for slot, since in unaccounted.items() if since == version)
+        question = HadCustody(slots, version)
+        is_final = not self._is_anybody_away
+        nodes = sorted(self._view.others_up)
+        replies = yield [ask(self._peers, node, Kind.HAD_CUSTODY, question) for node in nodes]
+        answers = [self._states(question)]
+        for reply in replies:
+            said = reply.fields.states if reply and isinstance(reply.fields, RowStates) else b""
+            answers.append(said.ljust(len(slots), bytes([RowState.WANTED])))
+        for slot, *states in zip(slots, *answers, strict=False):
+            if RowState.HELD in states:
+                unaccounted.pop(slot, None)
+            elif is_final and RowState.WANTED not in states and slot in unaccounted:
+                del unaccounted[slot]
+                self._missing.lose(Loss.UNACCOUNTED)
 
     # --- rows -------------------------------------------------------------------------------------
 

@@ -98,7 +98,6 @@ def test_a_ledger_that_has_lost_a_commit_is_removed(
     found = opened(directory)
     assert (found.ledger, [*directory.glob("ledger*")]) == (None, [])
     assert "ledger" in found.note
-    assert found.has_lost_ledger
 
 
 def test_a_damaged_value_is_never_read(store: ColdStore, tmp_path: Path) -> None:

@@ -255,7 +255,8 @@ class Backfill:
         if not owned:
             return
         # Where this node is the only holder, nobody has more than it has.
-        self._completeness.complete([slot for slot in owned if not self._replicas.exist(slot)])
+        alone = [slot for slot in owned if not self._replicas.exist(slot)]
+        self._completeness.complete_alone(alone)
         if due := set(owned).intersection(self._completeness.due(now)):
             self.begin(_SELF, tuple(due), self._completeness.ticket)
 

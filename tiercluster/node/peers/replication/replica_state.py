@@ -39,7 +39,7 @@ from tiercluster.cluster.protocol.routing import (
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.store.entries.store import NOBODYS, Completeness
 from tiercluster.node.store.tiers.entry import DIVERGENT
-from tiercluster.tiermap import TierMap
+from tiercluster.tiermap import AdminState, Member, Tier, TierMap
 
 NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
 WATCH_S = 1.0  # a backfilling member watches writes this long: a client's default timeout
@@ -131,6 +131,7 @@ class ReplicaState:
         self.states = [CopyState.NEVER_KEPT] * SLOTS
         self.epoch = 1
         self._completeness = completeness or Completeness()
+        self._custody = self._completeness.custody
         self.since = [0] * SLOTS
         self._began = OrderedDict[int, float]()  # when the newest epochs began
         self._noted = 0
@@ -172,10 +173,11 @@ class ReplicaState:
         """Take a newer map: start and stop keeping slots, and hide the entries that a gap may have
         made stale. True if the table of holders may have changed."""
         old, self._map = self._map, new
+        self._custody.version = new.version
         self.begun = set()
         me = new.member(self._node)
         if me is None or not (me.serves or me.is_backfilling) or me.process != self._token:
-            return self._drop_all()
+            return self._drop_all(old)
         signature = new.holders_signature
         has_gap = not (new.follows(old) or new.leaves_slots_with(self._node, old))
         # The incarnation does not show every time that this node held nothing:
@@ -183,7 +185,7 @@ class ReplicaState:
         # 2. Another tier returns with its entries, and we hold the same slots again.
         # 3. A snapshot brings us that map only.
         if is_new := me.incarnation != self.incarnation or 0 < old.version < me.emptied_in:
-            self._drop_all()
+            self._drop_all(old)
             self.incarnation = me.incarnation
         elif signature == self._signature and not has_gap:
             return False
@@ -199,7 +201,20 @@ class ReplicaState:
             lost = [slot for slot, kept_by in enumerate(self.table) if kept_by[0] == self._node]
         self._compare(before, has_gap, old)
         self.count_lost(lost)
+        self._write_off_thinned(before)
         return True
+
+    def _write_off_thinned(self, before: Choices) -> None:
+        """Write off the slots of which a holder has gone with rows that had no room here. A drain
+        hands those over, or reports them."""
+        gone = {m.id for m in self._map.members if not m.serves and _keeps_disk(m)}
+        slots = [
+            slot
+            for slot in self._completeness.thinned
+            if gone.intersection(before[slot]).difference(self.table[slot])
+        ]
+        self._custody.forget(slots)
+        self._custody.write_off(slots)
 
     def _use_holders(self, tier_map: TierMap, visits: Iterable[int]) -> None:
         self.table = holders_and_guests(tier_map)
@@ -268,7 +283,7 @@ class ReplicaState:
                 lost.append(slot)
         return lost
 
-    def _drop_all(self) -> bool:
+    def _drop_all(self, old: TierMap) -> bool:
         """Release every slot, because this process holds nothing in the map. False if it held
         nothing before either."""
         if not self.incarnation:
@@ -277,7 +292,7 @@ class ReplicaState:
         self._use_holders(TierMap(), ())
         self.states = [next_state(state, CopyEvent.RELEASED) for state in self.states]
         self.min_epochs = [NOBODYS] * SLOTS
-        self._completeness.complete(range(SLOTS))
+        self._completeness.release(range(SLOTS), old.version)
         return True
 
     def _compare(self, before: Choices, has_gap: bool, old: TierMap) -> None:
@@ -291,12 +306,13 @@ class ReplicaState:
             if kept_by == before[slot] and not has_gap:
                 continue
             if self._node not in kept_by:
-                self._release(slot)
+                self._release(slot, old)
             elif event := self._event_for(slot, before[slot], has_gap, has_skipped, old):
                 self.epoch = epoch
                 if event is CopyEvent.OWNER_REPLACED:
                     self._forget_writes(slot, event)
                 else:
+                    self._custody.end((slot,), old.version)
                     self._begin(slot, event)
 
     def _event_for(
@@ -330,12 +346,12 @@ class ReplicaState:
 
     # --- transitions ----------------------------------------------------------------------------
 
-    def _release(self, slot: int) -> None:
+    def _release(self, slot: int, old: TierMap) -> None:
         """Stop keeping the slot: hide all its entries, and want no backfill for it."""
         if self.states[slot] in _KEPT_STATES:
             self.states[slot] = next_state(self.states[slot], CopyEvent.RELEASED)
             self.min_epochs[slot] = NOBODYS
-            self._completeness.complete((slot,))
+            self._completeness.release((slot,), old.version)
 
     def _enter_epoch(self, slot: int, event: CopyEvent) -> None:
         """Move the slot to its next `CopyState`, and record the current epoch in ``since``. The
@@ -365,7 +381,7 @@ class ReplicaState:
         self._forget_writes(slot, event)
         self.begun.add(slot)
         if event in (CopyEvent.GAINED_EMPTY, CopyEvent.GAINED_UNREPLICATED):
-            self._completeness.complete((slot,))
+            self._completeness.complete_alone((slot,))
         else:
             self._completeness.lose((slot,))
             self._completeness.never_complete.add(slot)
@@ -425,6 +441,10 @@ class ReplicaState:
         self._enter_epoch(slot, CopyEvent.DIVERGED)
         self.dedup_window.since[slot] = max(self.dedup_window.since[slot], now)
         self.note_time(now)
+
+
+def _keeps_disk(member: Member) -> bool:
+    return member.tier(Tier.COLD).admin is AdminState.IN
 
 
 def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:

@@ -20,6 +20,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.changes import Batch, Invalidation
+from tiercluster.node.store.tables.custody import Custody
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
 from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
 from tiercluster.node.store.tables.log_table import LogTable
@@ -135,7 +136,7 @@ class EntryStore:
         self.clears = Clears()
         self.change_log = ChangeLog(self.hashes)
         self.accounts = Accounts(self.forget)
-        self.completeness = Completeness()
+        self.completeness = Completeness(self.missing.custody)
         self.left = Counter(dict.fromkeys(REASONS, 0))
         self.retimed = 0  # changes of an expiry, which give no new version
         self.unpacked_bytes = 0
@@ -601,7 +602,7 @@ class EntryStore:
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
         """Give up what the ledger has in slots whose index cannot be read back."""
-        self.missing.has_unread = True
+        self.missing.custody.forget(slots)
         self.ledger.doubt(slots)
         self.lose(set(slots).intersection(self.directory.kept), "unreadable", len(slots))
 
@@ -734,7 +735,8 @@ class Completeness:
 
     ``visited``: slots in which this node is only a guest, and wants no backfill."""
 
-    def __init__(self) -> None:
+    def __init__(self, custody: Custody | None = None) -> None:
+        self.custody = custody or Custody()
         self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
         self._newest: dict[int, int] = {}  # the last loss of each slot, made up for or not
         self.incomplete: set[int] = set()
@@ -797,6 +799,22 @@ class Completeness:
     def complete(self, slots: Iterable[int], ticket: int | None = None) -> None:
         """Make up for the losses in these slots: all, or those up to ``ticket``."""
         slots = set(slots)
+        lacking = self.incomplete & slots
+        self._clear(slots, ticket)
+        self.custody.begin(lacking - self.incomplete)
+
+    def complete_alone(self, slots: Collection[int]) -> None:
+        """Complete slots of which no other holder has any entries."""
+        self.custody.write_off(slots)
+        self._clear(set(slots), None)
+        self.custody.begin(slots)
+
+    def release(self, slots: Collection[int], version: int) -> None:
+        """Want nothing more of slots that this node has held up to the map of this version."""
+        self._clear(set(slots), None)
+        self.custody.end(slots, version)
+
+    def _clear(self, slots: set[int], ticket: int | None) -> None:
         for slot in self.thinned.keys() & slots:
             if ticket is None or self.thinned[slot] <= ticket:
                 del self.thinned[slot]
@@ -823,7 +841,9 @@ class Completeness:
     def write_off(self, slots: Iterable[int]) -> int:
         """Record that no other node has what these slots lack, and return how many of them are
         newly lost. A slot counts only once until it is complete again."""
-        new = set(slots) - self._written_off
+        slots = set(slots)
+        self.custody.write_off(slots)
+        new = slots - self._written_off
         self._written_off |= new & self.incomplete
         return len(new)
 

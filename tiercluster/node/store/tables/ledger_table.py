@@ -182,7 +182,7 @@ class LedgerTable:
                     self.worths.remove(id)
             self.missing.note_given_up(self.index, self.worths)
             if self.unloaded and self._budget.ranking.lowest_row != LAST:
-                self.missing.has_unread = True
+                self.missing.custody.forget(self.unloaded)
             self.former, self.is_open = self.former or self._rows, False
             self.lifetime, self.hidden_in = self.lifetime + 1, self.commit
             self._begin()
@@ -500,9 +500,11 @@ class LedgerTable:
     # --- suspended rows ---------------------------------------------------------------------------
 
     def suspend(self, slot: int, baseline: Baseline, changed: Changes) -> None:
-        """Hide the slot's rows, if it may have any. Those of ``changed`` keys are not to return."""
+        """Hide the slot's rows. Those of ``changed`` keys are not to return."""
         # The rows of a cleared namespace leave the index before they leave the disk.
-        if not (slot in self.index.leaves or slot in self.unloaded or changed.prefixes):
+        may_have_rows = slot in self.index.leaves or slot in self.unloaded or changed.prefixes
+        # An empty slot is restored like any other, which shows that it has lost nothing.
+        if not (may_have_rows or (self.is_used and self.is_open)):
             return
         suspension = self.suspended.setdefault(slot, Suspension(baseline))
         suspension.note(changed)
@@ -518,6 +520,7 @@ class LedgerTable:
         """Restore the suspended rows of unchanged keys, except those at the ``ended`` addresses."""
         numbers = {id_at(address) & ROW_MASK for address in ended}
         self.suspended[slot].show(self.index.leaves.get(slot, ()), numbers)
+        self.missing.custody.resume((slot,), self.suspended[slot].baseline.version)
         del self.restoring[slot]
         self._delete_unchecked(slot)
 

@@ -17,6 +17,7 @@ from tiercluster.store.ranking import is_valuable
 from tiercluster.tiermap import Loss
 
 from .batches import ROW_BITS
+from .custody import Custody
 from .key_hashes import ALL_WORDS, TAG_BITS, KeyHashes
 from .packed_index import PackedIndex
 from .worths import RowWorths, band_in, bytes_in
@@ -47,7 +48,7 @@ class Missing:
         slots: The rows that were damaged, not restored, or given up with their ledger.
         evicted: By key, the expiries of the rows that have made room for copies.
         parts: Why each part is gone.
-        has_unread: Rows were given up before their index was read back.
+        custody: Accounts for the slots of which not even the missing rows are known.
         excused: The valuable values that writes have evicted since any copy is missing.
         lost: The losses that are certain, since the process started.
     """
@@ -57,7 +58,7 @@ class Missing:
         self.slots = defaultdict[int, _MissingRows](_MissingRows)
         self.evicted: dict[bytes, float] = {}
         self.parts: dict[Part, Loss] = {}
-        self.has_unread = False
+        self.custody = Custody()
         self.excused = 0
         self.lost = Counter[Loss]()
         self._copied_bytes = 0  # that no eviction has been blamed on yet

@@ -1,0 +1,82 @@
+"""A loss whose values nobody can count is reported, too: staged in whole clusters."""
+
+from __future__ import annotations
+
+import pytest
+
+from tiercluster.tiermap import Loss
+
+from .test_absences import DRAIN_TRIES, RESUMED_S, come_back, leave, operators_of, reported
+from .test_intact_disks import Cluster, Make, make, restart_without_disks
+
+__all__ = ["make"]
+
+pytestmark = pytest.mark.slow
+
+
+def remove(cluster: Cluster, numbers: str) -> None:
+    operators = operators_of(cluster)
+    for node in cluster.named(numbers) * DRAIN_TRIES:
+        operators.remove(node.name, force=True)
+    cluster.wait(RESUMED_S)
+    assert len(cluster.consensus.state.map.present) == len(cluster.nodes) - len(numbers)
+
+
+def expect(cluster: Cluster, *, is_lost: bool) -> None:
+    assert (Loss.UNACCOUNTED in reported(cluster)) == is_lost
+    assert any(key.startswith("small") for key in cluster.wrong()) == is_lost
+
+
+@pytest.mark.parametrize(("replicas", "gone"), [(1, "2"), (2, "2"), (2, "23")])
+def test_slots_are_reported_once_all_their_holders_are_removed(
+    make: Make, replicas: int, gone: str
+) -> None:
+    cluster = make(4, voters=1, replicas=replicas)
+    cluster.fill()
+    leave(cluster, gone, "crash")
+    assert not reported(cluster)
+    remove(cluster, gone)
+    expect(cluster, is_lost=len(gone) == replicas)
+
+
+def test_the_refused_rows_of_a_replica_that_crashed_with_its_owner_are_reported(make: Make) -> None:
+    cluster = make(voters=1)
+    cluster.fill()
+    leave(cluster, "23", "crash")
+    come_back(cluster, "2")
+    remove(cluster, "3")
+    expect(cluster, is_lost=True)
+
+
+@pytest.mark.parametrize(("nodes", "late"), [(1, "1"), (3, "2")])
+def test_a_disk_that_opens_too_late_is_reported(make: Make, nodes: int, late: str) -> None:
+    cluster = make(nodes)
+    cluster.fill()
+    restart_without_disks(cluster, "crash", late)
+    cluster.wait(3 * RESUMED_S)
+    for node in cluster.named(late):
+        node.disk.is_mounted = True
+    cluster.get_well()
+    expect(cluster, is_lost=True)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("how", ["crash", "stop"])
+def test_a_restart_of_all_is_no_loss(make: Make, how: str, replicas: int) -> None:
+    cluster = make(replicas=replicas)
+    cluster.fill()
+    restart_without_disks(cluster, how, "")
+    cluster.get_well()
+    expect(cluster, is_lost=False)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_join_and_a_drain_are_no_loss(make: Make, replicas: int) -> None:
+    cluster = make(4, voters=1, replicas=replicas, late=1, absence="staged")
+    cluster.fill()
+    cluster.nodes[3].start()
+    cluster.get_well()
+    operators_of(cluster).drain("n2")
+    cluster.wait(RESUMED_S)
+    remove(cluster, "2")
+    expect(cluster, is_lost=False)
