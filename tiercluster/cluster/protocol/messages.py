@@ -156,9 +156,10 @@ class Evicts(IntEnum):
     """Whether live values are evicted to make room for a part, or for the copy of an entry."""
 
     NEVER = 0
-    LESSER = 1  # only those that are worth much less
-    IF_WORTH_IT = 2  # not if its value is huge, and much cheaper to compute than they are
-    ALWAYS = 3
+    CHEAP = 1  # only those that are worth much less, and are not valuable
+    LESSER = 2  # only those that are worth much less
+    IF_WORTH_IT = 3  # not if its value is huge, and much cheaper to compute than they are
+    ALWAYS = 4
 
 
 # --- The types of fields --------------------------------------------------------------------------
@@ -1088,11 +1089,13 @@ class RowsEvicted(Fields):
 @message
 class OfferRows(Fields):
     """From another holder: its ledger has these keys, with these worths. ``is_last``: it is about
-    to leave, so the receiver's copy would be the only one."""
+    to leave, so the receiver's copy would be the only one. ``returns``: it is only stopping, so
+    what finds no room can wait on its disk."""
 
     keys: OfferedKeys
     worths: Int32s
     is_last: bool
+    returns: bool = False
 
     def check(self, body_bytes: int) -> None:
         _check_worths(self.keys, self.worths)

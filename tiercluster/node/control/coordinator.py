@@ -348,7 +348,7 @@ class Coordinator:
         that stops alone, or with its cluster, comes back with its disk and loses nothing."""
         count = dict(self._stats.counters if self._stats else ()).get("last_copies", 0)
         if count and not self.is_stopping and self._rebalance.has_to_hand_over(self._state.map):
-            effect = "other nodes take them over; one without room evicts as costly ones for them"
+            effect = "those for which no other node has room miss until this one is back"
             self._log("warning", "stops_with_last_copies", values=count, effect=effect)
 
     def _note_sole_parts(self, node: str, count: int, now: float) -> None:

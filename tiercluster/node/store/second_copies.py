@@ -6,6 +6,7 @@
 | does so, but its member fills up before another holder | as a second copy |
 | stands in for a member that has been away for less than SHORT_OUTAGE_S | nothing |
 | is any other second copy | what is worth much less; if it is valuable, anything cheap |
+| is of a value that a stopping member keeps on its disk | never a valuable one |
 
 If a second copy evicted its equals, the loss of a node would become a loss of values. See
 docs/decisions/0075-one-ranking.md.
@@ -21,12 +22,13 @@ from tiercluster.cluster.protocol.messages import Evicts
 from tiercluster.cluster.protocol.routing import (
     Ring,
     backfilling_nodes,
+    holders,
     is_newcomer,
     ring_of,
     serving_nodes,
 )
 from tiercluster.node.common.map_view import MapView
-from tiercluster.tiermap import Member, NodeState, TierMap, has_working_disk
+from tiercluster.tiermap import Member, NodeState, Tier, TierMap, has_working_disk
 
 SHORT_OUTAGE_S = 30.0
 FULLER = 1.2  # times the slots per weight of a larger member; the ring itself varies by less
@@ -39,6 +41,7 @@ class SecondCopies:
         self._view = view
         self._away_since: dict[str, float] = {}
         self._moved: set[int] = set()  # the slots whose holders are all about to change
+        self.parked: set[int] = set()  # the slots of members that are stopping with their disks
         self._ring = Ring(())
         self._filling_first: dict[str, set[int]] = {}
         self._is_degraded = False  # some member counts as no copy, or is still arriving
@@ -55,6 +58,9 @@ class SecondCopies:
         self._is_degraded = not all(
             counts_as_copy(m) and m.is_placed and m.serves for m in tier_map.present
         )
+        stopping = {member.id for member in tier_map.members if stops_with_disk(member)}
+        table = holders(tier_map) if stopping else ()
+        self.parked = {slot for slot, nodes in enumerate(table) if stopping.intersection(nodes)}
         self._moved = set()
         if tier_map.old_ring:
             serving, copies = serving_nodes(tier_map), tier_map.copies
@@ -76,12 +82,17 @@ class SecondCopies:
     def is_repair(self, evicts: int) -> bool:
         """Whether a copy that may evict this much is due to a move or a fault. Healthy full disks
         exchange copies too, and what those evict is an ordinary eviction."""
-        if evicts == Evicts.LESSER:
+        if evicts in (Evicts.CHEAP, Evicts.LESSER):
             return self._is_degraded
         return evicts == Evicts.ALWAYS
 
-    def evicts(self, node: str, slot: int, now: float) -> Evicts:
-        """What a copy in this slot may evict on that node."""
+    def evicts(self, node: str, slot: int, now: float, *, is_volatile: bool = False) -> Evicts:
+        """What a copy in this slot may evict on that node. ``is_volatile``: no returning member
+        would bring the value back."""
+        usual = self._usually_evicts(node, slot, now)
+        return min(usual, Evicts.CHEAP) if slot in self.parked and not is_volatile else usual
+
+    def _usually_evicts(self, node: str, slot: int, now: float) -> Evicts:
         member = self._view.members.get(node)
         is_arriving = member is not None and member.is_backfilling
         is_returning = is_arriving and not is_new(self._view, node)
@@ -92,6 +103,13 @@ class SecondCopies:
         expected = self.expected(now)
         ahead = takewhile(node.__ne__, self._ring.preference(slot)) if expected else ()
         return Evicts.LESSER if expected.isdisjoint(ahead) else Evicts.NEVER
+
+
+def stops_with_disk(member: Member | None) -> bool:
+    """Whether the member is stopping, and its disk will bring its persistent values back."""
+    if member is None or not member.stopping:
+        return False
+    return has_working_disk(member) and member.tier(Tier.COLD).is_usable
 
 
 def is_new(view: MapView, node: str) -> bool:

@@ -17,7 +17,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from tiercluster.cluster.protocol.messages import Evicts, RowState
+from tiercluster.cluster.protocol.messages import Evicts, OfferRows, RowState
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.store import EntryStore
@@ -30,6 +30,7 @@ from tiercluster.values.serialization import COST, PERSISTENT
 
 MAX_WANTED = 8192  # keys; the oldest wish is forgotten
 ASK_AGAIN_S = 2.0
+NO_ROOM = RowState.FULL, RowState.TOO_LARGE
 
 
 class _Wish(NamedTuple):
@@ -68,7 +69,8 @@ class Intake:
         """Store a copy that a backfill has brought, or decline it."""
         store, key = self._store, record.key
         wish = self._wishes.get(key)
-        usual = self._rule.evicts(self._view.node, slot, now)
+        is_volatile = not record.flags & PERSISTENT
+        usual = self._rule.evicts(self._view.node, slot, now, is_volatile=is_volatile)
         evicts = max(wish.evicts, usual) if wish else usual
         replaced = store.ledger.worth(key, slot)
         hits = wish.hits if wish else 0
@@ -80,10 +82,11 @@ class Intake:
         self._wishes.pop(key, None)
         self.declined += 1
         store.forget(key, slot)
+        is_wanted_back = record.flags & COST or (slot in self._rule.parked and not is_volatile)
         if evicts == Evicts.NEVER:
             self._postponed.add(slot)
             store.completeness.postpone((slot,), now + SHORT_OUTAGE_S)
-        elif record.flags & COST or store.directory.owned[slot] or self._view.map.old_ring:
+        elif is_wanted_back or store.directory.owned[slot] or self._view.map.old_ring:
             store.completeness.thin((slot,))
 
     def place(self, record: Record, slot: int, expires: float, now: float) -> None:
@@ -138,10 +141,29 @@ class Intake:
         return not account.spares_more(bytes_in(worth), part_bytes)
 
     def consider(
-        self, key: bytes, slot: int, worth: int, is_last: bool, put_off: Container[int], now: float
+        self,
+        key: bytes,
+        slot: int,
+        worth: int,
+        offer: OfferRows,
+        put_off: Container[int],
+        now: float,
     ) -> RowState:
-        """Answer the offer of a row. ``is_last``: its sender is about to leave. ``put_off``: the
-        slots that this node holds only while another restarts."""
+        """Answer for one row of an offer. ``put_off``: the slots that this node holds only while
+        another restarts."""
+        evicts = self._rule.evicts(self._view.node, slot, now)
+        if offer.is_last:
+            evicts = Evicts.CHEAP if offer.returns else Evicts.ALWAYS
+        state = self._state_of(key, slot, worth, evicts, put_off, now)
+        # A member that returns restores its rows only in slots that are known to lack some.
+        is_left = offer.returns and state in NO_ROOM
+        if is_left or (state == RowState.FULL and self._store.directory.owned[slot]):
+            self._store.completeness.thin((slot,))
+        return state
+
+    def _state_of(
+        self, key: bytes, slot: int, worth: int, evicts: Evicts, put_off: Container[int], now: float
+    ) -> RowState:
         store, me = self._store, self._view.me
         if (state := self.without_need(key, slot, worth, now)) is not None:
             return state
@@ -154,10 +176,7 @@ class Intake:
             return RowState.LACKING
         if not store.ledger.is_open or store.is_loading or not is_valuable(band_in(worth)):
             return RowState.LACKING
-        evicts = Evicts.ALWAYS if is_last else self._rule.evicts(self._view.node, slot, now)
         if not self._budget.admits(bytes_in(worth), band_in(worth), evicts):
-            if store.directory.owned[slot]:
-                store.completeness.thin((slot,))
             return RowState.FULL
         self._wish(key, _Wish(hits_in(worth), evicts, now))
         return RowState.WANTED

@@ -47,7 +47,7 @@ from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.reads import RecentReads
 from tiercluster.node.store.entries.store import EntryStore, Fetched, Keys, NeedsFetch
 from tiercluster.node.store.parts.tasks import Steps, Task, ask
-from tiercluster.node.store.second_copies import SecondCopies, is_new
+from tiercluster.node.store.second_copies import SecondCopies, is_new, stops_with_disk
 from tiercluster.node.store.tables.batches import ROW_BITS, ROW_MASK
 from tiercluster.node.store.tables.ledger_table import address_of
 from tiercluster.node.store.tables.worths import band_in, bytes_in, hits_in, with_hits
@@ -58,7 +58,7 @@ from tiercluster.tiermap import Tier
 from tiercluster.values.keys import is_token
 
 from .backfill import Backfill
-from .intake import Intake
+from .intake import NO_ROOM, Intake
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
 
@@ -332,7 +332,7 @@ class Reconciler:
         for key, slot, worth in zip(offer.keys, slots_of(offer.keys), offer.worths, strict=True):
             if self._view.node in table[slot]:
                 self._ledger.note_hits(key, slot, hits_in(worth))
-                states.append(self._intake.consider(key, slot, worth, offer.is_last, put_off, now))
+                states.append(self._intake.consider(key, slot, worth, offer, put_off, now))
             else:
                 states.append(RowState.LACKING)
         by_owner = defaultdict[str, list[bytes]](list)
@@ -389,6 +389,10 @@ class _Offers:
         self._pass = Task()
         self._now = self._due = -inf
         self._confirmed = 0
+
+    @property
+    def _returns(self) -> bool:
+        return stops_with_disk(self._view.me)
 
     @property
     def _can_offer(self) -> bool:
@@ -539,17 +543,20 @@ class _Offers:
 
     def _place(self, rows: dict[bytes, int]) -> Steps[list[int]]:
         """Get these rows their copies; return a `RowState` for each that still lacks one. A last
-        copy evicts what a write would, but only if no holder takes it as a second copy."""
+        copy evicts what a write would, but only if no holder takes it as a second copy, and this
+        disk does not return."""
         undecided = {k: id for k, id in rows.items() if self._undecided.get(id, inf) <= self._now}
         left = yield from self._offer(rows, is_last=False)
         self._decide(undecided, left)
         if not (left and self.is_leaving):
             return [*left.values()]
         left = yield from self._offer({key: rows[key] for key in left}, is_last=True)
-        for key in [key for key, state in left.items() if state == RowState.TOO_LARGE]:
+        final = NO_ROOM if self._returns else (RowState.TOO_LARGE,)
+        for key in [key for key, state in left.items() if state in final]:
             del left[key]  # waiting would not help
             self._ledger.worths.note_copies(rows[key], is_lacking=False)
-            self._ledger.counts["lost_in_handover"] += 1
+            if not self._returns:
+                self._ledger.counts["lost_in_handover"] += 1
         return [*left.values()]
 
     def _decide(self, rows: dict[bytes, int], left: dict[bytes, int]) -> None:
@@ -604,7 +611,8 @@ class _Offers:
                 by_node[node].append(key)
         calls = []
         for node, keys in by_node.items():
-            offer = OfferRows(tuple(keys), tuple([worths.get(rows[key]) for key in keys]), is_last)
+            offered = tuple([worths.get(rows[key]) for key in keys])
+            offer = OfferRows(tuple(keys), offered, is_last, self._returns)
             calls.append(ask(self._peers, node, Kind.OFFER_ROWS, offer))
             self._lane.spend(work_of(checks=len(keys)), self._now)
         replies = yield calls

@@ -50,7 +50,7 @@ from tiercluster.node.common.cold_messages import ColdMovePart
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.background import BackgroundBudget, end_of_rest, work_of
-from tiercluster.node.store.second_copies import SecondCopies
+from tiercluster.node.store.second_copies import SecondCopies, stops_with_disk
 from tiercluster.node.store.tables.part_table import HeldPart, LargeValue, PartTable, room_for
 from tiercluster.store.parts import Part, bytes_of
 from tiercluster.store.ranking import Amount
@@ -460,11 +460,13 @@ class Replicator:
         repair = self._repair_of(held)
         is_valuable = self._table.values[part.id] in self._table.valuable
         insists = repair.state is _Search.INSISTING or not is_valuable
+        returns = stops_with_disk(self._view.me)
         if is_last and not targets and not insists:
             self._record(held, _Repair(_Search.INSISTING, refused=()))
             return False
         if is_last:
-            if not targets:
+            stays_here = returns and repair.refused
+            if not (targets or stays_here):
                 self._record(held, _Repair(_Search.STRANDED, repair.refused))
             lacking = lacking[:1]
         elif self._is_leaving and not self._awaits_stand_ins:
@@ -478,7 +480,8 @@ class Replicator:
             is_wanted = states[node, part] in (PartState.ABSENT, PartState.ARRIVING)
             if is_wanted and self._files.is_readable:
                 second = self._rule.evicts(node, slot_of_part(part), self._task.now)
-                self._to_copy[node, held] = Evicts.ALWAYS if is_last and insists else second
+                last = Evicts.CHEAP if returns else Evicts.ALWAYS
+                self._to_copy[node, held] = last if is_last and insists else second
         return not lacking
 
     def _is_surplus(self, part: Part, placement: Placement) -> bool:

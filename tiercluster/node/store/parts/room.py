@@ -34,9 +34,9 @@ from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
 from tiercluster.node.store.second_copies import is_new
 from tiercluster.node.store.tables.part_table import LargeValue, room_for
-from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
+from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW, highest_evicted
 from tiercluster.store.parts import Part
-from tiercluster.store.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank, highest_lesser
+from tiercluster.store.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank
 from tiercluster.tiermap import Loss
 
 from .collector import Collector
@@ -186,7 +186,7 @@ class Room:
             return PartState.NO_ROOM
         victims = self._below(row, victims)
         ranking = self._budget.ranking
-        if evicts == Evicts.LESSER and not _are_lesser(victims, value):
+        if evicts in (Evicts.CHEAP, Evicts.LESSER) and not _are_lesser(victims, value, evicts):
             return PartState.NO_ROOM
         if evicts == Evicts.IF_WORTH_IT:
             highest = self._highest_evicted(victims, row, excess, now)
@@ -361,8 +361,8 @@ class Room:
         return freed
 
 
-def _are_lesser(victims: list[LargeValue], value: LargeValue) -> bool:
-    return all(one.band <= highest_lesser(value.band) for one in victims)
+def _are_lesser(victims: list[LargeValue], value: LargeValue, evicts: int) -> bool:
+    return all(one.band <= highest_evicted(value.band, evicts) for one in victims)
 
 
 def _size_of(values: list[LargeValue]) -> int:

@@ -32,6 +32,11 @@ SPARE_SHARE = 4  # see `follows`
 NOT_TO_FOLLOW = 0, True  # in place of `DiskBudget.standing`, for a copy that is wanted back
 
 
+def highest_evicted(band: int, evicts: int) -> int:
+    """Return the highest band that a copy may evict, if ``evicts`` is CHEAP or LESSER."""
+    return highest_lesser(min(band, MUCH_LESS) if evicts == Evicts.CHEAP else band)
+
+
 class DiskBudget:
     """The arbiter of a disk's space. Each of the three stores enters its own sizes here.
 
@@ -245,8 +250,10 @@ class DiskBudget:
         if evicts > Evicts.LESSER or size_bytes <= (free_bytes := self._free_bytes):
             return True
         # Newcomers are not evicted, and any of the lesser values may be one.
-        lesser_bytes = self._bytes_up_to(highest_lesser(band)) - self.limit // NEWCOMERS_SHARE
-        return evicts == Evicts.LESSER and size_bytes <= free_bytes + lesser_bytes
+        lesser_bytes = (
+            self._bytes_up_to(highest_evicted(band, evicts)) - self.limit // NEWCOMERS_SHARE
+        )
+        return evicts != Evicts.NEVER and size_bytes <= free_bytes + lesser_bytes
 
     def follows(self, band: int, their_limit: int, is_short: bool) -> bool:
         """Whether to evict a value because another disk has, which has that limit and `is_short`.

@@ -353,7 +353,8 @@ def test_a_much_read_value_gets_its_copy_on_a_disk_full_of_values_that_were_read
 
 
 @pytest.mark.slow
-def test_a_holder_that_leaves_hands_over_its_last_copies_whatever_they_evict() -> None:
+@pytest.mark.parametrize("way", ["drain", "stop"])
+def test_last_copies_evict_costly_values_only_if_their_disk_does_not_return(way: str) -> None:
     cluster = Cluster(n2=MiB)
     names = cluster.keys_of("n1", "n2", count=22)
     (name,) = write(cluster, names[:1], SECOND)
@@ -363,9 +364,13 @@ def test_a_holder_that_leaves_hands_over_its_last_copies_whatever_they_evict() -
             cluster["n1"].shard.store.forget(other, slot_of(other))
     cluster.run_until_stable()
     assert (copies(cluster, name), cluster["n1"].counter("values_at_risk")) == (1, 1)
+    if way == "drain":
+        cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING)
     cluster.change("n1", stopping=True)
     cluster.run_until_stable()
-    assert (copies(cluster, name), cluster["n1"].counter("values_at_risk")) == (2, 0)
+    assert copies(cluster, name) == {"drain": 2, "stop": 1}[way]
+    assert cluster["n1"].counter("values_at_risk") == 0
+    assert way == "drain" or cluster["n2"].shard.store.completeness.may_lack(slot_of(name))
 
 
 @pytest.mark.slow

@@ -488,6 +488,20 @@ def test_all_parts_get_their_turn_under_a_map_that_keeps_changing(make: Make) ->
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("size", [9_000, 90_000], ids=["rows", "parts"])
+def test_a_stop_evicts_no_costly_value_even_for_much_costlier_ones(make: Make, size: int) -> None:
+    two = make(1, 2, MiB)
+    for number in range(MiB * 5 // 4 // size):
+        two.set(f"k{number}", value(number, size), cost=3600 if number % 2 else 10)
+    two.wait(SOON_S)
+    evicted = two.count("evicted"), two.count("large_values_evicted")
+    stop(two, "n1")
+    two.wait(10)
+    assert (two.count("evicted"), two.count("large_values_evicted")) == evicted
+    assert sole_parts(two, "n1") == two.cluster["n1"].core.engine.reconciler.lacking == 0
+
+
+@pytest.mark.slow
 def test_parts_that_wait_for_a_disk_in_service_are_reported(three: Nodes) -> None:
     fail(three, "n2")
     three.set("k", value(1))
