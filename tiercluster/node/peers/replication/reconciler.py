@@ -166,6 +166,7 @@ class Reconciler:
         return Amount(whole.values + some.values, whole.size_bytes + some.size_bytes)
 
     def use_map(self) -> None:
+        self._store.completeness.filled_first = self._rule.filled_first(self._view.node)
         self._offers.use_holders(self._replica_state.residents)
 
     def tick(self, now: float) -> None:
@@ -287,6 +288,8 @@ class Reconciler:
 
     def _say_too_large(self) -> None:
         keys, self._ledger.too_large = [*self._ledger.too_large.items()], {}
+        # The log may take such an entry, but evicts it without a word.
+        self._store.completeness.thin(slot for _, slot in keys)
         for node, its in self._by_other_holder(keys).items():
             self._say_evicted(node, its, NOT_TO_FOLLOW)
 

@@ -593,6 +593,9 @@ class EntryStore:
             self.lose((slot,), "unreadable", self.packed.release(address))
         elif self.ledger.is_evicting and self.tier_health.live[COLD] != NOT_LIVE:
             self.left["evicted"] += self.ledger.discard(slot, address)
+            # The read that has found the row gone is answered before the commit is reported.
+            if slot in self.completeness.filled_first:
+                self.completeness.thin((slot,))
         else:
             self.discard_damaged(slot, address, ALL_WORDS)
 
@@ -733,6 +736,8 @@ class Completeness:
     ``passed_over``: slots in which *other* holders may lack entries without knowing it, because
     they were backfilled while the tier that has those entries here was out.
 
+    ``filled_first``: slots in which a larger holder keeps what this node evicts.
+
     ``visited``: slots in which this node is only a guest, and wants no backfill."""
 
     def __init__(self, custody: Custody | None = None) -> None:
@@ -744,6 +749,7 @@ class Completeness:
         self.backfillable: dict[int, int] = {}
         self.thinned: dict[int, int] = {}
         self.passed_over: set[int] = set()
+        self.filled_first: set[int] = set()
         self.visited: set[int] = set()
         self._written_off: set[int] = set()
         self.never_complete: set[int] = set()  # since this node began to keep them

@@ -9,9 +9,10 @@ import pytest
 from tests.unit.node.engines_world import Cluster
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.settings import MiB
+from tiercluster.node.store.tables.ledger_table import address_of
 from tiercluster.tiermap import NodeState
 
-from .test_reconciler import HOUR, named, total, write
+from .test_reconciler import HOUR, SIZE, named, total, write
 
 
 def missing(cluster: Cluster, names: list[bytes]) -> list[bytes]:
@@ -33,6 +34,31 @@ def test_a_large_disk_keeps_what_small_ones_evict() -> None:
     for name in names:  # as in a commit that has not been reported yet
         cluster["n2"].shard.store.forget(name, slot_of(name))
     assert missing(cluster, names) == []
+
+
+def test_a_read_that_meets_the_first_eviction_of_a_small_disk_asks_the_large_one() -> None:
+    cluster = one_large_disk()
+    (name,) = write(cluster, cluster.keys_of("n2", "n1"), HOUR)
+    store = cluster["n2"].shard.store
+    slot = slot_of(name)
+    store.directory.remove(name, slot)
+    found = store.ledger.find(name, slot)
+    assert found
+    store.ledger.is_evicting = True
+    store.discard(slot, address_of(found[0]))
+    assert cluster.get(name)
+
+
+def test_an_owner_asks_for_a_value_that_was_too_large_for_its_ledger() -> None:
+    cluster = Cluster()
+    (name,) = write(cluster, cluster.keys_of("n2", "n1"), HOUR)
+    store = cluster["n2"].shard.store
+    store.budget.largest = SIZE // 2
+    store.forget(name, slot_of(name))
+    store.completeness.lose((slot_of(name),))
+    cluster.run_until_stable()
+    store.forget(name, slot_of(name))  # as the log does
+    assert cluster.get(name)
 
 
 @pytest.mark.slow
