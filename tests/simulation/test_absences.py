@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from tiercluster.calls.scans import delete_prefix
 from tiercluster.errors import TierclusterError
+from tiercluster.node.peers.replication import peering
+from tiercluster.node.peers.replication.visits import Visits
 from tiercluster.node.store import losses
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import LOST, Tier
@@ -167,6 +171,19 @@ def test_slots_may_move_during_an_absence(make: Make, work: str) -> None:
     cluster.wait(VOTED_OUT_S)
     assert bool(internals.owned_count(cluster.nodes[3])) == (work == "join")
     come_back(cluster, "2")
+    judge(cluster)
+
+
+def test_the_logs_wait_for_a_late_visit(make: Make) -> None:
+    cluster = make(4, voters=1, replicas=1, late=1, absence="staged")
+    cluster.fill()
+    leave(cluster, "2", "crash")
+    cluster.nodes[3].start()
+    cluster.wait(VOTED_OUT_S)
+    with patch.object(Visits, "wanted", ()):
+        come_back(cluster, "2")
+        cluster.wait(2 * peering.LINGER_S)
+    cluster.wait(2 * BACK_S)
     judge(cluster)
 
 

@@ -903,6 +903,7 @@ class Ping(Fields):
     asks: bool = False
     sole_parts: Unsigned = 0
     commit: Unsigned = 0  # the last one of its ledger
+    has_suspended: bool = False  # rows, for which it needs the logs of changes
 
 
 @message

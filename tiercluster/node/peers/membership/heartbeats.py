@@ -331,6 +331,7 @@ class Heartbeats:
             asks,
             self.sole_parts,
             self._sender.durable,
+            self._sender.has_suspended,
         )
         for node in nodes:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
@@ -386,6 +387,7 @@ class Heartbeats:
             fully_synced_in = ping.map_version if is_fully_synced and not ping.leaving else 0
             self._sender.contact.ping_received(ping.node, fully_synced_in, ping.hands_over)
             self._sender.contact.note_commit(ping.node, ping.commit)
+            self._sender.contact.has_suspended[ping.node] = ping.has_suspended
         return Pong(
             self._settings.id,
             self._ownership.incarnation,

@@ -30,6 +30,7 @@ class Contact:
         # By member: the map version under which it has reported itself fully synced, or 0.
         self.fully_synced_in: dict[str, int] = {}
         self.commits: dict[str, int] = {}  # by member: the last one that it has reported
+        self.has_suspended: dict[str, bool] = {}  # by member, as of its last ping
         self.handing_over: set[str] = set()  # members that stop once all are fully synced
 
     def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
@@ -41,6 +42,7 @@ class Contact:
         same = {node for node, one in incarnations.items() if known.get(node) == one}
         self._heard = {node: at for node, at in self._heard.items() if node in same}
         self._asked &= same
+        self.has_suspended = {node: has for node, has in self.has_suspended.items() if node in same}
         self.commits = {node: commit for node, commit in self.commits.items() if node in same}
         self.expect([node for node in incarnations if node not in same], now)
         self._maps = {node: seen for node, seen in self._maps.items() if node in incarnations}

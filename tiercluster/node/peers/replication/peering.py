@@ -222,7 +222,8 @@ class Peering:
         """Close the logs when they are needed no longer, or send those of slots with a new loss."""
         if self._unshared and not self._sender.unpeered():
             self._unshared = {}
-        if now >= self._close_at:
+        is_due = self._logs and now >= self._close_at
+        if is_due and not any(self._sender.contact.has_suspended.values()):
             self._logs.clear()
         if lacking := self._note_losses():
             self._sender.send_logs(self._share(lacking))

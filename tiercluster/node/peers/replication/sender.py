@@ -329,6 +329,11 @@ class ReplicationSender:
         """The last commit of this node's ledger."""
         return self._ledger.durable
 
+    @property
+    def has_suspended(self) -> bool:
+        """Whether this node's ledger has rows that wait for a log of changes."""
+        return bool(self._ledger.suspended)
+
     def unsettled(self, lagging: Container[str]) -> tuple[list[bytes], list[Clear]]:
         """Return the changed keys and the prefix deletes that another holder may lack, or a ledger
         that answers wait for, or that of a replica in ``lagging``."""
