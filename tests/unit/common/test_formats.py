@@ -35,7 +35,7 @@ def test_a_format_that_was_never_released_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "data",
-    [b'{"map": 0}', b"", b"\xff", b"[]", b'{"map": "x"}', b"[" * 2 * MAX_FILE_BYTES],
+    [b'{"blocks": 0}', b"", b"\xff", b"[]", b'{"map": "x"}', b"[" * 2 * MAX_FILE_BYTES],
     ids=lambda data: data[:12],
 )
 def test_an_older_or_a_damaged_record_is_replaced(tmp_path: Path, data: bytes) -> None:
