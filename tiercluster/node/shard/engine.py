@@ -378,7 +378,7 @@ class ShardEngine:
             case ReplicaVersions():
                 return self._checks.offer(request, origin, self.receiver.may_answer, now)
             case StartBackfill(has_more=True):
-                return self._returns.heard(args)
+                return self._returns.heard(args, request.map_version)
             case StartBackfill():
                 return self.receiver.start_backfill(request)
             case HadCustody():

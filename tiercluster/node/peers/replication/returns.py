@@ -59,7 +59,7 @@ class Returns:
     def tick(self, now: float) -> None:
         passed_over = self._completeness.passed_over
         if passed_over and self._has_all_back:
-            self._untold |= passed_over
+            self._untold |= passed_over.intersection(self._store.directory.kept)
             passed_over.clear()
         slots = self._untold
         if not slots or now < self._due or not self._state.incarnation:
@@ -90,10 +90,13 @@ class Returns:
         return self._view.map.copies == 1 and me is not None and me.is_backfilling
 
     def _to_tell(self, slot: int) -> tuple[str, ...]:
-        holders, node = self._state.table[slot], self._view.node
-        if node not in holders:
+        # A node that has just lost the slot still passes the news on:
+        # 1. A restores x, and tells us, the owner. B has been backfilled without x.
+        # 2. A takes the slot back before we have told B, which would stay without x.
+        holders = self._state.table[slot]
+        if len(holders) <= 1:
             return ()
-        return holders[1:] if holders[0] == node else holders[:1]
+        return holders[1:] if holders[0] == self._view.node else holders[:1]
 
     def _tell(self, node: str, slots: tuple[int, ...], now: float) -> None:
         to = self._view.members[node].incarnation
@@ -107,12 +110,14 @@ class Returns:
         if reply is None or not isinstance(reply.fields, Ack):
             self._untold.update(slots)
 
-    def heard(self, told: StartBackfill) -> Answer:
-        """Another holder has more entries of these slots than this node has been sent. It must try
-        again unless both agree on who holds them."""
-        table, node = self._state.table, self._view.node
-        are_shared = all(0 <= s < SLOTS and {node, told.node} <= set(table[s]) for s in told.slots)
-        if not are_shared or told.to != self._state.incarnation:
+    def heard(self, told: StartBackfill, version: int) -> Answer:
+        """Another holder has more entries of these slots than this node has been sent. The sender
+        must try again unless its map, of this version, names the same holders as ours."""
+        table = self._state.table
+        node = self._view.node
+        are_held = all(0 <= slot < SLOTS and node in table[slot] for slot in told.slots)
+        is_agreed = are_held and self._state.has_table_of(version)
+        if not is_agreed or told.to != self._state.incarnation:
             return NOT_NOW
         self._completeness.lose(told.slots)
         self._untold.update(s for s in told.slots if table[s][0] == node)
