@@ -39,7 +39,7 @@ def stock(cluster: Cluster) -> None:
     """Store the values that `change` changes, and others that nobody does."""
     for prefix in ("deleted", "rewritten", "volatile", "touched", "cleared"):
         cluster.store(prefix, EACH, SMALL)
-    for key in names("invalidated") + names("tagged"):
+    for key in names("invalidated") + names("with a tag"):
         cluster.values[key] = key.encode()
         assert cluster.call(cluster.api.set(key, key.encode(), None, [key], persist=True)) is True
     cluster.fill()
@@ -49,6 +49,9 @@ def change(cluster: Cluster) -> None:
     api = cluster.api
     cluster.store("rewritten", EACH, SMALL)
     cluster.store("volatile", EACH, SMALL, persist=False)
+    for tag in names("invalidated") + names("with a tag"):  # their tokens may be away
+        cluster.values[f"{tag} later"] = b"later" if tag.startswith("with a tag") else None
+        assert cluster.call(api.set(f"{tag} later", b"later", None, [tag], persist=True)) is True
     for key in names("deleted"):
         cluster.delete(key)
     for key in names("touched"):

@@ -48,7 +48,7 @@ from tiercluster.store.steps import (
     with_deadline,
     with_one_timeout,
 )
-from tiercluster.values.keys import Key, Space
+from tiercluster.values.keys import Key, Space, spare_id
 from tiercluster.values.numbers import integer
 from tiercluster.values.serialization import (
     DEFAULT,
@@ -952,7 +952,10 @@ class Tags:
 
     The token of a tag is an entry of its own. Whatever removes it (`invalidate`, an eviction, a
     failure) invalidates all entries that name it, because the next token is a new one. Why this
-    suffices is in docs/decisions/0015-tags.md."""
+    suffices is in docs/decisions/0015-tags.md.
+
+    So an owner refuses to replace a token that an absent disk may bring back. Writers then use the
+    tag's *spare* token, and `invalidate` removes both."""
 
     def __init__(self, space: Space, unconfirmed: Unconfirmed) -> None:
         self._unconfirmed = unconfirmed
@@ -969,16 +972,18 @@ class Tags:
     def metadata_of_ids(
         self, ids: Sequence[bytes], given: Metadata, persist: bool
     ) -> Procedure[Metadata | None]:
+        """Like `metadata`. The tokens are in the order of ``ids``, but some may be spares."""
         known = yield from self._tokens(ids, meta=persist)
         for _ in range(TAG_TRIES):
-            missing = [one for one in ids if one not in known]
+            missing = dict.fromkeys(tag for tag in ids if tag not in known)
             if not missing:
                 return given._replace(
-                    tokens=tuple((one, known[one].data) for one in ids),
-                    has_persistent_tokens=all(one.is_persistent for one in known.values()),
+                    tokens=tuple((tag, known[tag].data) for tag in ids),
+                    has_persistent_tokens=all(token.is_persistent for token in known.values()),
                 )
             yield from self._make(missing, RAW | PERSISTENT * persist)
             known.update((yield from self._tokens(missing, meta=persist)))
+            ids = [tag if tag in known else spare_id(tag) for tag in ids]
         return None
 
     def _make(self, ids: Collection[bytes], flags: int) -> Procedure[None]:
@@ -1026,7 +1031,9 @@ class Tags:
         return {one: found for at, one in enumerate(ids) if (found := get.found(at))}
 
     def invalidate(self, tag: Key) -> Procedure[int]:
-        yield from self._unconfirmed.invalidating(DeleteOp(self.encode_keys(tag_ids((tag,)))))
+        (usual,) = tag_ids((tag,))
+        keys = self.encode_keys((usual, spare_id(usual)))
+        yield from self._unconfirmed.invalidating(DeleteOp(keys))
         return 1
 
     # --- reads ----------------------------------------------------------------------------------

@@ -21,6 +21,7 @@ def namespaced_key(namespace: bytes, key: bytes) -> bytes:
 # and clears of data do not touch them. No user namespace starts with a NUL byte.
 LOCKS_MARK = b"\0lock:"
 TAGS_MARK = b"\0tags:"
+SPARE_MARK = b"\0\0\0+"  # ends the id of a tag's spare token
 RATES_MARK = b"\0rate:"
 CATALOG = b"\0functions"  # the namespace of `memoize/catalog/catalog.py`
 UPLOADS = b"\0uploads"  # that of the leases in `store/parts.py`
@@ -83,6 +84,16 @@ def is_internal(encoded_key: bytes) -> bool:
 def is_token(encoded_key: bytes) -> bool:
     """Whether an encoded key is that of a tag."""
     return encoded_key.startswith(TAGS_MARK, 1)
+
+
+def spare_id(tag_id: bytes) -> bytes:
+    """Return the id under which a tag has a token while its usual one is out of reach."""
+    return tag_id[: -len(SPARE_MARK)] + SPARE_MARK
+
+
+def has_spare(encoded_key: bytes) -> bool:
+    """Return whether an encoded key is that of a tag's usual token."""
+    return is_token(encoded_key) and not encoded_key.endswith(SPARE_MARK)
 
 
 def namespace_of(encoded_key: bytes) -> bytes:

@@ -294,13 +294,13 @@ class Import:
         shared = yield from api.tags.metadata_of_ids(ids, Metadata(), persist)
         if shared is not None and persist and not shared.has_persistent_tokens:
             yield from api.tags.persist(shared.tokens)
-        tokens = dict(shared.tokens if shared else ())
+        tokens = dict(zip(ids, shared.tokens, strict=True)) if shared else {}
         for one in arrivals:
             entry = one.entry
             if entry.tags and shared is None:
                 self._refuse(one, Fate.NO_ROOM, NO_ROOM)
             one.metadata = self._metadata(entry.retention)._replace(
-                tokens=tuple((tag, tokens[tag]) for tag in entry.tags if tag in tokens),
+                tokens=tuple(tokens[tag] for tag in entry.tags if tag in tokens),
                 keeps_cost=entry.keeps_cost,
                 trace=entry.trace,
             )

@@ -147,9 +147,9 @@ class Turn:
         read = api.tags.metadata_of_ids(all_ids, given, api.persists(given.persist))
         if (found := (yield from api.best_effort(with_one_timeout(read), None))) is None:
             return None
-        self.relies_on.extend(api.tags.encode_keys(all_ids))
-        tokens = dict(found.tokens)
-        return [found._replace(tokens=tuple((tag, tokens[tag]) for tag in ids)) for ids in each_ids]
+        self.relies_on.extend(api.tags.encode_keys(tag for tag, _ in found.tokens))
+        tokens = dict(zip(all_ids, found.tokens, strict=True))
+        return [found._replace(tokens=tuple(tokens[tag] for tag in ids)) for ids in each_ids]
 
     @contextmanager
     def running(self) -> Iterator[None]:

@@ -57,7 +57,7 @@ from tiercluster.node.store.changes import (
 from tiercluster.node.store.tables.key_hashes import TAG_BITS, WORD_BITS
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.store.key_slots import slots_with
-from tiercluster.values.keys import UPLOADS, namespaced_key
+from tiercluster.values.keys import UPLOADS, has_spare, namespaced_key
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (
     ENCODING,
@@ -394,10 +394,14 @@ class Verbs:
         """ADD, REPLACE and CAS: write the entries whose condition holds for what was ``found``."""
         allowed = []
         for at, old in enumerate(found):
+            key = batch.keys[at]
+            # A new token would end all values of its tag, also those on healthy disks.
+            if old is None and has_spare(key) and self._may_return(key, batch.slots[at], now):
+                continue
             if _is_allowed(args, at, old):
                 allowed.append(at)
             elif old is None:
-                self._remove(batch.keys[at], batch.slots[at])
+                self._remove(key, batch.slots[at])
         self._not_stored += len(found) - len(allowed)
 
         def answer(versions: Sequence[int]) -> Answer:
