@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tiercluster.calls.scans import delete_pattern
 from tiercluster.tiermap import Loss
 
 from .test_absences import DRAIN_TRIES, RESUMED_S, come_back, leave, operators_of, reported
@@ -80,3 +81,17 @@ def test_a_join_and_a_drain_are_no_loss(make: Make, replicas: int) -> None:
     cluster.wait(RESUMED_S)
     remove(cluster, "2")
     expect(cluster, is_lost=False)
+
+
+@pytest.mark.parametrize(("glob", "causes"), [("k*7", {Loss.UNVERIFIED}), ("k*", set())])
+def test_rows_that_a_pattern_may_have_spared_are_reported(
+    make: Make, glob: str, causes: set[Loss]
+) -> None:
+    cluster = make(replicas=1)
+    for number in range(20):
+        assert cluster.call(cluster.api.set(f"k{number}", b"v", None, cost=3600)) is True
+    cluster.wait(1.0)
+    leave(cluster, "2", "crash")
+    cluster.call(delete_pattern(cluster.api, glob))
+    come_back(cluster, "2")
+    assert reported(cluster) == causes

@@ -53,18 +53,21 @@ class SlotLog:
         return self.intervals[self.began]
 
     def trim(self) -> None:
-        """Forget the oldest intervals until the log is within its limits."""
+        """Merge prefixes, and then forget the oldest intervals, until the log is small enough."""
+        for changes in self.intervals.values():
+            if changes.prefixes and self._has_many_prefixes():
+                changes.merge_prefixes()
         while self._is_too_long():
             versions = *self.intervals, *(departure.left_in for departure in self.departures)
             self.forget_until(min(versions))
 
+    def _has_many_prefixes(self) -> bool:
+        return sum([len(changes.prefixes) for changes in self.intervals.values()]) > MAX_PREFIXES
+
     def _is_too_long(self) -> bool:
-        keys = prefixes = 0
-        for changes in self.intervals.values():
-            keys += len(changes.keys)
-            prefixes += len(changes.prefixes)
-        has_many_changes = keys > MAX_CHANGES or prefixes > MAX_PREFIXES
-        return has_many_changes or len(self.intervals) + len(self.departures) > MAX_EVENTS
+        keys = sum([len(changes.keys) for changes in self.intervals.values()])
+        events = len(self.intervals) + len(self.departures)
+        return keys > MAX_CHANGES or events > MAX_EVENTS or self._has_many_prefixes()
 
     def forget_until(self, version: int) -> None:
         """Forget the intervals that began with this version or before."""

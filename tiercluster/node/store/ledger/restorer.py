@@ -83,11 +83,14 @@ class Restorer:
         self._records |= {at: head for at, head in fetched.items() if not isinstance(head, Unknown)}
 
     def _restore(self, suspension: Suspension) -> None:
-        ended = [
-            address
-            for address, head in self._records.items()
-            if not isinstance(head, Record) or suspension.changed.clears(head.key, head.version)
-        ]
-        self._ledger.show(self._slot, ended)
+        changed = suspension.changed
+        ended = []
+        doubtful = []
+        for address, head in self._records.items():
+            if isinstance(head, Record) and changed.surely_clears(head.key, head.version):
+                ended.append(address)
+            elif not isinstance(head, Record) or changed.clears(head.key, head.version):
+                doubtful.append(address)
+        self._ledger.show(self._slot, ended, doubtful)
         if suspension.hidden:
             self._store.completeness.passed_over.add(self._slot)

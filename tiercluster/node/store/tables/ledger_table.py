@@ -516,11 +516,23 @@ class LedgerTable:
         self.suspended[slot].remember(self.index.leaves.get(slot, ()))
         self.index.doubt(slot)
 
-    def show(self, slot: int, ended: Iterable[int]) -> None:
-        """Restore the suspended rows of unchanged keys, except those at the ``ended`` addresses."""
-        numbers = {id_at(address) & ROW_MASK for address in ended}
-        self.suspended[slot].show(self.index.leaves.get(slot, ()), numbers)
-        self.missing.custody.resume((slot,), self.suspended[slot].baseline.version)
+    def show(self, slot: int, ended: Iterable[int], doubtful: Iterable[int] = ()) -> None:
+        """Restore the suspended rows of unchanged keys, except those at the given addresses.
+
+        Args:
+            ended: Rows under a deleted prefix.
+            doubtful: Rows that may have been deleted. They are lost unless another holder has them.
+        """
+        suspension = self.suspended[slot]
+        leaves = self.index.leaves.get(slot, ())
+        deleted = {id_at(address) & ROW_MASK for address in ended}
+        unverified = {id_at(address) & ROW_MASK for address in doubtful}
+        for leaf, at, expires in suspension.unchanged(leaves, deleted):
+            if leaf.locations[at] & ROW_MASK in unverified:
+                self._note_missing(slot, leaf, at, expires, Loss.UNVERIFIED)
+            else:
+                leaf.expiries[at] = expires
+        self.missing.custody.resume((slot,), suspension.baseline.version)
         del self.restoring[slot]
         self._delete_unchecked(slot)
 

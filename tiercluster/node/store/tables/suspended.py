@@ -13,9 +13,14 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import lru_cache
+from itertools import pairwise
+from os.path import commonprefix
+from statistics import median_high
 from typing import NamedTuple
 
 from tiercluster.node.store.tiers.entry import UNCHECKED
+from tiercluster.store.key_slots import slots_with
 
 from .batches import ROW_MASK
 from .key_hashes import fingerprint, namespace_of
@@ -25,7 +30,8 @@ ANY_VERSION = 2**63 - 1  # in `Changes.prefixes`: any key with that prefix may h
 MAX_PREFIXES = 64  # that are remembered for one slot
 NEWEST_COMMIT = 2**63 - 1  # in the `Baseline` of a running process
 
-PlainChanges = tuple[tuple[int, ...], tuple[tuple[bytes, int], ...]]
+_Prefixes = tuple[tuple[bytes, int], ...]
+PlainChanges = tuple[tuple[int, ...], _Prefixes]
 
 
 @dataclass(slots=True)
@@ -72,6 +78,18 @@ class Changes:
         for prefix, version in other.prefixes.items():
             self.add_prefix(prefix, version)
 
+    def merge_prefixes(self) -> None:
+        """Make room by replacing similar prefixes with what they have in common."""
+        self.prefixes = dict(_merged(tuple(sorted(self.prefixes.items()))))
+
+    def surely_clears(self, key: bytes, version: int) -> bool:
+        """Like `clears`, without the prefixes under which only some keys may have been deleted."""
+        return any(
+            version <= highest and key.startswith(prefix)
+            for prefix, highest in self.prefixes.items()
+            if highest != ANY_VERSION or len(slots_with(prefix)) == 1  # a group goes as a whole
+        )
+
     def clears(self, key: bytes, version: int) -> bool:
         """Return whether a deleted prefix has ended this entry."""
         deleted = self.prefixes.items()
@@ -81,6 +99,26 @@ class Changes:
         """Return whether the key with this fingerprint may have changed."""
         at = bisect_left(self.keys, hashed)
         return hashed in self.keys[at : at + 1] or key.startswith(tuple(self.prefixes))
+
+
+@lru_cache(maxsize=8)  # most slots have the same prefixes
+def _merged(prefixes: _Prefixes) -> _Prefixes:
+    """Merge the most similar half of these sorted prefixes, but none of different namespaces."""
+    lengths = [_common_length(first, second) for (first, _), (second, _) in pairwise(prefixes)]
+    least = median_high([*filter(None, lengths)] or [1])
+    merged = [*prefixes[:1]]
+    for entry, length in zip(prefixes[1:], lengths, strict=True):
+        if length >= least:
+            merged[-1] = merged[-1][0][:length], ANY_VERSION
+        else:
+            merged.append(entry)
+    return tuple(merged)
+
+
+def _common_length(first: bytes, second: bytes) -> int:
+    if not second.startswith(namespace_of(first)):
+        return 0
+    return len(commonprefix((first, second)))  # noqa: RUF071 - keys, not paths
 
 
 class Baseline(NamedTuple):
@@ -116,11 +154,10 @@ class Suspension:
     is_refused: bool = False
 
     def note(self, changes: Changes) -> None:
-        """Add to ``changed``. Too many prefixes are replaced by their namespaces."""
+        """Add to ``changed``. Too many prefixes are merged."""
         self.changed.update(changes)
-        prefixes = self.changed.prefixes
-        if len(prefixes) > MAX_PREFIXES:
-            self.changed.prefixes = dict.fromkeys(map(namespace_of, prefixes), ANY_VERSION)
+        if len(self.changed.prefixes) > MAX_PREFIXES:
+            self.changed.merge_prefixes()
 
     def remember(self, leaves: Iterable[Leaf]) -> None:
         """Save the expiries of rows that are about to be hidden."""
@@ -128,16 +165,11 @@ class Suspension:
             if leaf.expiries.count(UNCHECKED) < len(leaf.expiries):
                 self.hidden.append((leaf.locations[:], leaf.expiries[:]))
 
-    def show(self, leaves: Iterable[Leaf], ended: Container[int]) -> None:
-        """Give the unchecked rows of unchanged keys their expiries back. ``ended`` has the numbers
-        of the rows under a deleted prefix."""
-        for leaf, at, expires in self.unchanged(leaves, ended):
-            leaf.expiries[at] = expires
-
     def unchanged(
         self, leaves: Iterable[Leaf], ended: Container[int] = ()
     ) -> Iterator[tuple[Leaf, int, float]]:
-        """Yield the place and the former expiry of each row that `show` would restore."""
+        """Yield the place and the former expiry of each unchecked row whose key is unchanged.
+        ``ended`` has the numbers of the rows under a deleted prefix, which stay unchecked."""
         expiries = {
             location: expires
             for columns in self.hidden

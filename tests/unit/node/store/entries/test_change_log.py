@@ -12,6 +12,7 @@ from tiercluster.node.store.entries import change_log
 from tiercluster.node.store.entries.change_log import MAX_CHANGES, MAX_EVENTS, ChangeLog, SlotLog
 from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.node.store.tables.suspended import MAX_PREFIXES, Baseline, Changes, Suspension
+from tiercluster.values.keys import namespaced_key
 
 HASHES = KeyHashes()
 
@@ -38,10 +39,10 @@ def test_too_many_keys_end_the_record_until_the_next_interval() -> None:
     assert logs.may_name(key("other"), 0)
 
 
-def test_too_many_prefixes_cost_only_the_oldest_interval() -> None:
+def test_prefixes_of_too_many_namespaces_cost_only_the_oldest_interval() -> None:
     logs, log = opened()
     for number in range(MAX_PREFIXES):
-        logs.note_prefix(key(number), [0], 5)
+        logs.note_prefix(namespaced_key(b"%d" % number, b""), [0], 5)
     assert covers(log, 1)
     log.began = 3
     logs.note_prefix(key("more"), [0], 6)
@@ -76,13 +77,18 @@ def test_the_first_departure_decides_whether_a_ledger_is_recent_enough(
     assert (log.missed_by(node, baseline) is not None) == is_covered
 
 
-def test_a_suspension_with_too_many_prefixes_gives_up_their_namespace() -> None:
+def test_too_many_prefixes_are_merged_and_spare_other_keys() -> None:
+    logs, log = opened()
     suspension = Suspension(Baseline(1))
-    for number in range(MAX_PREFIXES + 1):
-        assert not suspension.changed.clears(key("other"), 9)
-        suspension.note(Changes(prefixes={key(number): 5}))
-    assert suspension.changed.clears(key("other"), 9)
-    assert len(suspension.changed.prefixes) == 1
+    deleted = [key("result:a"), *(key(f"user:{number}:") for number in range(9 * MAX_PREFIXES))]
+    for prefix in deleted:
+        logs.note_prefix(prefix, [0], 5)
+        suspension.note(Changes(prefixes={prefix: 5}))
+    for changes in log.missed_by("n2", Baseline(1)), suspension.changed:
+        assert changes is not None
+        assert len(changes.prefixes) <= MAX_PREFIXES
+        assert all(changes.clears(prefix, 5) for prefix in deleted)
+        assert not changes.clears(key("result:b"), 1)
 
 
 @pytest.mark.parametrize("seed", range(10))
