@@ -23,7 +23,7 @@ from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.failover import recovery
 from tiercluster.node.peers.membership.timeout_multiplier import MANY
 from tiercluster.node.peers.replication import backfill, intake
-from tiercluster.node.store import second_copies
+from tiercluster.node.store import background, second_copies
 from tiercluster.node.store.entries import accounts, change_log, store
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.writer import MAX_HELD
@@ -273,7 +273,7 @@ class World:
             if self.plan.max_changes:
                 stack.enter_context(patch.object(change_log, "MAX_CHANGES", self.plan.max_changes))
             if self.plan.has_short_pages:
-                stack.enter_context(patch.object(backfill, "PORTION", 2))
+                stack.enter_context(patch.object(background, "PORTION", 2))
             for module in (second_copies, intake) if self.plan.begins_full else ():
                 stack.enter_context(patch.object(module, "SHORT_OUTAGE_S", SHORT_OUTAGE_S))
             stack.enter_context(patch.object(claims, "chance", self.loop.random))
