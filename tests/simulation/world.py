@@ -18,7 +18,7 @@ import tiercluster.node.peers.replication.replica_state
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.memoize.calls import claims
-from tiercluster.node.control import disk_placement
+from tiercluster.node.control import disk_placement, replica_health
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.failover import recovery
 from tiercluster.node.peers.membership.timeout_multiplier import MANY
@@ -71,6 +71,7 @@ STOPPED_S = 9.0  # until a stopping node has handed over its data
 CALM_S = 0.5
 OVERRUN_S = 2.0  # instead of 30, until a node asks again for what it had no room for
 UNPLACE_AFTER_S = 1.0  # instead of 15, so that the longer faults of a disk reach it
+IN_SYNC_S = 4.0  # instead of 60, the longest wait of a replica that has flapped; within WELL_S
 SHORT_OUTAGE_S = 1.5  # instead of 30, until copies for a node that is away may evict
 AGREE_S = 3.0  # until all copies are there after the last change
 SWEPT_S = 2.5  # for two rounds of the sweep through the index
@@ -263,6 +264,7 @@ class World:
     def _caps(self) -> Iterator[None]:
         with ExitStack() as stack:
             stack.enter_context(patch.object(disk_placement, "UNPLACE_AFTER_S", UNPLACE_AFTER_S))
+            stack.enter_context(patch.object(replica_health, "MAX_IN_SYNC_AFTER_S", IN_SYNC_S))
             stack.enter_context(patch.object(recovery, "SHRINK_QUIET_S", OVERRUN_S))
             stack.enter_context(patch.object(store, "SHRUNK_S", OVERRUN_S))
             if self.plan.has_users or self.plan.has_transactions:
