@@ -211,6 +211,8 @@ def test_a_write_that_only_the_ledger_has_does_not_come_and_go(make: Make) -> No
     key = cluster.begin_to_overwrite("n1", "n3")
     cluster.wait(0.2)
     cluster.crash("12")
+    for wire in cluster.network.wires.values():
+        wire.up.held.clear()  # or the dead process's write might still reach the replica
     cluster.network.heal_all()
     cluster.get_well()
     assert cluster.call(cluster.api.get(key, None)) == cluster.values[key]
