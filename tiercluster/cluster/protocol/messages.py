@@ -904,6 +904,7 @@ class Ping(Fields):
     sole_parts: Unsigned = 0
     commit: Unsigned = 0  # the last one of its ledger
     has_suspended: bool = False  # rows, for which it needs the logs of changes
+    progress: Unsigned = 0  # rises while its copying gets anywhere
 
 
 @message

@@ -64,7 +64,8 @@ class ProbeDenied:
 @dataclass(frozen=True, slots=True)
 class PingReceived:
     """A member's ping arrived at ``at`` (monotonic seconds). Our answer lets the member serve until
-    ``leased_until``. ``lacking``: its incomplete slots. ``sole_parts``: as in `ShardTurn`."""
+    ``leased_until``. ``lacking``: its incomplete slots. ``sole_parts`` and ``progress``: as in
+    `ShardTurn`."""
 
     node: str
     incarnation: str
@@ -76,6 +77,7 @@ class PingReceived:
     leased_until: float = 0.0
     lacking: int = 0
     sole_parts: int = 0
+    progress: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +136,7 @@ class ShardTurn:
     ``complete_in``: the map under which the store was sealed with all its entries; 0 for none.
     ``lost``: the costly values that this process has found lost, by cause.
     ``visits``: the slots in which this node wants to be a guest.
+    ``progress``: rises while its copying gets anywhere (`store/progress.py`).
     """
 
     at: float
@@ -152,6 +155,7 @@ class ShardTurn:
     complete_in: int = 0
     lost: tuple[tuple[Loss, int], ...] = ()
     visits: tuple[int, ...] = ()
+    progress: int = 0
 
 
 @dataclass(frozen=True, slots=True)

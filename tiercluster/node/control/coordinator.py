@@ -140,6 +140,7 @@ class Coordinator:
         self._losses = LossReports(settings.id)
         self._rebalance = Rebalancer(settings.id)
         self._forced_drains = ForcedDrains()
+        self._progress: dict[str, int] = {}  # as each member has last reported
         self._next_voters = NextVoters(settings.id)
         self._autopilot = Autopilot(settings)
         self._proposer = Proposer(new_id)
@@ -214,7 +215,7 @@ class Coordinator:
             self._lifecycle.shard_turned(event, now)
             mine = self._lifecycle.incarnation
             self._rebalance.note(self._settings.id, mine, event.version, event.fully_synced)
-            self._note_sole_parts(self._settings.id, event.sole_parts, now)
+            self._note_copying(self._settings.id, event, now)
             if not self._quorum.is_voting:
                 self._actions += map(Suspect, sorted(event.unreachable))
             return self._take_actions()
@@ -351,10 +352,14 @@ class Coordinator:
             effect = "those for which no other node has room miss until this one is back"
             self._log("warning", "stops_with_last_copies", values=count, effect=effect)
 
-    def _note_sole_parts(self, node: str, count: int, now: float) -> None:
-        self._rebalance.sole_parts[node] = count
-        for deadline in self._handover_deadlines():
-            deadline.note_sole_parts(self._state.map.member(node), count, now)
+    def _note_copying(self, node: str, report: ShardTurn | PingReceived, now: float) -> None:
+        """Record what a member has yet to pass on. Its progress extends all waits for copies."""
+        self._rebalance.sole_parts[node] = report.sole_parts
+        if report.progress > self._progress.get(node, 0):
+            self._replicas.note_progress(now)
+            for deadline in self._handover_deadlines():
+                deadline.postpone(now)
+        self._progress[node] = report.progress
 
     def _handover_deadlines(self) -> list[HandoverDeadline]:
         """The deadlines of this node's stop and of its drains, if those are under way."""
@@ -368,8 +373,8 @@ class Coordinator:
             ping.node, ping.incarnation, ping.map_version, ping.fully_synced, ping.leaving
         )
         for deadline in self._handover_deadlines():
-            deadline.ping_received(ping)
-        self._note_sole_parts(ping.node, ping.sole_parts, ping.at)
+            deadline.lacking[ping.node] = ping.lacking
+        self._note_copying(ping.node, ping, ping.at)
         self._resumption.ping_received(ping, self._quorum.has_quorum)
         # Without a quorum no member counts as behind: it could not be marked DOWN, and this node
         # may need its grants.

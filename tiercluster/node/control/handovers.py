@@ -7,7 +7,6 @@ A drain that is not forced never gives up. Times are monotonic seconds.
 
 from __future__ import annotations
 
-from tiercluster.node.common.messages import PingReceived
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.tiermap import AdminState, DrainStalled, Member, Tier
 
@@ -17,52 +16,20 @@ HAND_OVER_S = 60.0  # a handover times out if it makes no progress for this long
 class HandoverDeadline:
     """The time at which a handover gives up, which each sign of progress postpones.
 
-    Only a new low counts as progress, so a full member that keeps gaining and losing slots cannot
-    postpone it for ever.
+    The progress (`store/progress.py`) of any member counts, since this node may be waiting for it:
+    owners send the copies, shards of a machine leave together, and drains take turns.
 
     Attributes:
         at: That time.
-        sole_parts: By leaving member, the fewest parts and rows that it has had to pass on since it
-            had the most. The count rises at first, while the member finds out what others lack.
+        lacking: By member, the number of slots that it has last said it lacks.
     """
 
     def __init__(self, now: float) -> None:
         self.at = now + HAND_OVER_S
-        self.sole_parts: dict[str, int] = {}
-        self._most_sole_parts: dict[str, int] = {}
-        # For each member: its map version, and the fewest slots that it has lacked under that map.
-        self._lacking: dict[str, tuple[int, int]] = {}
-
-    @property
-    def lacking(self) -> dict[str, int]:
-        """By member, the number of slots that it still lacks, if any."""
-        return {node: fewest for node, (_, fewest) in self._lacking.items() if fewest}
+        self.lacking: dict[str, int] = {}
 
     def postpone(self, now: float) -> None:
         self.at = max(self.at, now + HAND_OVER_S)
-
-    def ping_received(self, ping: PingReceived) -> None:
-        """Postpone if the member lacks fewer slots than ever before under its current map."""
-        version, fewest = self._lacking.get(ping.node, (-1, 0))
-        if ping.map_version > version:
-            self._lacking[ping.node] = ping.map_version, ping.lacking
-        elif ping.map_version == version and ping.lacking < fewest:
-            self._lacking[ping.node] = version, ping.lacking
-            self.postpone(ping.at)
-
-    def note_sole_parts(self, member: Member | None, count: int, now: float) -> None:
-        """Postpone if a member that stops or drains has passed more on.
-
-        This node may be waiting for it: shards of a machine leave together, and drains take turns.
-        """
-        if member is None or not (member.stopping or _draining_tiers(member)):
-            return
-        if count > self._most_sole_parts.get(member.id, -1):
-            self._most_sole_parts[member.id] = count
-            self.sole_parts[member.id] = count
-        elif count < self.sole_parts[member.id]:
-            self.sole_parts[member.id] = count
-            self.postpone(now)
 
 
 class ForcedDrains:

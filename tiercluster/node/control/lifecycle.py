@@ -494,7 +494,7 @@ class Lifecycle:
         if can_commit and not self.may_leave(now):
             return []
         if others_lack and self.stage is JoinStage.JOINED and not tier_map.is_stopped:
-            slots = self.deadline.lacking
+            slots = {node: count for node, count in self.deadline.lacking.items() if count}
             if disks := self._drained_disks(tier_map, slots):
                 self.deadline.postpone(now)
             if can_commit and now < self.deadline.at:
@@ -506,7 +506,7 @@ class Lifecycle:
                     return [log("warning", "waits_for_copies", slots=slots, remedy=remedy)]
                 return [log("info", "waits_for_copies", slots=slots)]
             actions.append(log("warning", "others_lack_copies", slots=slots, quorum=can_commit))
-            if parts := self.deadline.sole_parts.get(self._settings.id):
+            if parts := self._turn.sole_parts:
                 actions.append(log("warning", "others_may_lack_parts", parts=parts))
         grace_s = self._settings.stop_grace_s
         self._stop_by = now + SILENT_SHARD_S

@@ -27,7 +27,7 @@ from tiercluster.tiermap import (
     evidence,
 )
 
-BACKFILL_TIMEOUT_S = 900.0  # then a member serves, and asks its replicas for what it lacks
+BACKFILL_TIMEOUT_S = 900.0  # without progress; then a member serves, and asks its replicas
 SPARED_S = 3.0  # extra time for a silent replica that may have entries that this node lacks
 REPORTS_DUE_S = 3.0  # after the quorum is back, until others have reported a node that is cut off
 IN_SYNC_AFTER_S = 1.0  # contact needed before a peer gets copies again; doubles per relapse
@@ -53,7 +53,8 @@ class ReplicaHealth:
         self._without_quorum_at = -inf
         self._shard_version = 0  # of the map in the shard's last report
         self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is backfilling
-        self._phase_version, self._phase_at = 0, 0.0
+        self._phase_version = 0
+        self._progress_at = 0.0  # or when the phase began
 
     def shard_turned(self, turn: ShardTurn) -> None:
         """Record which peers the shard cannot reach, and whether this node is fully synced."""
@@ -63,6 +64,10 @@ class ReplicaHealth:
         self._is_full, self._timeout_multiplier = turn.is_full, turn.timeout_multiplier
         self._silent_since = {n: self._silent_since.get(n, turn.at) for n in turn.unreachable}
         self._unreachable_at.update(dict.fromkeys(turn.unreachable, turn.at))
+
+    def note_progress(self, now: float) -> None:
+        """Restart the backfill's timeout. A large disk under load takes hours to fill."""
+        self._progress_at = now
 
     def without_quorum(self, now: float) -> None:
         """Restart the timers of silent peers while there is no quorum. All members may have stalled
@@ -101,7 +106,7 @@ class ReplicaHealth:
         ends_own_backfill = me.backfilling and not is_newcomer(tier_map, me)
         # Never give up without replicas: the present owners would drop the only copies of the rest.
         has_replicas = tier_map.copies > 1 or not me.is_placed
-        gives_up = has_replicas and (self._is_full or now > self._phase_at + BACKFILL_TIMEOUT_S)
+        gives_up = has_replicas and (self._is_full or now > self._progress_at + BACKFILL_TIMEOUT_S)
         if ends_own_backfill and (self.has_all(me, tier_map) or (gives_up and others_have_all)):
             found.append(self._backfilled(tier_map, me))
         # Only a node that serves may say that it has caught up:
@@ -181,7 +186,9 @@ class ReplicaHealth:
         """Record the map version and the time at which this node joined, or began or ended a
         backfill. Older reports of the shard are ignored, and the backfill's timeout starts here."""
         if phase != self._phase:
-            self._phase, self._phase_version, self._phase_at = phase, version, now
+            self._phase = phase
+            self._phase_version = version
+            self._progress_at = now
 
     def _is_cut_off(self, tier_map: TierMap, me: Member, now: float) -> bool:
         """Whether this node is probably the isolated one, and so must not blame its replicas."""

@@ -35,7 +35,7 @@ from tiercluster.node.common.messages import DrainDone
 from tiercluster.node.peers.replication.backfill import OUTAGE_S
 from tiercluster.node.peers.replication.reconciler import Reconciler
 from tiercluster.node.peers.replication.sender import ReplicationSender
-from tiercluster.node.store.background import Lane, work_of
+from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.store import EntryStore
@@ -86,7 +86,7 @@ class Drains:
         parts: Replicator,
         rows: Reconciler,
         outbox: Outbox,
-        lane: Lane,
+        background: BackgroundBudget,
     ) -> None:
         self._parts = parts
         self._rows = rows
@@ -98,7 +98,8 @@ class Drains:
         self._queue = queue
         self._replicas = replicas
         self._outbox = outbox
-        self._lane = lane
+        self._lane = background.lane()
+        self._progress = background.progress
         self._is_moving = False  # whether the last step has moved entries
         self._drains: dict[int, _Drain] = {}
         self._closed_with = 0  # the number of entries that tiers still held when closed
@@ -197,6 +198,8 @@ class Drains:
         """Move the next batch of entries, limited in size so that requests are still served."""
         if drain.work is None or self._is_moved(drain) or not self._lane.allows(now):
             return
+        if drain.work.moved:
+            self._progress.advance(("tier", drain.place), self._store.count(drain.place))
         step = self._lane.step(now)
         if drain.place == WARM:  # its blocks leave whole, and only when the disk has answered
             drain.work.step(step.size_bytes, now)

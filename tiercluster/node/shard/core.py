@@ -583,6 +583,8 @@ class ShardCore:
         is_full = self.engine.receiver.waits_for_room
         sole_parts = self.engine.parts.sole_parts + self.engine.reconciler.lacking
         self._heartbeats.sole_parts = sole_parts
+        progress = self._background.progress.steps
+        self._heartbeats.progress = progress
         ledger = self.engine.store.ledger.is_used, self.engine.ledger.version_to_void
         health = self.engine.tier_health
         disk = COLD in health.writable, health.tiers[COLD].is_read_only
@@ -591,7 +593,16 @@ class ShardCore:
         is_news, self._reported_turn = gist != self._reported_turn, gist
         multiplier = self._lease.timeout_multiplier
         turn = ShardTurn(
-            now, *facts, is_news, is_full, multiplier, sole_parts, *ledger, *disk, visits=visits
+            now,
+            *facts,
+            is_news,
+            is_full,
+            multiplier,
+            sole_parts,
+            *ledger,
+            *disk,
+            visits=visits,
+            progress=progress,
         )
         if self.engine.store.is_sealed:
             turn = replace(turn, complete_in=self.engine.shutdown.holding.complete_in)

@@ -184,7 +184,7 @@ class ShardEngine:
             peers,
             outbox,
             self.receiver.put_off,
-            background.lane(),
+            background,
         )
         self._as_replica = ReplicaAnswers(
             lookup,
@@ -271,7 +271,7 @@ class ShardEngine:
             parts.replicator,
             self.reconciler,
             outbox,
-            background.lane(),
+            background,
         )
         self.shutdown = Shutdown(
             store,

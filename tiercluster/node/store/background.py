@@ -21,6 +21,7 @@ from math import exp, inf
 from typing import NamedTuple
 
 from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
+from tiercluster.node.store.progress import Progress
 from tiercluster.tiermap import TierMap
 
 # What a node gets through when it does nothing else.
@@ -83,11 +84,13 @@ class BackgroundBudget:
     Attributes:
         waits_until: The time up to which a client is already taken to wait.
         copied: The bytes of the copies that this node has sent or fetched.
+        progress: How far the work has got for which a handover may wait.
     """
 
     def __init__(self) -> None:
         self.waits_until = -inf
         self.copied = RecentRate(COPIED_S)
+        self.progress = Progress()
         self._load = RecentRate(LOAD_S)
         self._lanes: list[Lane] = []
         self._is_stop_waiting = False
@@ -101,6 +104,7 @@ class BackgroundBudget:
         """Note whether a stop waits for copies. What is not copied by its deadline is lost."""
         is_handing_over = any(member.stopping for member in tier_map.serving)
         self._is_stop_waiting = is_handing_over or tier_map.is_stopped
+        self.progress.use_map(tier_map.version)
 
     def note_request(self, now: float, work_s: float = 0.0) -> None:
         """Count a client's request, or a peer's for which a client waits."""

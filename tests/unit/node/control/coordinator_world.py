@@ -88,6 +88,7 @@ class World:
         self.stuck: dict[str, TierMap] = {}  # members that stay at an earlier map
         self.now, self.commits = 100.0, True
         self.sole_parts = 0
+        self.progress: dict[str, int] = {}  # by member
         self.lacking: dict[str, int] = {}  # slots, by member
         self.fully_synced: set[str] = set()  # members that say so
         self.is_shard_silent = False
@@ -145,6 +146,7 @@ class World:
             self.now += 0.05
             if not self.is_shard_silent:
                 turn = ShardTurn(self.now, self.withheld, sole_parts=self.sole_parts)
+                turn = replace(turn, progress=self.progress.get("n1", 0))
                 if self.state.map.is_stopped:
                     sealed_in = self.state.map.stop.since - 1
                     turn = replace(turn, version=self.state.map.version, complete_in=sealed_in)
@@ -154,6 +156,7 @@ class World:
                 if node not in self.silent and member is not None:
                     its = self.stuck.get(node, self.state.map)
                     heard = PingReceived(node, member.incarnation, self.now, its.version, "", False)
+                    heard = replace(heard, progress=self.progress.get(node, 0))
                     lacking, fully_synced = self.lacking.get(node, 0), node in self.fully_synced
                     self.tell(
                         replace(

@@ -31,6 +31,7 @@ from tiercluster.node.control.actions import (
 from tiercluster.node.control.handovers import HAND_OVER_S
 from tiercluster.node.control.lifecycle import ELECTION_S, SILENT_SHARD_S
 from tiercluster.node.control.quorum import QuorumStatus
+from tiercluster.node.store.progress import Progress
 from tiercluster.tiermap import (
     Barrier,
     ChangeVoters,
@@ -313,7 +314,10 @@ def stopping_while_n2_lacks(*counts: int) -> World:
         world.commit(join(node))
         world.others.append(node)
     world.tell(StopRequested())
+    progress = Progress()
     for count in counts:
+        progress.advance("slots", count)
+        world.progress["n3"] = progress.steps
         world.lacking["n2"] = count
         world.run(0.4 * HAND_OVER_S)
     return world
@@ -325,6 +329,7 @@ def test_a_hand_over_waits_for_parts_while_they_become_fewer(left: int) -> None:
     world = stopping_while_n2_lacks()
     world.fully_synced = {"n2", "n3"}
     for world.sole_parts in (40, 30, 20, 10):
+        world.progress["n1"] = 40 - world.sole_parts
         world.run(0.4 * HAND_OVER_S)
     assert world.of(HandedOver) == world.of(StopServing) == []
     world.sole_parts = left

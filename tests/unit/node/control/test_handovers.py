@@ -23,15 +23,12 @@ def drain(world: World, *, force: bool) -> None:
     world.run(0.2)
 
 
-@pytest.mark.parametrize("what", ["slots", "parts"])
-def test_a_forced_drain_gives_up_only_when_its_progress_ends(world: World, what: str) -> None:
+@pytest.mark.parametrize("sender", ["n1", "n3"])
+def test_a_forced_drain_gives_up_only_when_its_progress_ends(world: World, sender: str) -> None:
     world.lacking["n2"] = 9
     drain(world, force=True)
-    for left in (9, 8, 7, 6, 5):
-        if what == "slots":
-            world.lacking["n2"] = left
-        else:
-            world.sole_parts = left
+    for steps in range(1, 6):
+        world.progress[sender] = steps
         world.run(0.6 * LIMIT_S)
     assert world.tier().is_forced
     world.run(0.6 * LIMIT_S)

@@ -215,3 +215,13 @@ def test_without_replicas_a_node_without_room_leaves_its_keys_with_the_others() 
     health, tier_map = ReplicaHealth("n1"), map_of(BACKFILLING, N2, N3, replicas=1)
     health.shard_turned(replace(turn(10.0), is_full=True))
     assert wanted(health, tier_map, 10.0) == []
+
+
+def test_the_timeout_of_a_backfill_counts_from_its_last_progress() -> None:
+    health = ReplicaHealth("n1")
+    tier_map = map_of(BACKFILLING, N2, N3)
+    health.shard_turned(turn(10.0))
+    assert wanted(health, tier_map, 10.0) == []
+    health.note_progress(500.0)
+    assert wanted(health, tier_map, 500.0 + BACKFILL_TIMEOUT_S) == []
+    assert wanted(health, tier_map, 500.1 + BACKFILL_TIMEOUT_S)

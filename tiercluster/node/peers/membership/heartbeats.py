@@ -122,6 +122,7 @@ class Heartbeats:
         self.may_grant = False
         self.is_leaving = self.hands_over = False
         self.sole_parts = 0
+        self.progress = 0
 
     def update_members(self, now: float) -> None:
         """Take the view's new map: whom to ping, and whose grants the lease needs. See
@@ -332,6 +333,7 @@ class Heartbeats:
             self.sole_parts,
             self._sender.durable,
             self._sender.has_suspended,
+            self.progress,
         )
         for node in nodes:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
@@ -382,6 +384,7 @@ class Heartbeats:
                 now + lease_s,
                 ping.lacking,
                 ping.sole_parts,
+                ping.progress,
             )
             self._outbox.append(ToControl(report))
             fully_synced_in = ping.map_version if is_fully_synced and not ping.leaving else 0

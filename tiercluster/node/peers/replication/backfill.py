@@ -296,6 +296,7 @@ class Backfill:
         if self._jobs.get(job.node) is job:
             self._checks.vouch(check, same)
             job.unpaid_s += work_of(checks=len(same))
+            self._background.progress.advance(("check", job.node), END - check.position)
             self._pay(job, now)
 
     def _listed(
@@ -356,10 +357,18 @@ class Backfill:
             self._checks.vouch(check, same)
         self._pay(job, now)
         self._tiering.make_room(now)
+        if keys and len(job.keys) == len(keys):
+            job.due = now + PAUSE_S
+            return
+        self._note_progress(job)
         if not job.keys:
             self._end_page(job)
-        elif len(job.keys) == len(keys):
-            job.due = now + PAUSE_S
+
+    def _note_progress(self, job: _BackfillJob) -> None:
+        """Count each step within a slot, because a whole slot may take minutes."""
+        for slot in job.page:
+            unlisted = max((slot + 1 << WORD_BITS) - job.position, 0)
+            self._background.progress.advance(("slot", job.node, slot), unlisted, len(job.keys))
 
     def _copy(self, job: _BackfillJob, key: bytes, slot: int, found: Found, now: float) -> None:
         """Send one entry to the job's replica, or store the entry here if its node is _SELF."""

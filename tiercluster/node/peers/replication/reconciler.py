@@ -41,7 +41,7 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import Answer, Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
-from tiercluster.node.store.background import Lane, work_of
+from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.reads import RecentReads
@@ -108,7 +108,7 @@ class Reconciler:
         peers: PeerRequests,
         outbox: Outbox,
         put_off: Callable[[float], Container[int]],
-        lane: Lane,
+        background: BackgroundBudget,
     ) -> None:
         self._view = view
         self._store = store
@@ -121,7 +121,7 @@ class Reconciler:
         self._rule = rule
         self._outbox = outbox
         self._put_off = put_off
-        self._offers = _Offers(view, store, reads, peers, rule, self._evict, lane)
+        self._offers = _Offers(view, store, reads, peers, rule, self._evict, background)
         self._young_after = self._last_row = 0  # numbers of rows
         self._aged_at = -inf
 
@@ -369,7 +369,7 @@ class _Offers:
         peers: PeerRequests,
         rule: SecondCopies,
         evict: Callable[[bytes, int], None],
-        lane: Lane,
+        background: BackgroundBudget,
     ) -> None:
         self._view = view
         self._store = store
@@ -378,7 +378,8 @@ class _Offers:
         self._peers = peers
         self._rule = rule
         self._evict = evict
-        self._lane = lane
+        self._lane = background.lane()
+        self._progress = background.progress
         self._undecided: dict[int, float] = {}  # see `evict_if_refused`; when to offer each
         self._expected: set[str] = set()  # by that rule, when the last pass began
         self._disks: list[tuple[_Disk, ...]] = [()] * SLOTS  # that should have each slot's rows
@@ -508,6 +509,11 @@ class _Offers:
         pause_s = PAUSE_FACTOR * wasted_share * (self._now - began)
         self._due = self._now + min(max(pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
 
+    def _settle(self, id: int) -> None:
+        """Stop offering a row: it has its copies, needs none, or can get none."""
+        self._ledger.worths.note_copies(id, is_lacking=False)
+        self._progress.advance("rows", self.lacking)
+
     def _batches(self, ids: Iterable[int]) -> Iterator[list[int]]:
         batch, size_bytes = list[int](), 0
         for id in ids:
@@ -525,7 +531,7 @@ class _Offers:
         ledger, worths, wanted = self._ledger, self._ledger.worths, dict[int, NeedsFetch]()
         for id in ids:
             if not self._disks[id >> ROW_BITS]:
-                worths.note_copies(id, is_lacking=False)
+                self._settle(id)
             elif worths.get(id) and self._undecided.get(id, -inf) <= self._now:
                 wanted[id] = NeedsFetch(id >> ROW_BITS, address_of(id))
         fetched, ended, now = Fetched(), list[float](), self._now
@@ -541,7 +547,7 @@ class _Offers:
                 if its_id == id and expires > self._now and not is_cleared:
                     rows[record.key] = id
                 else:
-                    worths.note_copies(id, is_lacking=False)
+                    self._settle(id)
         return rows
 
     def _place(self, rows: dict[bytes, int]) -> Steps[list[int]]:
@@ -557,7 +563,7 @@ class _Offers:
         final = NO_ROOM if self._returns else (RowState.TOO_LARGE,)
         for key in [key for key, state in left.items() if state in final]:
             del left[key]  # waiting would not help
-            self._ledger.worths.note_copies(rows[key], is_lacking=False)
+            self._settle(rows[key])
             if not self._returns:
                 self._ledger.counts["lost_in_handover"] += 1
         return [*left.values()]
@@ -585,7 +591,7 @@ class _Offers:
                 left.pop(key, None)
                 lacks = states[key] - {RowState.HELD}
                 if RowState.HELD in states[key] and not (lacks and self._needs_all):
-                    worths.note_copies(id, is_lacking=False)
+                    self._settle(id)
                     self._confirmed += 1
                 elif worths.get(id):
                     left[key] = min(lacks, default=RowState.LACKING)  # the soonest to change

@@ -163,6 +163,7 @@ class Replicator:
         self._detours = Detours()
         self._lane = background.lane()
         self._copied = background.copied
+        self._progress = background.progress
         self._pass = _Pass()
         self._rests_until = 0.0  # as the receivers of copies have asked
         self._version, self._ticked_at = 0, 0.0
@@ -386,6 +387,8 @@ class Replicator:
             for held in batch:
                 if held in table:
                     self._decide(held, placement, states)
+            if self._is_leaving and any(held not in table.unverified for held in due):
+                self._progress.advance("parts", self.pending)
             self._pass.seen_bytes += sum([room_for(held.part) for held in due])
             self._pass.lacking_bytes += self._ordered_bytes
         self._start_copies(self._task.now)
@@ -511,6 +514,8 @@ class Replicator:
             if state == PartState.STORED:
                 self._copied.add(held.part.size_bytes, task.now)
                 self._lane.spend(work_of_part(held.part), task.now)
+                if self._is_leaving:
+                    self._progress.advance(("part", node, held.part), 0)
             else:
                 self._lane.spend(FILE_S, task.now)
             is_enough = self._is_leaving and not self._awaits_stand_ins
@@ -520,7 +525,7 @@ class Replicator:
             elif state == PartState.BUSY and held in self._table:
                 self._deferred[held] = None
             elif state == PartState.STORED and is_enough and version == self._view.version:
-                # Not only at its next turn: a stop gives up unless `sole_parts` keeps falling.
+                # Not only at its next turn: a stop would wait for another pass.
                 self._table.unverified.pop(held, None)
             elif state == PartState.FAILED:  # each of the others would wait for a timeout, too
                 self._to_copy = {to: how for to, how in self._to_copy.items() if to[0] != node}

@@ -90,3 +90,22 @@ def test_a_drain_of_memory_keeps_to_the_budget(cluster: Cluster) -> None:
     assert 3 <= COUNT - hot.count <= 6
     cluster.run_until_stable()
     assert hot.count == 0
+
+
+def test_each_step_is_progress_but_a_repeated_backfill_is_none(cluster: Cluster) -> None:
+    progress = cluster["n1"].shard.background.progress
+    unplace_n2(cluster)
+    for _ in range(2):
+        before = progress.steps
+        serve_for_two_seconds(cluster, "n1")
+        assert progress.steps > before
+    counts = []
+    for _ in range(2):
+        cluster.run_until_stable()
+        store = cluster["n3"].shard.store
+        store.completeness.lose(store.directory.kept)
+        cluster.run_until_stable()
+        counts.append((progress.steps, copied(cluster)))
+    (steps, entries), (later_steps, later_entries) = counts
+    assert later_entries > entries
+    assert later_steps == steps

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -577,3 +578,15 @@ def test_the_total_at_risk_follows_reads_removals_and_the_end_of_a_value(three: 
     assert table.at_risk.amount == (1, part_table.room_for(second.part))
     table.end(stored.id)
     assert table.at_risk.amount == table.worth_keeping.amount == (0, 0)
+
+
+@pytest.mark.slow
+def test_each_copy_for_a_stand_in_is_progress_before_the_part_is_verified(three: Nodes) -> None:
+    three.set("k", WIDE)
+    three.wait(SOON_S)
+    progress = three.cluster["n2"].core.engine.background.progress
+    with patch.object(progress, "advance", wraps=progress.advance) as advance:
+        drain(three, "n2")
+        three.wait(SOON_S)
+    copies = [call for call in advance.call_args_list if call.args[0][0] == "part"]
+    assert len(copies) == three.table("n2").counts["parts_copied"] > 0
