@@ -11,6 +11,7 @@ from statistics import fmean
 
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.tables.packed_index import SIZES, Leaf
+from tiercluster.node.store.tiers.entry import OVERHEAD_BYTES
 
 SAMPLED_SLOTS = 128
 SAMPLED_ROWS = 32  # of each of those, in each index
@@ -21,14 +22,24 @@ def bytes_in_slots(store: EntryStore, slots: Sequence[int]) -> int:
     if not slots:
         return 0
     sample = slots[:: len(slots) // SAMPLED_SLOTS + 1]
-    hot = store.hot.policy
-    in_hot = sum([len(store.directory.rows[slot]) for slot in sample])
-    size_bytes = in_hot * hot.size_bytes / max(hot.count, 1)
+    size_bytes = _bytes_only_in_hot(store, sample)
     for index in store.packed.index, store.ledger.index:
         size_bytes += sum(
             [_bytes_in(index.leaves[slot]) for slot in sample if slot in index.leaves]
         )
     return round(size_bytes * len(slots) / len(sample))
+
+
+def _bytes_only_in_hot(store: EntryStore, slots: Sequence[int]) -> float:
+    """Leave out what no backfill sends: hot's overhead, and its copies of the ledger's rows. The
+    first key of each slot stands for the others."""
+    hot = store.hot.policy
+    count = 0
+    for slot in slots:
+        keys = store.directory.rows[slot]
+        if keys and not store.ledger.find(next(iter(keys)), slot):
+            count += len(keys)
+    return count * (hot.size_bytes / max(hot.count, 1) - OVERHEAD_BYTES)
 
 
 def _bytes_in(leaves: Sequence[Leaf]) -> float:

@@ -6,6 +6,7 @@ import pytest
 
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.store import slot_sizes
 
 
@@ -18,3 +19,14 @@ def test_the_estimate_covers_hot_and_packed_entries(monkeypatch: pytest.MonkeyPa
     assert 50 < store.packed.index.count < 150
     estimate = slot_sizes.bytes_in_slots(store, store.directory.kept)
     assert estimate == pytest.approx(200 * 10_000, rel=0.2)
+
+
+def test_small_entries_count_as_the_bytes_that_are_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slot_sizes, "SAMPLED_SLOTS", 10_000)
+    cluster = Cluster(count=1, replicas=1)
+    keys = [*map(key, range(100))]
+    cluster.fill(keys, 50)
+    store = cluster["n1"].shard.store
+    estimate = slot_sizes.bytes_in_slots(store, store.directory.kept)
+    entries = [store.directory.get(name, slot_of(name)) for name in keys]
+    assert estimate == sum(len(entry.key + entry.value) for entry in entries if entry)
