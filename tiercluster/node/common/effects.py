@@ -62,6 +62,7 @@ class Origin:
     kept_until: float = 0.0  # of a write: until when it is remembered for its retries
     withheld: Result | None = None  # its result, if that could not wait for the ledger
     claims: Sequence[int] = ()  # those of a `Get`
+    counted_at: float = 0.0  # when it came, if the background budget has counted it
 
 
 @dataclass(slots=True)

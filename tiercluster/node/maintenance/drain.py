@@ -210,7 +210,7 @@ class Drains:
         had_entries = hot.count
         entry_bytes = had_bytes // had_entries if had_entries else step.size_bytes
         drain.work.step(min(step.size_bytes, step.entries * entry_bytes), now)
-        self._lane.spend(work_of(had_bytes - hot.size_bytes, had_entries - hot.count), now)
+        self._lane.spend(work_of(had_bytes - hot.size_bytes, checks=had_entries - hot.count), now)
         self._is_moving = hot.count < had_entries
 
     def _is_moved(self, drain: _Drain) -> bool:

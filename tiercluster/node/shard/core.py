@@ -110,7 +110,7 @@ class ShardCore:
         self._gate = gate = Gate(view, ownership, lease)
         self.reports = StatusReports(settings, token, view, now)
         engine.transactions.count_in(self.reports.counters)
-        self._replies = replies = Replies(view, outbox)
+        self._replies = replies = Replies(view, outbox, engine.background)
         self._subscribers = Subscribers(view, replies)
         self._heartbeats = Heartbeats(
             settings, view, outbox, lease, ownership, self._sender, engine.replica_state, now
@@ -278,7 +278,8 @@ class ShardCore:
         if is_data:
             self._pulse.hurried_at = now
             if now >= self._background.waits_until and kind not in _OF_BACKGROUND_WORK:
-                self._background.note_request(now, work_of(len(request.body), len(keys)))
+                self._background.note_request(now, work_of(len(request.body), checks=len(keys)))
+                origin.counted_at = now
             self._requests.serve(origin, request, now, has_room)
         else:
             self._serve_other(origin, request, now, has_room)

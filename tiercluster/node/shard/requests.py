@@ -63,6 +63,7 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.peers.locks import is_about_locks
 from tiercluster.node.peers.membership.serving_lease import ServingLease
 from tiercluster.node.peers.membership.slots import SlotOwnership, SlotState
+from tiercluster.node.store.background import BackgroundBudget
 
 from .engine import ShardEngine
 from .near_cache import NEAR_LEASE_S, watched
@@ -527,11 +528,14 @@ class Gate:
 class Replies:
     """Everything that the shard sends to a connection carries its map version and its clock."""
 
-    def __init__(self, view: MapView, outbox: Outbox) -> None:
+    def __init__(self, view: MapView, outbox: Outbox, background: BackgroundBudget) -> None:
         self._view = view
         self._outbox = outbox
+        self._background = background
 
     def send(self, origin: Origin, status: Status, fields: Result, body: bytes, now: float) -> None:
+        if origin.counted_at:
+            self._background.note_answer(origin.counted_at, len(body), now)
         version, clock_ms = self._view.version, int(now * 1000)
         reply = Reply(origin.kind, origin.rid, version, clock_ms, status, fields, body)
         identity = origin.identity

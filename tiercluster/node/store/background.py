@@ -28,12 +28,15 @@ from tiercluster.tiermap import TierMap
 BYTES_PER_S = 64 * 2**20
 PART_BYTES_PER_S = 256 * 2**20  # these do not pass through the shard
 ENTRIES_PER_S = 8000
-CHECKS_PER_S = 40_000  # entries or parts that are looked up, but not read
+CHECKS_PER_S = 40_000  # entries or parts that are looked up or moved, only in memory
 
 MIN_SHARE = 0.05
-REQUEST_S = 0.01  # for which a client is taken to wait, beside the work that it asks for
-BUSY_LOAD = 0.5  # if clients wait for this share of the time, only MIN_SHARE is left
-LOAD_S = 1.0  # over which that share is averaged
+REQUEST_S = 0.0007  # the round trip of a small request that is answered at once
+MAX_DELAY_S = 0.02  # counted of a late answer; a longer wait is likely to be for a lock
+BURST_S = 0.01  # requests that come together count as if spread over so much time before
+BUSY_LOAD = 0.3  # leaves only MIN_SHARE; one client that always waits for one of three nodes
+LOAD_S = 1.0  # over which the load, the share of the time that clients wait, is averaged
+LASTING_LOAD_S = 8.0  # the same when it falls: a client that is held up has not gone away
 QUIET_S = 2.0  # after the last request; then the node is idle
 SMALL_STEP_ENTRIES = 24
 SMALL_STEP_BYTES = 256 * 2**10
@@ -92,6 +95,7 @@ class BackgroundBudget:
         self.copied = RecentRate(COPIED_S)
         self.progress = Progress()
         self._load = RecentRate(LOAD_S)
+        self._lasting_load = RecentRate(LASTING_LOAD_S)
         self._lanes: list[Lane] = []
         self._is_stop_waiting = False
 
@@ -109,9 +113,17 @@ class BackgroundBudget:
     def note_request(self, now: float, work_s: float = 0.0) -> None:
         """Count a client's request, or a peer's for which a client waits."""
         if now >= self.waits_until:
-            wait_s = min(REQUEST_S + work_s, LOAD_S)
-            self._load.add(wait_s, now)
-            self.waits_until = now + wait_s
+            self._add_wait(REQUEST_S + work_s, now)
+
+    def note_answer(self, asked_at: float, size_bytes: int, now: float) -> None:
+        """Count the rest of a request's time: for a disk or a replica, and for its answer."""
+        self._add_wait(min(now - asked_at, MAX_DELAY_S) + size_bytes / BYTES_PER_S, now)
+
+    def _add_wait(self, wait_s: float, now: float) -> None:
+        wait_s = min(wait_s, LOAD_S)
+        self._load.add(wait_s, now)
+        self._lasting_load.add(wait_s, now)
+        self.waits_until = min(max(self.waits_until, now - BURST_S) + wait_s, now + LOAD_S)
 
     def has_clients(self, now: float) -> bool:
         return now < self.waits_until + QUIET_S
@@ -120,7 +132,12 @@ class BackgroundBudget:
         """Return the share of the time that background work may take, from MIN_SHARE to 1."""
         if self._is_stop_waiting or not self.has_clients(now):
             return 1.0
-        return max(1 - self._load.at(now) / BUSY_LOAD, MIN_SHARE)
+        # Rests grow with the square of the load, so the share is flat near BUSY_LOAD. With a share
+        # that fell in a straight line, copies would crowd out a client:
+        # 1. They slow the client a little, so it sends fewer requests.
+        # 2. The lower load multiplies the share, which slows the client further.
+        load = max(self._load.at(now), self._lasting_load.at(now))
+        return 1 / (1 + (1 / MIN_SHARE - 1) * min(load / BUSY_LOAD, 1.0) ** 2)
 
     def rest_s(self, lane: Lane, work_s: float, now: float) -> float:
         """Return how long the lane has to rest for this work."""

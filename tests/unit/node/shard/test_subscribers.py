@@ -16,6 +16,7 @@ from tiercluster.node.shard.subscribers import (
     REPLAYED_CHANGES,
     Subscribers,
 )
+from tiercluster.node.store.background import BackgroundBudget
 from tiercluster.tiermap import (
     MAX_EVENTS,
     Event,
@@ -33,7 +34,8 @@ NEWEST = KEPT_CHANGES + 10
 class World:
     def __init__(self, limit: int = LIMIT) -> None:
         self.view, self.outbox = MapView("n1", "boot"), Outbox()
-        self.subscribers = Subscribers(self.view, Replies(self.view, self.outbox), limit)
+        replies = Replies(self.view, self.outbox, BackgroundBudget())
+        self.subscribers = Subscribers(self.view, replies, limit)
 
     def subscribe(self, identity: bytes, now: float, args: Subscribe | None = None) -> None:
         request = Request(Kind.SUBSCRIBE, 1, 0, 0, bytes(8), False, args or Subscribe(0))

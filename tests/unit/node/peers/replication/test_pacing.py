@@ -83,7 +83,10 @@ def test_an_owner_fetches_what_it_has_lost_within_its_budget(cluster: Cluster) -
     assert 3 <= copied(cluster) <= 6
 
 
-def test_a_drain_of_memory_keeps_to_the_budget(cluster: Cluster) -> None:
+def test_a_drain_of_memory_keeps_to_the_budget(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(background, "CHECKS_PER_S", 2 / background.MIN_SHARE)
     hot = cluster["n1"].shard.store.hot.policy
     cluster.set_tier("n1", Tier.HOT, admin=AdminState.DRAINING)
     serve_for_two_seconds(cluster, "n1")
