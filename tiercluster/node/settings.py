@@ -156,6 +156,8 @@ class NodeSettings:
     # Under a supervisor: the id of the machine's first member, and where all its nodes listen.
     shard_of: str = field(default="", metadata=NOT_CONFIGURABLE)
     shared_redis: str = field(default="", metadata=NOT_CONFIGURABLE)
+    # The machine's weight and disk space, as a multiple of this node's.
+    shares: int = field(default=1, metadata=NOT_CONFIGURABLE)
 
     @property
     def key_name(self) -> str:

@@ -30,7 +30,7 @@ from tiercluster.cli.run.supervision import (
 )
 from tiercluster.node.control.actions import Log
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.member import VOTER, Exit
+from tiercluster.node.workers.member import VOTER, WEIGHT, Exit
 from tiercluster.tiermap import TIERS, AdminState, Member, NodeState, TierMap, TierRecord
 
 DRAINED = tuple(TierRecord(tier, admin=AdminState.OUT) for tier in TIERS)
@@ -221,3 +221,12 @@ def test_a_shard_that_stays_down_lifts_the_others_disk_sizes_only_during_a_chang
         machine.tell(Ready("n1"), Ended("n1.1", 1))
         down = machine.map(state=NodeState.DOWN)
         assert machine.tell(down, down) == expected
+
+
+def test_a_weight_that_a_shard_has_kept_holds_for_new_shards_and_ends_the_change() -> None:
+    machine = Machine(2, had=1)
+    [spawn] = machine.tell(Said("n1", WEIGHT, "8.0"), Ready("n1"), MapSeen(TierMap()))
+    assert spawn.settings.weight == 8
+    members = tuple(Member(node, "a:1", weight=8) for node in ("n1", "n1.1"))
+    machine.tell(Ready("n1.1"), MapSeen(TierMap(members=members)))
+    assert not machine.core.is_changing

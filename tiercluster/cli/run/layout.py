@@ -168,7 +168,7 @@ def _sized(node: NodeSettings, on_its_disk: int, used: int, named: int) -> NodeS
     cold = _share(node, "cold", on_its_disk * named)
     if node.weight / shares < 2 * MIN_WEIGHT:
         raise ValueError(f"weight {node.weight:g} is too small for this many shards")
-    return replace(node, hot=hot, warm=warm, cold=cold, weight=node.weight / shares)
+    return replace(node, hot=hot, warm=warm, cold=cold, weight=node.weight / shares, shares=shares)
 
 
 def _share(settings: NodeSettings, name: str, shares: int) -> TierSettings:

@@ -25,7 +25,7 @@ from tiercluster.cli.exit_codes import Code
 from tiercluster.node.control.actions import Log, log
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.machine_http import MachineView
-from tiercluster.node.workers.member import ALIVE, VOTER, Exit
+from tiercluster.node.workers.member import ALIVE, VOTER, WEIGHT, Exit
 from tiercluster.tiermap import MAX_VOTERS, MIN_WEIGHT, AdminState, Member, NodeState, TierMap
 
 from .children import Ended, Ready, Said, StopRequested, how_it_ended
@@ -211,6 +211,8 @@ class Supervision:
                 self._processes[node].http = address
             case Said(node, word) if word == ALIVE:
                 self._processes[node].unanswered = 0
+            case Said(node, word, text) if word == WEIGHT:
+                self._adopt_weight(self._processes[node], float(text))
             case Said(node, "error", text):
                 self._processes[node].error = text
             case Ready(node, text) if self._processes[node].state is _State.STARTING:
@@ -252,6 +254,16 @@ class Supervision:
         if process.number and not settings.map:
             settings = replace(settings, join=self._join_of(process))
         return Spawn(settings, self._layout.settings.cold.capacity_bytes)
+
+    def _adopt_weight(self, process: _Process, weight: float) -> None:
+        """If a node has kept the machine's old weight, have the new nodes divide that, too."""
+        if weight == process.settings.weight:
+            return
+        process.settings = replace(process.settings, weight=weight)
+        for new in self._wanted():
+            if not new.starts:
+                share = weight * process.settings.shares / new.settings.shares
+                new.settings = replace(new.settings, weight=share)
 
     def _join_of(self, process: _Process) -> str:
         """The first node, as long as it runs and votes; else voters on other machines."""

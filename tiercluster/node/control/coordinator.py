@@ -8,7 +8,7 @@ Each question is answered by one module, which returns the `Proposal`s that it w
 
     quorum              is there a leader, and has this node caught up with it?
     identity            is this node's cluster the one that the other members expect?
-    room_check          can a new node hold its share of the costly values?
+    room_check          do the costly values fit the disks with this node's weight?
     lifecycle           does this process join, stop or exit?
     resumption          does a stopped cluster serve again?
     failure_detector    which members are silent?
@@ -108,7 +108,7 @@ class Coordinator:
         new_id: Returns a unique command id.
         jitter: Returns a random number from 0 to 1.
         saved: The map that the node starts with (`identity.plan_start`).
-        room: DUE if the shell answers `AskStatuses`, which the check of a first join needs.
+        room: DUE if the shell answers `AskStatuses`, which the check of the weight needs.
     """
 
     def __init__(
@@ -166,6 +166,11 @@ class Coordinator:
     @property
     def is_stopping(self) -> bool:
         return self._lifecycle.is_stopping
+
+    @property
+    def weight(self) -> float:
+        """The weight with which this node joins."""
+        return self._lifecycle.weight
 
     def view(self) -> NodeView:
         """The state that the HTTP port shows."""
@@ -279,8 +284,9 @@ class Coordinator:
         return self.tick(now, wall)
 
     def _judge_room(self, heard: StatusesHeard, now: float) -> None:
-        """Finish the check of a first join, and exit if the node is refused."""
+        """Finish the check of the weight, and exit if the node is refused."""
         self._actions += self._room.judge(heard.statuses, self._state.map)
+        self._lifecycle.weight = self._room.weight
         if self._room.stage is RoomStage.REFUSED:
             self._actions += self._lifecycle.end(self._room.refusal, now, "join_refused")
 

@@ -98,6 +98,7 @@ class Lifecycle:
     ``token`` is unique to this process. Failures of the shard are counted in ``counters``.
 
     Attributes:
+        weight: The one to join with; `RoomCheck` may choose the old one.
         cold: The cold store's report from startup; None until it arrives.
         awaits_cold_until: How long the join waits for a cold process that is starting or opening.
         stop_orders: The stop orders sent to the shard so far, kept in case one is lost.
@@ -115,6 +116,7 @@ class Lifecycle:
         self._settings, self._hash_secret = settings, hash_secret
         self._token, self._joins = token, 1
         self.stage = JoinStage.OUTSIDE
+        self.weight = settings.weight
         self._rejoin_at = self._held_down_until = 0.0
         self._last_loss: Event | None = None  # for which the hold-down was set
         self._counters = counters
@@ -365,7 +367,7 @@ class Lifecycle:
             raft=""
             if settings.joins_through and not tier_map.raft_voters
             else settings.raft_address,
-            weight=settings.weight,
+            weight=self.weight,
             expected=expected,
             incarnation=self.incarnation,
             disk_of=self.disk_of or self._ledger_of,

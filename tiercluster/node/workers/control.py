@@ -102,6 +102,11 @@ class ControlWorker:
     def is_stopping(self) -> bool:
         return self._is_stopping.is_set()
 
+    @property
+    def weight(self) -> float:
+        """The weight with which the node has joined, after `on_ready`."""
+        return self._coordinator.weight
+
     def view(self) -> NodeView:
         """The last published view of this node."""
         return self._view

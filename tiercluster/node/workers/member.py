@@ -2,7 +2,8 @@
 
 An ordinary node, which only `cli/run/machine.py` starts. Its input begins with its settings, and
 with how much disk it is lent; each further byte is an order, and the end of the input stops it. Its
-output has the lines ``http ADDRESS`` and ``alive``, then ``ready``, or ``error TEXT``.
+output has the lines ``http ADDRESS`` and ``alive``, then ``weight W`` and ``ready``, or
+``error TEXT``.
 
 Health checks go through these pipes, as every user of the machine could crowd a port, and so have
 the process killed.
@@ -26,6 +27,7 @@ from .process import Dismissed, MainMessage, Node, StartError, WrongSettings, ru
 END_LOAN, IS_ALIVE = b"\n", b"?"  # the orders
 ALIVE = "alive"  # the answer, unless a worker hangs
 VOTER = "voter"  # follows ``ready``, if the member is one
+WEIGHT = "weight"  # said before ``ready``, with the one that the member has joined with
 AGAIN_S = 0.1
 
 
@@ -56,8 +58,12 @@ def main() -> Exit:
 
 def _run(settings: NodeSettings, lent_bytes: int) -> Exit:
     terminated = threading.Event()
+    attended: Node
 
     def attend(node: Node) -> None:
+        nonlocal attended
+        attended = node
+
         # A second SIGTERM means nothing: systemd may signal the nodes beside their supervisor.
         def stop(number: int, frame: object) -> None:
             if not node.control.is_stopping:
@@ -75,7 +81,11 @@ def _run(settings: NodeSettings, lent_bytes: int) -> Exit:
         _say(f"http {node.http_address}")
         _say(ALIVE)
 
-    if run_node(settings, lambda is_voter: _say(f"ready {VOTER * is_voter}"), attend):
+    def announce(is_voter: bool) -> None:
+        _say(f"{WEIGHT} {attended.control.weight}")
+        _say(f"ready {VOTER * is_voter}")
+
+    if run_node(settings, announce, attend):
         return Exit.FAILED
     return Exit.TERMINATED if terminated.is_set() else Exit.DONE
 

@@ -1,4 +1,4 @@
-"""A first join waits until the node is known to have room for its costly values."""
+"""A join with a new weight waits until the disks are known to have room for the costly values."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
 from tiercluster.node.control.actions import AskStatuses, StatusesHeard
 from tiercluster.node.control.room_check import MAX_ASKED, RoomCheck, RoomStage
 from tiercluster.node.settings import MiB
-from tiercluster.tiermap import Member, NodeJoined, TierMap
+from tiercluster.tiermap import MIN_WEIGHT, MapState, Member, NodeJoined, TierMap
 
-from .coordinator_world import SETTINGS, World
+from .coordinator_world import SETTINGS, World, committed, join
 
 
 def joining(weight: float, costly_mib: int) -> World:
@@ -56,9 +56,12 @@ def test_silent_members_refuse_nobody() -> None:
 
 
 @pytest.mark.parametrize("node", ["n1", "n1.1"])
-def test_a_known_machine_is_not_checked(node: str) -> None:
+def test_an_unchanged_member_or_its_new_shard_is_not_checked(node: str) -> None:
     check = RoomCheck(replace(SETTINGS, id=node, shard_of="n1"), RoomStage.DUE)
-    assert check.begin(TierMap(members=(Member("n1", "a:1"), Member("n2", "b:1")))) == []
+    assert (
+        check.begin(TierMap(members=(Member("n1", "a:1", incarnation="a"), Member("n2", "b:1"))))
+        == []
+    )
     assert check.stage is RoomStage.PASSED
 
 
@@ -66,3 +69,45 @@ def test_only_the_heaviest_members_are_asked() -> None:
     members = tuple(Member(f"m{n}", "a:1", weight=1 + n) for n in range(MAX_ASKED + 1))
     asked = RoomCheck(SETTINGS, RoomStage.DUE).begin(TierMap(members=members))
     assert asked == [AskStatuses(members[:0:-1])]
+
+
+def returning(weight: float, size_mib: int, costly_mib: int, shares: int = 1) -> World:
+    """One of three members of 256 MiB and the weight 1 returns with this weight and size."""
+    cold = replace(SETTINGS.cold, capacity_bytes=size_mib * MiB // shares)
+    settings = replace(SETTINGS, weight=weight / shares, cold=cold, shares=shares)
+    state = MapState()
+    for node in "n1", "n2", "n3":
+        state = committed(state, join(node))
+    members = tuple(replace(member, backfilling=False) for member in state.map.members)
+    state = replace(state, map=replace(state.map, members=members, old_ring=(), replicas=2))
+    world = World(state=state, settings=settings, room=RoomStage.DUE)
+    tiers = (TierReport("cold", capacity_bytes=256 * MiB),)
+    status = NodeStatus(tiers=tiers, counters={"valuable_bytes": costly_mib * MiB})
+    if world.of(AskStatuses):
+        world.tell(StatusesHeard({"n2": status, "n3": status}))
+    return world
+
+
+@pytest.mark.parametrize("shares", [1, 4])
+@pytest.mark.parametrize(
+    ("weight", "size_mib", "costly_mib", "warning"),
+    [
+        pytest.param(0.03, 256, 200, "weight_kept", id="overfills the others"),
+        pytest.param(30, 256, 200, "weight_kept", id="overfills its own"),
+        pytest.param(0.03, 256, 100, "weight_out_of_proportion", id="fits"),
+        pytest.param(4, 1024, 256, "", id="a full disk is enlarged"),
+        pytest.param(1.125, 288, 256, "", id="slightly"),
+        pytest.param(0.25, 64, 200, "disks_too_small", id="the old weight would be worse"),
+    ],
+)
+def test_a_member_keeps_its_weight_if_the_new_one_would_overfill_a_disk(
+    weight: float, size_mib: int, costly_mib: int, warning: str, shares: int
+) -> None:
+    world = returning(weight, size_mib, costly_mib, shares)
+    assert "".join(line.event for line in world.logs if "remedy" in dict(line.facts)) == warning
+    assert world.of(NodeJoined)[0].weight * shares == (1 if warning == "weight_kept" else weight)
+
+
+@pytest.mark.parametrize(("weight", "shares"), [(1, 4), (MIN_WEIGHT, 1)])
+def test_a_change_of_the_number_of_shards_is_not_checked(weight: float, shares: int) -> None:
+    assert returning(weight, 256, 256, shares).of(AskStatuses) == []
