@@ -190,6 +190,8 @@ class ReplicaState:
         elif signature == self._signature and not has_gap:
             return False
         self._signature, self.since_version = signature, new.version
+        if {m.incarnation for m in old.up} - {m.incarnation for m in new.up}:
+            self._completeness.doubt_expected()
         before = self.table
         self._use_holders(new, me.visits)
         # Members that were backfilling together with this node may lack the same entries.

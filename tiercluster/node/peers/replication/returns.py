@@ -119,6 +119,6 @@ class Returns:
         is_agreed = are_held and self._state.has_table_of(version)
         if not is_agreed or told.to != self._state.incarnation:
             return NOT_NOW
-        self._completeness.lose(told.slots)
+        self._completeness.expect(told.slots)
         self._untold.update(s for s in told.slots if table[s][0] == node)
         return OK, Ack(), b""

@@ -27,7 +27,7 @@ from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.part_table import LargeValue, PartTable
 from tiercluster.node.store.tables.suspended import Baseline, Changes
 from tiercluster.node.store.tiers.cold import DiskBudget
-from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
+from tiercluster.node.store.tiers.entry import COLD, EXPECTED, GONE, HOT, UNCHECKED, WARM, Entry
 from tiercluster.node.store.tiers.eviction import MAX_FREQ
 from tiercluster.node.store.tiers.hot import HotTier
 from tiercluster.tiermap import Loss
@@ -759,6 +759,17 @@ class Completeness:
         """These slots lack entries: for good, or while the tier at ``place`` is out. With DIVERGENT
         they lack none, but need a backfill to lose those that their owner never saw."""
         self.backfillable.update(self._note(slots, place))
+
+    def expect(self, slots: Iterable[int]) -> None:
+        """Another holder has got entries of these slots back. They need a backfill, but have lost
+        nothing, although that holder may be incomplete itself."""
+        self.lose(slots, EXPECTED)
+
+    def doubt_expected(self) -> None:
+        """A member has gone, so the entries that were expected may never come."""
+        lost = self._losses[GONE]
+        for slot, number in self._losses.pop(EXPECTED, {}).items():
+            lost[slot] = max(lost.get(slot, 0), number)
 
     def postpone(self, slots: Iterable[int], until: float) -> None:
         """These slots lack entries for which no tier has room."""

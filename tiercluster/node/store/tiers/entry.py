@@ -15,6 +15,7 @@ UNCHECKED = -NEVER  # in place of the expiry of an entry that may have changed d
 
 HOT, WARM, COLD, REMOTE = (int(p) for p in Place)
 GONE = -1  # the place of an entry that is in no tier
+EXPECTED = -2  # in `Completeness`: the entries that another holder has announced
 # In a replica's answer: an earlier owner's write that the present one may never have seen.
 # A replica reads only its own tiers, so the number of REMOTE is free there.
 DIVERGENT = REMOTE

@@ -225,6 +225,20 @@ def test_a_slot_is_lost_with_its_only_complete_holder(n1: Member, is_complete: b
     assert replica_state.slots_lost == (0 if is_complete else 7)
 
 
+def test_entries_that_another_holder_has_got_back_are_lost_only_if_a_member_goes() -> None:
+    completeness = Completeness()
+    replica_state = ReplicaState("n3", "n3-boot", completeness)
+    replica_state.use_map(map_of(1, *ALL))
+    shared = slots_where(replica_state, "n3", "n1")
+    completeness.complete(range(SLOTS))
+    completeness.expect(shared)
+    replica_state.lacked_by_all(shared)
+    assert (completeness.due(0), replica_state.slots_lost) == (shared, 0)
+    replica_state.use_map(map_of(2, N1, down(N2, 2), N3, N4))
+    replica_state.lacked_by_all(shared)
+    assert replica_state.slots_lost == len(shared)
+
+
 def test_the_new_owner_counts_the_slots_that_lost_both_holders_at_once() -> None:
     replica_state = state_after(map_of(1, N1, N2, N3))
     both = slots_where(replica_state, "n1", "n2") + slots_where(replica_state, "n2", "n1")
