@@ -85,6 +85,17 @@ class DetectorSettings:
         if not self.heartbeat_s * 2 <= self.lease_s < self.down_after_s:
             raise ValueError("needs 2 * heartbeat_s <= lease_s < down_after_s")
 
+    @property
+    def rarest_beats(self) -> int:
+        """The interval between lease renewals, in heartbeats, with which an idle node or a large
+        cluster saves pings: 2 if a lease then still survives one late ping, otherwise 1."""
+        return 2 if 4 * self.heartbeat_s <= self.lease_s else 1
+
+    @property
+    def longest_gap_s(self) -> float:
+        """The longest gap in a loop that is no stall. An idle shard sleeps between heartbeats."""
+        return max(self.stall_s, (self.rarest_beats + 0.5) * self.heartbeat_s)
+
 
 @dataclass(frozen=True, slots=True)
 class SlownessSettings:

@@ -144,7 +144,7 @@ class FailureDetector:
         After a local stall the silence of other members proves nothing, so their timers restart.
         """
         late_s = now - before if before is not None else 0.0
-        if late_s <= self._settings.stall_s:
+        if late_s <= self._settings.longest_gap_s:
             return 0.0
         self._timeout_multiplier.stalled(late_s, now)
         for peer in self._peers.values():

@@ -118,7 +118,7 @@ class ShardCore:
         self._requests = Requests(engine, gate, lease, replies, self.reports)
         self._pending_admin = PendingAdmin()
         self._last_moment = now
-        self._stall_s = detector.stall_s
+        self._stall_s = detector.longest_gap_s
         self._pulse = Pulse(detector, now)
         self._next_stats = self._next_tidy = self._ticked_at = 0.0
         self._reported_serving: tuple[bool, str] | None = None

@@ -509,12 +509,6 @@ def neighbours(node: str, others: list[str]) -> list[str]:
     return sorted(others, key=lambda other: (crc32(other.encode()) - start) % 2**32)
 
 
-def _rarest(settings: DetectorSettings) -> int:
-    """The interval between lease renewals, in heartbeats, with which an idle node or a large
-    cluster saves pings: 2 if a lease then still survives one late ping, otherwise 1."""
-    return 2 if 4 * settings.heartbeat_s <= settings.lease_s else 1
-
-
 class Pulse:
     """The schedule of this node's heartbeats, which are half as frequent on an idle node.
 
@@ -526,7 +520,7 @@ class Pulse:
 
     def __init__(self, settings: DetectorSettings, now: float) -> None:
         self._usual_s = settings.heartbeat_s
-        self._quiet_s = settings.heartbeat_s * _rarest(settings)
+        self._quiet_s = settings.heartbeat_s * settings.rarest_beats
         self._interval_s = self._usual_s
         self.due = 0.0
         self.hurried_at = now
@@ -583,7 +577,7 @@ class Renewals:
         """
         quarter = self._settings.down_after_s / 4 / self._settings.heartbeat_s
         most = int(timeout_multiplier * min(1.0, quarter))
-        least = _rarest(self._settings) if is_large else 1
+        least = self._settings.rarest_beats if is_large else 1
         return [node for node in nodes if next_beat > self._due_at(node, least, most)]
 
     def _due_at(self, node: str, least: int, most: int) -> float:

@@ -146,7 +146,7 @@ class ServingLease:
     def pinged(self, now: float) -> None:
         """Record that the due pings were sent. If this node was late with them, the peers' silence
         so far is its own fault, and must not make it conclude that it is in a minority."""
-        if now - self._pinged_at > self._settings.stall_s:
+        if now - self._pinged_at > self._settings.longest_gap_s:
             self._waiting_since = max(now, self._waiting_since)
         self._pinged_at = now
 
@@ -171,7 +171,7 @@ class ServingLease:
             return LeaseState.HELD
         grace_s = self._settings.quorum_grace_s * self.timeout_multiplier
         waiting_since = max(self.held_until, self._waiting_since)
-        is_late = now - self._pinged_at > self._settings.stall_s
+        is_late = now - self._pinged_at > self._settings.longest_gap_s
         if is_late or now < waiting_since + grace_s:
             return LeaseState.WAITING
         if self._newest_seen > self._version:

@@ -45,6 +45,12 @@ def test_there_is_no_quiet_pace_if_a_lease_would_depend_on_one_ping() -> None:
     assert pause_s(quiet(DetectorSettings(heartbeat_s=0.15))) == pytest.approx(0.15)
 
 
+@pytest.mark.parametrize("heartbeat_s", [0.1, 0.25, 0.6])
+def test_the_pause_between_heartbeats_is_no_stall(heartbeat_s: float) -> None:
+    rules = DetectorSettings(heartbeat_s=heartbeat_s, lease_s=1.2, down_after_s=1.5)
+    assert pause_s(quiet(rules)) + LATE_S < rules.longest_gap_s < rules.lease_s
+
+
 def test_a_quiet_node_pings_in_step_with_the_others() -> None:
     pulse = quiet()
     due = pulse.due
