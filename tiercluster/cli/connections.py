@@ -38,14 +38,15 @@ def _admin(invocation: Invocation) -> Iterator[AdminLike]:
 
 
 def fetch_view(invocation: Invocation) -> View:
-    """Get the tier map from any member, and the status of every node that is UP."""
+    """Get the tier map from any member, and the status of every node that is UP or awaited."""
     with open_admin(invocation) as admin:
         return read_view(admin)
 
 
 def read_view(admin: AdminLike) -> View:
     tier_map = admin.hello()
-    return View(tier_map, read_statuses(admin, up_members(tier_map)))
+    asked = {*tier_map.awaited, *(member.id for member in up_members(tier_map))}
+    return View(tier_map, read_statuses(admin, (m for m in tier_map.members if m.id in asked)))
 
 
 def up_members(tier_map: TierMap) -> list[Member]:

@@ -19,6 +19,7 @@ from .codec import decode_plain
 from .messages import Report
 
 CANNOT_VOTE = "cannot vote yet"  # begins the note of a node that is to get a vote
+AWAITS_DISK = "waiting for its disk"  # begins the reason of a node whose store does not open
 
 
 @dataclass(frozen=True, slots=True)

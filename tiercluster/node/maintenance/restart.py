@@ -480,6 +480,11 @@ class Startup:
         return is_closed and not (self._view.incarnation or self._store.is_sealed)
 
     @property
+    def is_late(self) -> bool:
+        """Whether the store has failed to open, and the join may still wait for it."""
+        return self._failure is not None and self.is_awaited
+
+    @property
     def has_crashed(self) -> bool:
         return self.state is DiskState.CRASHED
 

@@ -29,6 +29,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     StatusQuery,
 )
+from tiercluster.cluster.protocol.node_status import AWAITS_DISK
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
     ColdCommand,
@@ -530,6 +531,8 @@ class ShardCore:
         """Whether this node serves, and the reason in words."""
         me = self.view.me
         if self.view.map.is_stopped:
+            if self.engine.startup.is_late:
+                return False, f"{AWAITS_DISK}, as {self._settings.cold_directory} does not open"
             return False, self.view.map.why_stopped
         if self._gate.open and me is not None and not me.serves:
             what = "syncing: receiving the keys that it will own" if me.backfilling else "drained"

@@ -16,7 +16,12 @@ from enum import IntEnum, StrEnum, auto
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.last_copies import costly_values
-from tiercluster.cluster.protocol.node_status import CANNOT_VOTE, NodeStatus, TierReport
+from tiercluster.cluster.protocol.node_status import (
+    AWAITS_DISK,
+    CANNOT_VOTE,
+    NodeStatus,
+    TierReport,
+)
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.common.units import short_size, short_time
 from tiercluster.node.monitoring.unknown_commands import TOOLS
@@ -330,16 +335,29 @@ _NEVER = "this should never happen: keep the data directories and report a bug"
 _HOLD_ON = "wait before you stop or drain anything else"
 
 
+def _of_stop(view: View) -> Finding:
+    """Say what a stopped cluster waits for."""
+    reasons = {node: status.serving_reason for node, status in view.statuses.items()}
+    disks = [f"{node} is {why}" for node, why in reasons.items() if why.startswith(AWAITS_DISK)]
+    needs = [] if view.has_quorum else ["it needs a quorum to start"]
+    advice = (
+        "start all nodes. Once half of those with data are back, the cluster starts without "
+        "the rest after start_wait_s"
+    )
+    if disks:
+        advice = (
+            "mount or repair the disk, and start any node that is not running. After start_wait_s "
+            "the cluster starts without the disk"
+        )
+    text = "; ".join([view.map.why_stopped, *disks, *needs])
+    return Finding(FindingKind.STOPPED, "", text, advice)
+
+
 def _of_cluster(view: View) -> Iterator[Finding]:
     if not view.has_quorum:
         yield Finding(FindingKind.NO_QUORUM, "", "there is no quorum", _way_to_a_quorum(view))
     if view.map.is_stopped:
-        advice = (
-            "start all nodes. Once half of those with data are back, the cluster starts without "
-            "the rest after start_wait_s"
-        )
-        needs = "" if view.has_quorum else "; it needs a quorum to start"
-        yield Finding(FindingKind.STOPPED, "", view.map.why_stopped + needs, advice)
+        yield _of_stop(view)
     elif view.has_quorum and _is_none_serving(view):
         advice = "if this persists, check the reason that each node gives, and the voters' logs"
         yield Finding(FindingKind.OUTAGE, "", "no node is serving keys", advice)
@@ -522,6 +540,8 @@ def _of_digests(view: View) -> Iterator[Finding]:
 def _of_member(view: View, member: Member) -> Iterator[Finding]:
     node = member.id
     if member.state is NodeState.DOWN:
+        if node in view.statuses and node in view.map.awaited:
+            return  # it runs again, and `_of_stop` says what it waits for
         advice = "check its log, and start it again with the same --id"
         if member.votes:
             advice += f"; if it will not come back: {new_voter_for(view.map, node)}"

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
+from tiercluster.cluster.protocol.node_status import AWAITS_DISK, NodeStatus, TierReport
 from tiercluster.node.monitoring.health.findings import RULES, FindingKind, awaited, findings
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import (
@@ -231,3 +231,11 @@ def test_a_repair_has_what_incomplete_slots_lack_of_complete_ones_and_the_parts(
     waiting = view(says={"counters": counters | {"backfill_waits_for_room": 1}})
     assert waiting.repair == (2 * 2**20, 2**15)
     assert view().repair is None
+
+
+def test_a_start_that_waits_for_a_disk_names_it() -> None:
+    says = {"serving_reason": f"{AWAITS_DISK}, as /cold does not open"}
+    awaited_member = {"disk_of": "i", "state": NodeState.DOWN}
+    [stopped] = findings(view(awaited_member, says, stop=ClusterStop(8)))
+    assert "n2 is waiting for its disk, as /cold" in stopped.text
+    assert stopped.advice.startswith("mount")
