@@ -878,6 +878,10 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
         )
         advice = "they are lost unless another node has them; increase --cold, or reduce --shards"
         yield Finding(FindingKind.TOO_LARGE, node, text, advice)
+    if status.replicas == 1 and status.count("not_persisted"):
+        text = f"{node} has had no room to persist some values, which have no replica"
+        advice = "a crash or cheaper values may evict them; increase --cold, or reduce --shards"
+        yield Finding(FindingKind.TOO_LARGE, node, text, advice)
     if unreachable := status.count("values_unreachable"):
         text = f"{node} has lost its copy of {costly_values(unreachable)}, and finds no other"
         advice = "bring back the nodes and disks that are out: only they may still have one"

@@ -143,6 +143,7 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"counters": {"credentials_not_reloaded": 1}}), "old_credentials n2", False),
     (view(says={"counters": {"dropped_disk_too_slow": 1}}), "dropped n2", False),
     (view(says={"counters": {"dropped_too_large": 1}}), "too_large n2", False),
+    (view(says={"replicas": 1, "counters": {"not_persisted": 1}}), "too_large n2", False),
     (view(says={"counters": {"slots_lost": 1}}), "lost n2", False),
     (view(says={"counters": {"costly_values_lost": 1}}), "lost n2", False),
     (view(says={"counters": {"parts_without_room": 1, "last_copies": 1}}), "", False),
