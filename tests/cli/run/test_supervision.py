@@ -230,3 +230,8 @@ def test_a_weight_that_a_shard_has_kept_holds_for_new_shards_and_ends_the_change
     members = tuple(Member(node, "a:1", weight=8) for node in ("n1", "n1.1"))
     machine.tell(Ready("n1.1"), MapSeen(TierMap(members=members)))
     assert not machine.core.is_changing
+
+
+def test_a_refused_machine_forgets_the_shards_that_never_ran() -> None:
+    machine = Machine(2, had=1)
+    assert Save(Record({0: ""}, 1)) in machine.core.handle(Ended("n1", Exit.DISMISSED), 0.0)

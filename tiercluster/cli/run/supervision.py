@@ -326,7 +326,13 @@ class Supervision:
             if process.state in _RUNNING:
                 actions.append(Signal(process.node, SIGTERM))
             process.state = _State.STOPPING if process.state in _RUNNING else _State.GONE
-        return actions
+        return actions + self._forget_unstarted()
+
+    def _forget_unstarted(self) -> list[Action]:
+        """Take new nodes that never ran out of the record, or they might join as left over."""
+        unstarted = {p.number for p in self._processes.values() if p.due == math.inf}
+        disks = {n: disk for n, disk in self._record.disks.items() if n not in unstarted}
+        return self._save(replace(self._record, disks=disks))
 
     def _check(self) -> list[Action]:
         """Checks are counted, and not seconds: the whole machine may have been paused."""
