@@ -206,7 +206,8 @@ class Losses:
 
     def _is_backfilled(self, slot: int) -> bool:
         is_complete = slot not in self._store.completeness.incomplete
-        return is_complete and self._is_running and self._files.is_readable
+        has_all_rows = is_complete and not self._store.ledger.displaced
+        return has_all_rows and self._is_running and self._files.is_readable
 
     def _judge_evicted(self, keys: list[bytes]) -> Steps[set[bytes]]:
         # During a move, a copy on another member proves nothing:

@@ -8,6 +8,7 @@ import pytest
 
 from tests.harness.memory_parts import Make, Nodes, make, three, value
 from tiercluster.cli.admin import doctor
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.control.loss_reports import PAUSE_S, LossReports
 from tiercluster.node.monitoring.health.view import View
@@ -70,6 +71,20 @@ def test_a_disk_that_is_given_up_loses_only_what_would_be_alive(make: Make) -> N
     alone.run(alone.api.delete("small1", None))
     alone.wait(4)
     assert store(alone).missing.lost == {Loss.GIVEN_UP: 2 + 8}
+
+
+def test_an_entry_that_left_hot_while_the_ledger_was_out_is_no_loss(make: Make) -> None:
+    alone = make(1, 1)
+    alone.set("key", b"value", cost=HOUR_S)
+    alone.wait(1)
+    [(key, row)] = [pair for rows in store(alone).directory.rows for pair in rows.items()]
+    store(alone).ledger.is_open = False
+    tiering = alone.cluster["n1"].core.engine.tiering
+    tiering.demote(store(alone).hot.entry(row), slot_of(key), alone.now)
+    store(alone).abandon(COLD)
+    alone.wait(5)
+    assert store(alone).ledger.find(key, slot_of(key))
+    assert store(alone).missing.lost == {}
 
 
 @pytest.mark.parametrize(("is_refused", "lost"), [(True, 3), (False, 0)])

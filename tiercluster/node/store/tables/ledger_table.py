@@ -307,6 +307,8 @@ class LedgerTable:
         budget = self._budget
         self.index.put(key, slot, number, expires, size_bytes)
         self.worths.add(id, worth)
+        if self.missing.slots:  # a displaced entry may have outlived its old row
+            self.missing.note_changed(key, slot)
         word, check = self._hashes.word_and_check(key)
         row = id, word, check, size_of(size_bytes), expires - self.index.shift_s
         stamp = budget.ranking.stamp(size_bytes + STAMPED_BYTES, size_bytes, budget.limit)
