@@ -35,6 +35,7 @@ TOKENS_SHARE, TOKEN_ROW_BYTES = 4, 200  # see `kept_tokens`
 # An optional value may take 1 / HUGE_SHARE of the disk whatever it is worth, so that a cheap
 # function is cached, too. Beyond that it evicts nothing that is worth WORTH_FACTOR times as much.
 HUGE_SHARE = WORTH_FACTOR = 8
+PRECIOUS_S = 0.5  # a valuable value that took so long is *precious*: no extra copy displaces it
 BANDS_AN_OCTAVE = 2
 MUCH_LESS = 2 * BANDS_AN_OCTAVE  # bands: about a quarter of the worth
 
@@ -93,10 +94,12 @@ def kept_tokens(limit_bytes: int) -> int:
 
 
 class Tally:
-    """Bytes by band. ``total`` and ``valuable`` are kept up, for each write to the log."""
+    """Bytes by band. ``total`` and ``valuable`` are kept up, for each write to the log.
+    ``precious`` counts those values by band; see PRECIOUS_S."""
 
     def __init__(self) -> None:
         self._by_band = Counter[int]()
+        self.precious = Counter[int]()
         self.total = self.valuable = 0
 
     def add(self, band: int, size_bytes: int) -> None:

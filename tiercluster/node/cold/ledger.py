@@ -304,6 +304,9 @@ class LedgerTables:
 
     def _evict(self, commit: Commit, puts: list[Put], max_bytes: int) -> float:
         """Evict down to this size, as far as no part ranks lower. Return the clock after that."""
+        if commit.yielding:
+            ids = ", ".join(f"{id:d}" for id in commit.yielding)
+            self._remove(f"WHERE id IN ({ids})", self._bytes_left)
         clock, _, newest = commit.ranking
         values = [put.priority for put in puts if put.priority < TOKEN_PRIORITY]
         newcomer = max(values, default=newest)

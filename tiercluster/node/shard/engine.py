@@ -233,6 +233,7 @@ class ShardEngine:
             self._second_copies,
             background,
         )
+        self.ledger.before_commit = parts.extras.give_way
         self._orphans = Orphans(settings.id, token, store, self._reads, parts.collector, peers)
         self._restorer = Restorer(store, self._reads)
         self._losses = Losses(view, store, files, parts, peers, self.background.lane())
@@ -300,6 +301,7 @@ class ShardEngine:
         self._keep_disk_if_rejoined()
         self.store.watch_tiers()
         self._second_copies.use_map(now)
+        self.parts.extras.use_map()
         self.parts.replicator.use_map()
         self._drains.update(now)
 

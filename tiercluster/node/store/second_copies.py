@@ -7,6 +7,7 @@
 | stands in for a member that has been away for less than SHORT_OUTAGE_S | nothing |
 | is any other second copy | what is worth much less; if it is valuable, anything cheap |
 | is of a value that a stopping member keeps on its disk | never a valuable one |
+| is extra: it stands in, beside a usual holder | no precious one; see `extra_copies.py` |
 
 If a second copy evicted its equals, the loss of a node would become a loss of values. See
 docs/decisions/0075-one-ranking.md.
@@ -28,7 +29,7 @@ from tiercluster.cluster.protocol.routing import (
     serving_nodes,
 )
 from tiercluster.node.common.map_view import MapView
-from tiercluster.tiermap import Member, NodeState, Tier, TierMap, has_working_disk
+from tiercluster.tiermap import AdminState, Member, NodeState, Tier, TierMap, has_working_disk
 
 SHORT_OUTAGE_S = 30.0
 FULLER = 1.2  # times the slots per weight of a larger member; the ring itself varies by less
@@ -42,6 +43,7 @@ class SecondCopies:
         self._away_since: dict[str, float] = {}
         self._moved: set[int] = set()  # the slots whose holders are all about to change
         self.parked: set[int] = set()  # the slots of members that are stopping with their disks
+        self.extra: set[int] = set()  # the slots in which copies on this node are extra
         self._ring = Ring(())
         self._filling_first: dict[str, set[int]] = {}
         self._is_degraded = False  # some member counts as no copy, or is still arriving
@@ -58,6 +60,7 @@ class SecondCopies:
         self._is_degraded = not all(
             counts_as_copy(m) and m.is_placed and m.serves for m in tier_map.present
         )
+        self.extra = self._extra_slots()
         stopping = {member.id for member in tier_map.members if stops_with_disk(member)}
         table = holders(tier_map) if stopping else ()
         self.parked = {slot for slot, nodes in enumerate(table) if stopping.intersection(nodes)}
@@ -68,6 +71,33 @@ class SecondCopies:
             future = Ring(tier_map.new_ring).best(serving | backfilling_nodes(tier_map), copies)
             pairs = enumerate(zip(present, future, strict=True))
             self._moved = {slot for slot, (was, will) in pairs if set(was).isdisjoint(will)}
+
+    def _extra_slots(self) -> set[int]:
+        """Return the slots that have a stand-in and a sound usual holder, and are not this node's.
+
+        The usual holders are those after all faults and restarts have ended. Drains do not end."""
+        tier_map = self._view.map
+        me = self._view.me
+        members = [member for member in tier_map.present if member.has_usable]
+        sound = {member.id: member for member in members if _is_sound(member)}
+        if me is None or tier_map.copies == 1 or len(sound) == len(members):
+            return set()
+        among = {member.id for member in members}
+        drained = {m.id for m in members if m.tier(Tier.COLD).admin is not AdminState.IN}
+        usual = self._ring.best(among, tier_map.copies, drained)
+        future = Ring(tier_map.new_ring).best(among, tier_map.copies, drained)
+
+        def keeps(node: str, slot: int) -> bool:
+            if node not in sound or node not in future[slot]:
+                return False
+            return sound[node].weight >= me.weight or slot not in self.filled_first(node)
+
+        return {
+            slot
+            for slot, nodes in enumerate(usual)
+            if me.id not in nodes + future[slot] and not sound.keys() >= set(nodes)
+            if any(keeps(node, slot) for node in nodes)
+        }
 
     def expected(self, now: float) -> set[str]:
         """The members whose outage is still short."""
@@ -131,6 +161,12 @@ def _filling_first(tier_map: TierMap) -> dict[str, set[int]]:
             if weights[node] < weights[other] and loads[node] > FULLER * loads[other]:
                 found.setdefault(node, set()).add(slot)
     return found
+
+
+def _is_sound(member: Member) -> bool:
+    """Whether the member's disk has the values of its slots, as far as the map tells."""
+    is_behind = member.out_of_sync or member.catching_up
+    return counts_as_copy(member) and member.is_placed and member.serves and not is_behind
 
 
 def _is_away(member: Member) -> bool:

@@ -74,7 +74,11 @@ class Intake:
         evicts = max(wish.evicts, usual) if wish else usual
         replaced = store.ledger.worth(key, slot)
         hits = wish.hits if wish else 0
-        if replaced or self._admits(record, hits, evicts) or store.place_of(key, slot, now) != GONE:
+        if (
+            replaced
+            or self._admits(record, slot, hits, evicts)
+            or store.place_of(key, slot, now) != GONE
+        ):
             if record.flags & PERSISTENT and not replaced and self._rule.is_repair(evicts):
                 store.missing.note_copy(bytes_in(worth_of(record)), now)
             self.place(record, slot, expires, now)
@@ -112,14 +116,19 @@ class Intake:
             self._postponed -= due
             completeness.resume(due)
 
-    def _admits(self, record: Record, hits: int, evicts: Evicts) -> bool:
+    def _admits(self, record: Record, slot: int, hits: int, evicts: Evicts) -> bool:
         if evicts > Evicts.LESSER or COLD not in self._store.tier_health.writable:
             return True
         if record.flags & PERSISTENT:
-            worth = worth_of(record, hits)
-            return self._budget.admits(bytes_in(worth), band_in(worth), evicts)
+            return self._admits_row(slot, worth_of(record, hits), evicts)
         # The log evicts its oldest entries, which are worth much less only than a costly one.
         return not self._log.is_crowded or (evicts == Evicts.LESSER and record.flags & COST > 0)
+
+    def _admits_row(self, slot: int, worth: int, evicts: Evicts) -> bool:
+        is_extra = slot in self._rule.extra and evicts <= Evicts.LESSER
+        if is_extra and not self._budget.admits_extra(bytes_in(worth), band_in(worth)):
+            return False
+        return self._budget.admits(bytes_in(worth), band_in(worth), evicts)
 
     # --- offers -----------------------------------------------------------------------------------
 
@@ -176,7 +185,7 @@ class Intake:
             return RowState.LACKING
         if not store.ledger.is_open or store.is_loading or not is_valuable(band_in(worth)):
             return RowState.LACKING
-        if not self._budget.admits(bytes_in(worth), band_in(worth), evicts):
+        if not self._admits_row(slot, worth, evicts):
             return RowState.FULL
         self._wish(key, _Wish(hits_in(worth), evicts, now))
         return RowState.WANTED

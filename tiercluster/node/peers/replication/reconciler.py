@@ -3,6 +3,7 @@
 - **Reads.** Only the owner sees them, so it tells the replicas.
 - **Evictions.** The replicas follow those of the owner, through the stream. A replica, or an owner
   that is short of space, says that it has evicted alone, and each other holder follows or not.
+  Nobody follows the eviction of an extra copy (`store/extra_copies.py`).
 - **Copies.** A valuable row that another holder may lack is offered to it, the best rows first:
 
       has its copies --a holder is new, or has evicted it alone--> lacking --all hold it--.
@@ -266,9 +267,13 @@ class Reconciler:
         if not self._view.map.is_replicating or self._store.is_sealed:
             return
         alone = Keys()
+        wanted_back = Keys()
         is_joining = is_new(self._view, self._view.node)
         for key, slot in keys:
-            if is_joining or slot in self._rule.filled_first(self._view.node):
+            if is_joining or slot in self._rule.extra:
+                self._store.completeness.thin((slot,))
+                wanted_back.append((key, slot))
+            elif slot in self._rule.filled_first(self._view.node):
                 self._store.completeness.thin((slot,))
                 alone.append((key, slot))
             elif owned[slot] and not budget.is_short:
@@ -276,7 +281,9 @@ class Reconciler:
             else:
                 alone.append((key, slot))
         for node, its in self._by_other_holder(alone).items():
-            self._say_evicted(node, its, NOT_TO_FOLLOW if is_joining else budget.standing)
+            self._say_evicted(node, its, budget.standing)
+        for node, its in self._by_other_holder(wanted_back).items():
+            self._say_evicted(node, its, NOT_TO_FOLLOW)
 
     def _doubt_misses(self) -> None:
         """Have misses ask the larger holders, once this disk has been full. Marking each eviction

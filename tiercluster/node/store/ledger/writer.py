@@ -18,7 +18,7 @@ A map may also void the header of a disk that works, and a new ledger has none: 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -148,7 +148,8 @@ class _Held:
 class LedgerWriter:
     """``header`` makes a header from the time; None if this node has held no slots yet.
     ``is_starting``: whether the disk's fate is still open.
-    ``on_evicted`` gets the keys of the live entries that a commit has evicted."""
+    ``on_evicted`` gets the keys of the live entries that a commit has evicted.
+    ``before_commit`` may free room, so that the commit need not evict."""
 
     def __init__(
         self,
@@ -206,6 +207,7 @@ class LedgerWriter:
         self._timed_out_at = -inf  # of the last timeout that counted as a failure
         self._fetch_at = -inf
         self.on_evicted: Callable[[Keys], None] = lambda keys: None
+        self.before_commit: Callable[[], None] = lambda: None
 
     def note_found(self, found: FoundLedger) -> None:
         """Until `adopt`, a cold process that replaces a dead one must keep this ledger."""
@@ -433,7 +435,7 @@ class LedgerWriter:
         is_new_map = self._map_version != self._view.version and self._holds_slots
         if self._held or is_behind or is_new_map or self._failures or self._is_too_large(now):
             return True
-        if self.is_shrinking or self._is_awaited_elsewhere:
+        if self.is_shrinking or self._is_awaited_elsewhere or table.yielding:
             return True
         if now < self._sent_at + BATCH_S and not self._store.is_sealed:
             return False
@@ -497,6 +499,7 @@ class LedgerWriter:
         if not self._exists:
             parts.begin_records(())
         ranking = self._budget.ranking
+        self.before_commit()
         puts = table.next_puts(self._max_put_bytes, table.max_rows)
         commit = Commit(
             number=table.commit,
@@ -519,10 +522,12 @@ class LedgerWriter:
             is_retry=table.commit > self._table.durable + 1,
             shrinks=self.is_shrinking,
             max_swept_bytes=self._allot_sweep(now),
+            yielding=[*table.yielding],
         )
         table.commit += 1
         table.read = dict(islice(table.read.items(), len(commit.read), None))
         table.is_evicting = self._budget.ledger_bytes + table.pending_bytes > commit.max_bytes
+        table.is_evicting |= bool(commit.yielding)
         self._sent_at = now
         self._offset_s = self._wall.offset_s
         rows, data = len(puts) + len(commit.expiries) + len(commit.read), cbor2.dumps(commit)
@@ -620,26 +625,29 @@ class LedgerWriter:
         self._result = result._replace(evicted=(), swept=())
         self._budget.ledger_bytes = result.size_bytes
         self._recovery.succeeded(COLD, True, now)
+        yielded = table.yielding
         table.committed(number)
         store.parts.recorded(number)
         self._budget.ranking.age(result.clock)
         self._budget.ranking.lowest_row = Rank(*result.lowest)
-        self.on_evicted([key for row in result.evicted for key in self._evicted(*row, now)])
+        self.on_evicted(
+            [key for row in result.evicted for key in self._evicted(*row, yielded, now)]
+        )
         for id, word, _ in result.swept:
             if table.removed(id, word)[0] > now:  # a check has confirmed it meanwhile
                 store.completeness.lose((id >> ROW_BITS,))
 
-    def _evicted(self, id: int, word: int, key: bytes, now: float) -> Keys:
+    def _evicted(self, id: int, word: int, key: bytes, yielded: Container[int], now: float) -> Keys:
         """Take note of an evicted row. Return its key, if this node has lost a live entry with it.
         A disk that is short of space takes nothing from hot, and an entry that is being read there
-        gets a new row."""
+        gets a new row. ``yielded``: the ids of extra copies, which are no loss."""
         store, policy, slot = self._store, self._store.hot.policy, id >> ROW_BITS
         worth = self._table.worths.get(id)
         expires, copied = self._table.removed(id, word)
         row = store.directory.rows[slot].get(copied, 0)
         if row and self._budget.is_short:
             self._table.counts["not_persisted"] += 1
-        elif row and policy.freq[row]:
+        elif row and policy.freq[row] and id not in yielded:
             policy.freq[row] = 0
             self._table.displace(copied)
         elif expires > now or row:
@@ -647,7 +655,7 @@ class LedgerWriter:
             store.note_evicted(1, now, (slot,))
             is_intact = bool(key) and store.hashes.word_of(key) == word and slot_of(key) == slot
             if is_intact and expires > now:
-                if not id & MANIFEST_BIT:  # a large value counts by its parts
+                if not (id & MANIFEST_BIT or id in yielded):  # a large value counts by its parts
                     store.missing.note_evicted(key, worth, expires, now)
                 return [(key, slot)]
         return []

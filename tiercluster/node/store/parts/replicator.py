@@ -402,6 +402,8 @@ class Replicator:
         # Another attempt at a copy that was declined is no work that anybody should wait for.
         is_retry = held in self._repairs and not self._is_leaving
         self._count_copies(held, placement, states)
+        if slot_of_part(held.part) in self._rule.extra:
+            table.extra[held] = None
         if table.has_ended(held.part.id) or self._order_copies(held, placement, states):
             table.unverified.pop(held, None)
             self._round_at = 0.0

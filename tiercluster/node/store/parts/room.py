@@ -2,7 +2,8 @@
 
 1. values that have ended: those known as such, then those that the collector finds at once
 2. the log's dead bytes, and what it has beyond its share (`DiskBudget.log_share`)
-3. live values and rows of the ledger, by their ranks. The other members are told of the values, and
+3. extra copies, unless lesser values can go (`extra_copies.py`)
+4. live values and rows of the ledger, by their ranks. The other members are told of the values, and
    drop them too, unless they have better to give up (`DiskBudget.follows`).
 
 A value that is being written is spared, unless there is no other way and its writer has reserved
@@ -32,6 +33,7 @@ from tiercluster.node.common.effects import Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
+from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import is_new
 from tiercluster.node.store.tables.part_table import LargeValue, room_for
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW, highest_evicted
@@ -61,7 +63,9 @@ class Room:
         outbox: Outbox,
         full_bytes: int,
         are_moving: Callable[[], bool],
+        extras: ExtraCopies,
     ) -> None:
+        self._extras = extras
         self._view, self._collector, self._outbox = view, collector, outbox
         self._table = store.parts
         self._budget = store.budget
@@ -97,8 +101,13 @@ class Room:
         if not self._remove_ended(max_bytes):
             if not self._has_waited(part, now):
                 return PartState.BUSY
-            if refusal := self._evict_for(value, needed, max_bytes, evicts, now):
-                return refusal
+            self._extras.give_way(needed)
+            if self._extras.is_freeing:
+                return PartState.BUSY
+        if budget.file_bytes > max_bytes and (
+            refusal := self._evict_for(value, needed, max_bytes, evicts, now)
+        ):
+            return refusal
         if budget.file_bytes > max_bytes or budget.used_bytes + needed > budget.limit:
             budget.want(
                 needed, value.size_bytes + needed
@@ -121,6 +130,9 @@ class Room:
         if self._remove_ended(max_bytes) or not self._table.values:
             self._waiting.pop(None, None)
         elif is_urgent or self._has_waited(None, now):
+            self._extras.give_way()
+            if self._extras.is_freeing or budget.file_bytes <= max_bytes:
+                return
             victims = self._table.victims(budget.file_bytes - max_bytes, now)
             self._evict_ranked(self._below(self._lowest_row, victims), now)
 
@@ -245,14 +257,18 @@ class Room:
         for victim in victims:
             if self._store.missing.blame_copies(victim.size_bytes, victim.band, now):
                 self._store.note_missing(victim, Loss.EVICTED)
+        ids = [victim.id for victim in victims if not self._is_extra(victim)]
+        self.tell_lacking([victim.id for victim in victims if self._is_extra(victim)])
         self._evict(victims)
-        ids = [victim.id for victim in victims]
         if self._view.map.copies == 1:
             self._drop_everywhere(ids)
         elif is_new(self._view, self._view.node):
             self._tell(ids, NOT_TO_FOLLOW, is_final=False)
         else:
             self._tell(ids, self._budget.standing, is_final=False)
+
+    def _is_extra(self, value: LargeValue) -> bool:
+        return all(self._extras.includes(held.part) for held in value.parts.values())
 
     def _evict(self, victims: list[LargeValue]) -> None:
         self._table.counts["large_values_evicted"] += len(victims)
@@ -265,7 +281,7 @@ class Room:
             self._table.end(id)
         self._tell(ids, self._budget.standing, is_final=True)
 
-    def tell_damaged(self, ids: list[bytes]) -> None:
+    def tell_lacking(self, ids: list[bytes]) -> None:
         """Have the other members send their copies of these values' parts again."""
         self._tell(ids, NOT_TO_FOLLOW, is_final=False)
 

@@ -44,8 +44,9 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import SecondCopies
-from tiercluster.node.store.tables.part_table import HeldPart, LargeValue
+from tiercluster.node.store.tables.part_table import HeldPart, LargeValue, room_for
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
 from tiercluster.store.parts import PART_PIECES, RELAYED_PIECES, Part, bytes_of, read_part
 
@@ -107,10 +108,18 @@ class PartService:
         self._lane = background.lane()  # for the copies that arrive
         table.on_removal = self.replicator.forget
         self.collector = Collector(table, files, self.replicator, peers, owner_of, store.missing)
+        self.extras = ExtraCopies(store, rule)
         self._room = Room(
-            view, store, self.collector, outbox, settings.cold.capacity_bytes, self._are_moving
+            view,
+            store,
+            self.collector,
+            outbox,
+            settings.cold.capacity_bytes,
+            self._are_moving,
+            self.extras,
         )
-        files.on_damage = self._room.tell_damaged
+        files.on_damage = self._room.tell_lacking
+        self.extras.on_parts_gone = self._room.tell_lacking
         self._rule = rule
         self._offer = ChannelOffer()
         self._tickets: dict[bytes, _Ticket] = {}  # the oldest first
@@ -292,6 +301,10 @@ class PartService:
         _note_writer(value, sender)
         if self._room.exceeds_limit(value, args.value_bytes):
             return _moved(PartState.OVER_QUOTA)
+        is_last = args.is_copy and args.evicts > Evicts.LESSER
+        is_extra = self.extras.includes(part) and not is_last
+        if is_extra and not self._store.budget.admits_extra(room_for(part), value.band):
+            return _moved(PartState.NO_ROOM)
         before = counts["large_values_evicted"]
         if args.is_copy and self._rule.is_repair(args.evicts):
             self._store.missing.note_copy(part.size_bytes, now, is_offer=True)
@@ -300,6 +313,8 @@ class PartService:
         if state is not PartState.READY:
             return _with_costs(_moved(state), evicted)
         held = self._table.reserve(value, part, now)
+        if is_extra:
+            self._table.extra[held] = None
         work_s = work_of_part(part)
         rest_ms = self._lane.spend_for_peer(work_s, now) if args.is_copy else 0
 

@@ -61,6 +61,7 @@ class Commit(NamedTuple):
         is_retry: The last commit was not answered, so the result must name its removals, too.
         shrinks: Afterwards, give all free pages and the write-ahead log back to the file system.
         max_swept_bytes: Of unchecked rows to remove; None: as many as a commit can.
+        yielding: The ids of rows to evict whatever their ranks, before any others.
     """
 
     number: int
@@ -83,6 +84,7 @@ class Commit(NamedTuple):
     is_retry: bool = False
     shrinks: bool = False
     max_swept_bytes: int | None = None
+    yielding: Sequence[int] = ()
 
 
 class Committed(NamedTuple):

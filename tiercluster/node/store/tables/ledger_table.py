@@ -97,11 +97,12 @@ class LedgerTable:
         is_used: Whether this node has had a ledger or a persistent entry. If not, skip all calls.
         is_open: Whether new entries are taken; the writer decides.
         is_evicting: Whether a commit is under way that may remove live rows.
-        commit: The number of the next commit. Each of these four says in which it is due.
+        commit: The number of the next commit. Each of these five says in which it is due.
         dirty: The keys whose older values the disk may have.
         cleared: The prefixes for which that is so.
         expiries: By id, the new expiry of a row, or None to delete it.
         gaps: The slots whose rows become unchecked.
+        yielding: The ids of the extra copies that are to be evicted.
         durable: The number of the last commit that the disk is known to have.
         awaited: The last commit for which another node holds answers.
         stands_in: The slots of other owners for which a header on the disk may vouch.
@@ -144,6 +145,7 @@ class LedgerTable:
         self.pending: dict[int, Put] = {}
         self.expiries: dict[int, tuple[int, float | None]] = {}
         self.gaps: dict[int, int] = {}
+        self.yielding: dict[int, int] = {}
         self.deferred = defaultdict[int, dict[bytes, float | None]](dict)
         self.wanted: set[int] = set()
         self.suspended: dict[int, Suspension] = {}
@@ -601,6 +603,7 @@ class LedgerTable:
         self.cleared = {prefix: due for prefix, due in self.cleared.items() if due > number}
         self.expiries = {id: one for id, one in self.expiries.items() if one[0] > number}
         self.gaps = {slot: due for slot, due in self.gaps.items() if due > number}
+        self.yielding = {id: due for id, due in self.yielding.items() if due > number}
 
     def removed(self, id: int, word: int) -> tuple[float, bytes]:
         """The disk has removed this row. Return its expiry, which is UNCHECKED if the index had no

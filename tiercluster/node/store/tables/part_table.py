@@ -24,7 +24,16 @@ from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.store.part_files import file_bytes
 from tiercluster.store.parts import Part, bytes_of, read_part
-from tiercluster.store.ranking import LAST, Amount, Rank, Tally, band_of, gain_of, is_valuable
+from tiercluster.store.ranking import (
+    LAST,
+    PRECIOUS_S,
+    Amount,
+    Rank,
+    Tally,
+    band_of,
+    gain_of,
+    is_valuable,
+)
 from tiercluster.values.keys import scope_of
 
 from .batches import PartRow
@@ -156,6 +165,7 @@ class PartTotals:
         self.worth_keeping = ValueSizes()
         self.at_risk = ValueSizes()
         self.largest: LargeValue | None = None
+        self._precious: dict[LargeValue, int] = {}  # the band in which each is counted
 
     def add(self, value: LargeValue, size_bytes: int) -> None:
         """Count a part that the value has gained, or with a negative size, lost."""
@@ -176,6 +186,11 @@ class PartTotals:
         counts = value in self.valuable and value not in self.ended
         self.worth_keeping.put(value, value.size_bytes if counts else 0)
         self.at_risk.put(value, value.short_bytes if counts else 0)
+        if value in self._precious:
+            self.by_band.precious[self._precious.pop(value)] -= 1
+        if counts and value.cost * value.size_bytes >= PRECIOUS_S:
+            self._precious[value] = value.band
+            self.by_band.precious[value.band] += 1
 
 
 class SavedParts:
@@ -228,6 +243,7 @@ class PartTable:
         values: By id, in the order in which the collector is to check them.
         arriving: The parts that are not stored yet.
         unverified: The stored parts whose other copies the replicator has yet to look for.
+        extra: The parts that are or were extra copies, in the order in which they are given up.
         valuable: The values that are costly or much read.
         unfinished: The values whose writers may still be at work.
         ended: The values that stay only for their last readers, or until their room is needed.
@@ -261,6 +277,7 @@ class PartTable:
         self.held = saved.held
         self.arriving: dict[HeldPart, None] = {}
         self.unverified = saved.unverified
+        self.extra = OrderedDict[HeldPart, None]()
         self.unfinished = saved.unfinished
         self.ended = saved.totals.ended
         self.unlinked: list[str] = []
@@ -337,6 +354,7 @@ class PartTable:
         self.arriving[held] = None
         self._account(value, room_for(part))
         value.stamp = self._ranking.stamp(room_for(part), value.size_bytes, self._budget.limit)
+        self._budget.note_newcomer(value.stamp, value.size_bytes)
         self._newcomers.pop(value, None)
         self._newcomers[value] = None
         return held
@@ -403,6 +421,7 @@ class PartTable:
         del self.held[part], value.parts[part.number]
         self.arriving.pop(held, None)
         self.unverified.pop(held, None)
+        self.extra.pop(held, None)
         self.unsynced.pop(held, None)
         if self._is_recorded and held.is_stored:
             self.unrecorded[part] = 0

@@ -10,12 +10,13 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import cache
 
 from tiercluster.node.common.blocks import Record
 from tiercluster.store.ranking import (
     MAX_HITS,
+    PRECIOUS_S,
     Amount,
     Ranking,
     Tally,
@@ -70,7 +71,12 @@ def gain_in(worth: int, word: int) -> float:
 
 def _cost_in(worth: int) -> float:
     """In seconds per byte."""
-    return COSTS_S[worth >> _HITS_BITS & COST >> COST_SHIFT] / bytes_in(worth)
+    return _seconds_in(worth) / bytes_in(worth)
+
+
+@cache
+def _seconds_in(worth: int) -> float:
+    return COSTS_S[worth >> _HITS_BITS & COST >> COST_SHIFT]
 
 
 class SlotTally:
@@ -114,6 +120,11 @@ class RowWorths:
         rows, at = self._search(id)
         return rows[at] & MAX_WORTH if at >= 0 else 0
 
+    def rows_in(self, slot: int) -> Iterator[tuple[int, int]]:
+        """Yield the id and the worth of each row, the oldest first."""
+        for row in self._slots.get(slot, _NO_ROWS):
+            yield slot << ROW_BITS | row >> WORTH_BITS, row & MAX_WORTH
+
     def _search(self, id: int) -> tuple[array[int], int]:
         rows, number = self._slots.get(id >> ROW_BITS, _NO_ROWS), id & ROW_MASK
         at = bisect_left(rows, number << WORTH_BITS)
@@ -153,6 +164,8 @@ class RowWorths:
         self._by_band.add(band, count * bytes_in(worth))
         if is_valuable(band) and not row & _IS_MANIFEST:
             self.valuable.add(slot, worth, count)
+            if _seconds_in(worth) >= PRECIOUS_S:
+                self._by_band.precious[band] += count
         if row & _LACKS_COPY:
             self.lacking.add(slot, worth, count)
 

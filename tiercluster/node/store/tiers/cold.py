@@ -28,6 +28,7 @@ HEADROOM_SHARE = 16  # of the file system is left free
 MAX_HEADROOM_BYTES = 64 * 2**20
 LEAST_SHARE = 16  # of the tier stays with the log, and with the ledger, however large a value is
 NEAR_SHARE = 0.75  # of the limit
+MARGIN_SHARE = 64  # see `margin_bytes`
 SPARE_SHARE = 4  # see `follows`
 NOT_TO_FOLLOW = 0, True  # in place of `DiskBudget.standing`, for a copy that is wanted back
 
@@ -73,6 +74,7 @@ class DiskBudget:
         self.largest_value_bytes = 0
         self.wanted_bytes = 0
         self._wanting_bytes = 0  # of the waiting part's whole value
+        self._largest_newcomer = 0, 0  # the stamp and the size of a large value
         self._own = capacity_bytes  # as configured
         self._space_bytes = sys.maxsize  # that the file system leaves the tier
         self._lent = 0  # the capacity that the present loan allows
@@ -247,13 +249,47 @@ class DiskBudget:
 
     def admits(self, size_bytes: int, band: int, evicts: int) -> bool:
         """Whether to take a copy of a row or a part, given what it may evict (`Evicts`)."""
-        if evicts > Evicts.LESSER or size_bytes <= (free_bytes := self._free_bytes):
+        if evicts > Evicts.LESSER or size_bytes <= self._free_bytes:
             return True
-        # Newcomers are not evicted, and any of the lesser values may be one.
-        lesser_bytes = (
-            self._bytes_up_to(highest_evicted(band, evicts)) - self.limit // NEWCOMERS_SHARE
-        )
-        return evicts != Evicts.NEVER and size_bytes <= free_bytes + lesser_bytes
+        highest = highest_evicted(band, evicts)
+        return evicts != Evicts.NEVER and size_bytes <= self._room_up_to(highest)
+
+    def note_newcomer(self, stamp: int, value_bytes: int) -> None:
+        """A large value has got another part, and with it this stamp and size."""
+        if value_bytes >= self._largest_newcomer_bytes:
+            self._largest_newcomer = stamp, value_bytes
+
+    @property
+    def _largest_newcomer_bytes(self) -> int:
+        stamp, value_bytes = self._largest_newcomer
+        return value_bytes if stamp >= self.ranking.oldest_newcomer(self.limit) else 0
+
+    def _room_up_to(self, highest: int) -> int:
+        """Return the room that is free, or can be freed by evictions up to this band."""
+        row_bytes = self.ranking.rows.up_to(highest)
+        part_bytes = self.ranking.parts.up_to(highest)
+        # Newcomers are not evicted, and any of the lesser values may be one. As rows they may take
+        # more room than their bytes, and so may a single large value.
+        new_bytes = self.limit // NEWCOMERS_SHARE
+        new_row_bytes = min(row_bytes, new_bytes)
+        as_rows = self.room_of_rows(new_row_bytes) + new_bytes - new_row_bytes
+        kept_bytes = max(new_bytes, as_rows, min(self._largest_newcomer_bytes, part_bytes))
+        return self._free_bytes + max(self._bytes_up_to(highest) - kept_bytes, 0)
+
+    def extra_room(self, band: int) -> int:
+        """Return what can be written before extra copies of this band must go (`extra_copies`).
+        They displace no precious value, and a valuable one only if that is worth much less."""
+        precious = self.ranking.rows.precious + self.ranking.parts.precious
+        return self._room_up_to(highest_lesser(min([max(band, MUCH_LESS), *precious])))
+
+    @property
+    def margin_bytes(self) -> int:
+        """What extra copies leave of their room, since the room of a row is only an estimate."""
+        return self.limit // MARGIN_SHARE
+
+    def admits_extra(self, size_bytes: int, band: int) -> bool:
+        """Whether an extra copy could stay. The second margin keeps out one that has just gone."""
+        return size_bytes + 2 * self.margin_bytes <= self.extra_room(band)
 
     def follows(self, band: int, their_limit: int, is_short: bool) -> bool:
         """Whether to evict a value because another disk has, which has that limit and `is_short`.

@@ -9,8 +9,10 @@ import pytest
 
 from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS, Evicts, PartState
 from tiercluster.node.settings import MiB
+from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.parts import room
 from tiercluster.node.store.parts.room import COLLECTOR_S, Room
+from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.node.store.tables.missing import Missing
 from tiercluster.node.store.tables.part_table import (
@@ -41,10 +43,11 @@ class Disk:
             parts=self.table,
             budget=self.budget,
         )
-        store.ledger = SimpleNamespace(is_open=True)
+        store.ledger = SimpleNamespace(is_open=True, yielding={})
         view = SimpleNamespace(others_up=["n2"], map=SimpleNamespace(copies=1))
+        extras = ExtraCopies(store, SecondCopies(view))
         self.room = Room(
-            view, store, self.collector, self.sent, self.budget.capacity, lambda: False
+            view, store, self.collector, self.sent, self.budget.capacity, lambda: False, extras
         )
         self._random, self._ids = Random(seed), dict[object, bytes]()
 
@@ -306,3 +309,11 @@ def test_a_loop_hits_on_an_old_disk_where_measured_costs_leave_no_ties() -> None
     assert not any(map(is_hit, range(100, 20_000)))
     hits = [sum(map(is_hit, range(42))) for _ in range(4)]
     assert hits[-1] > 28
+
+
+def test_a_huge_cheap_value_is_room_for_extra_copies_only_once_it_is_no_newcomer() -> None:
+    disk = Disk(10)
+    disk.write("huge", cost_s=0.0, size=8 * SIZE)
+    assert not disk.budget.admits_extra(3 * SIZE, band=0)
+    disk.write("next", cost_s=0.0)
+    assert disk.budget.admits_extra(3 * SIZE, band=0)

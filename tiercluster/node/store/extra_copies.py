@@ -1,0 +1,113 @@
+"""Gives up extra copies before a full disk evicts anything that is worth keeping. A pure core.
+
+A copy is *extra* if this node has it only in place of a member or a disk that is away, while one of
+the slot's usual holders has it, too (`SecondCopies.extra`). Such copies only borrow their room:
+
+    taken --while two margins of `DiskBudget.extra_room` are left
+    given up --once less than one margin is left--> the other holders count it as lacking
+
+So each disk keeps of its own slots what it would have kept without the fault, and the member that
+returns gets that back. See docs/decisions/0075-one-ranking.md.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import cache
+
+from tiercluster.cluster.large.placement import slot_of_part
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.second_copies import SecondCopies
+from tiercluster.node.store.tables.batches import MANIFEST_BIT
+from tiercluster.node.store.tables.part_table import room_for
+from tiercluster.node.store.tables.worths import band_in, bytes_in
+from tiercluster.store.parts import Part
+
+TURN_COPIES = 2048  # rows, and parts, that one turn passes over; and the rest of the last slot
+MAX_YIELDING = 4096  # rows that one commit gives up
+
+
+class ExtraCopies:
+    """Goes round the extra parts and rows, whenever the disk is about to evict.
+
+    Attributes:
+        on_parts_gone: Gets the ids of the large values of which parts were given up.
+    """
+
+    def __init__(self, store: EntryStore, rule: SecondCopies) -> None:
+        self._store = store
+        self._rule = rule
+        self._slots = deque[int]()  # the next to be searched first
+        self.on_parts_gone: Callable[[list[bytes]], None] = lambda ids: None
+
+    def use_map(self) -> None:
+        """Choose anew: a row that was to go may be the last copy now."""
+        self._slots = deque(sorted(self._rule.extra))
+        self._store.ledger.yielding.clear()
+
+    @property
+    def is_freeing(self) -> bool:
+        """Whether the next commit is going to free room."""
+        return bool(self._store.ledger.yielding) and self._store.ledger.is_open
+
+    def includes(self, part: Part) -> bool:
+        """Whether a copy of the part on this node is extra."""
+        return slot_of_part(part) in self._rule.extra
+
+    def give_way(self, needed_bytes: int = 0) -> None:
+        """Free room for what was written, and for so much more. Rows go with the next commit."""
+        if not self._slots or self._store.is_sealed:
+            return
+        self._drop_parts(needed_bytes)
+        if self._store.ledger.is_open:
+            self._choose_rows(needed_bytes)
+
+    def _shortfall(self, needed_bytes: int) -> Callable[[int], int]:
+        """Return a function from a band to the bytes to free before its extra copies may stay."""
+        budget = self._store.budget
+        ledger = self._store.ledger
+        leaving = filter(None, map(ledger.worths.get, ledger.yielding))
+        needed_bytes += budget.margin_bytes - budget.room_of_rows(sum(map(bytes_in, leaving)))
+        return cache(lambda band: needed_bytes - budget.extra_room(band))
+
+    def _drop_parts(self, needed_bytes: int) -> None:
+        table = self._store.parts
+        shortfall = self._shortfall(needed_bytes)
+        chosen = []
+        freed_bytes = 0
+        for _ in range(min(len(table.extra), TURN_COPIES)):
+            if freed_bytes >= shortfall(0):
+                break
+            held = next(iter(table.extra))
+            table.extra.move_to_end(held)
+            may_go = held.is_stored and not held.is_short
+            must_go = freed_bytes < shortfall(table.values[held.part.id].band)
+            if may_go and must_go and self.includes(held.part):
+                chosen.append(held)
+                freed_bytes += room_for(held.part)
+        for held in chosen:
+            table.remove(held)
+        self.on_parts_gone([held.part.id for held in chosen])
+
+    def _choose_rows(self, needed_bytes: int) -> None:
+        """Manifests stay: they free next to nothing."""
+        ledger = self._store.ledger
+        shortfall = self._shortfall(needed_bytes)
+        freed_bytes = 0
+        passed = 0
+        for _ in range(len(self._slots)):
+            if freed_bytes >= shortfall(0) or passed >= TURN_COPIES:
+                break
+            self._slots.rotate(-1)
+            slot = self._slots[-1]
+            for id, worth in ledger.worths.rows_in(slot):
+                may_go = not (id & MANIFEST_BIT or id in ledger.pending or id in ledger.yielding)
+                has_place = len(ledger.yielding) < MAX_YIELDING
+                if may_go and has_place and freed_bytes < shortfall(band_in(worth)):
+                    ledger.yielding[id] = ledger.commit
+                    freed_bytes += self._store.budget.room_of_rows(bytes_in(worth))
+                    # A read can find the row gone before the commit is reported.
+                    self._store.completeness.thin((slot,))
+                else:
+                    passed += 1
