@@ -14,8 +14,8 @@ from bisect import bisect_left
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import pairwise
-from os.path import commonprefix
+from itertools import pairwise, takewhile
+from operator import eq
 from statistics import median_high
 from typing import NamedTuple
 
@@ -118,7 +118,7 @@ def _merged(prefixes: _Prefixes) -> _Prefixes:
 def _common_length(first: bytes, second: bytes) -> int:
     if not second.startswith(namespace_of(first)):
         return 0
-    return len(commonprefix((first, second)))  # noqa: RUF071 - keys, not paths
+    return sum(takewhile(bool, map(eq, first, second)))
 
 
 class Baseline(NamedTuple):
