@@ -152,3 +152,14 @@ def test_a_copy_from_after_the_last_ping_restores_nothing(
     kill_disk(cluster, other)
     come_back(cluster, copied)
     judge(cluster, may_miss=ANY)
+
+
+def test_a_replica_hears_at_once_that_a_write_has_settled(make: Make) -> None:
+    """Until then, a departure of the owner would cost the value that it has just acknowledged."""
+    cluster, key = stocked(make, "n2", "n3")
+    replica: Any = cluster.nodes[2].core
+    for _ in range(8):
+        assert cluster.call(cluster.api.set(key, b"new", None, persist=True)) is True
+        cluster.wait(0.03)
+        assert not replica.engine.sender.uncommitted
+        cluster.wait(0.33)

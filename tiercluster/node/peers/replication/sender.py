@@ -595,12 +595,12 @@ class ReplicationSender:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any change or message is unconfirmed. The shard then ticks more often, so that
-        lost messages are resent promptly."""
+        """Whether any change or message is unconfirmed, or not reported as committed. The shard
+        then ticks more often, so that lost messages are resent promptly."""
         if self._answers.has_dirty or self._barriers.raised:
             return True
         for stream in self._streams.values():  # noqa: SIM110 - asked for each request
-            if stream.unconfirmed:
+            if stream.unconfirmed or stream.own_lag.due:
                 return True
         return False
 
@@ -631,7 +631,8 @@ class ReplicationSender:
         by which the replica trims its uncommitted suffix."""
         self.sent += 1
         sent_ms = self.contact.clock_ms(stream.node, now)
-        lag = self._own_lag(stream, message) if self._ledger.dirty or self._ledger.cleared else None
+        may_lag = self._ledger.dirty or self._ledger.cleared or stream.own_lag.due
+        lag = self._own_lag(stream, message) if may_lag else None
         if lag or self._replicated < self._position:
             stream.is_unsettled = True
         marks = sent_ms, self._position, self._replicated, lag, self._ledger.durable
@@ -695,6 +696,9 @@ class ReplicationSender:
         """After how long an idle stream gets an empty message."""
         is_awaited = any(barrier.stream is stream for barrier in self._barriers.raised)
         if is_awaited or self.pressure_of(stream.node) > Pressure.NO_ROOM:
+            return POLL_S
+        # Until the replica hears of our commit, it would log those keys as changed if we left.
+        if 0 < stream.own_lag.due <= self._ledger.durable:
             return POLL_S
         lag = stream.replica_lag
         may_catch_up = (lag.messages or lag.unknown_until) and stream.node in self._with_disk
