@@ -200,3 +200,20 @@ def test_nothing_old_returns_if_the_heir_has_left_too(make: Make, order: str, wa
     leave(cluster, "3", way)
     come_back(cluster, order)
     judge(cluster, may_miss=("",))
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_the_logs_outlast_a_clean_restart_of_all_others(make: Make, is_late: bool) -> None:
+    cluster = make(2, voters=1, replicas=1)
+    stock(cluster)
+    leave(cluster, "2", "crash")
+    change(cluster)
+    leave(cluster, "1", "stop")
+    cluster.wait(RESUMED_S)
+    cluster.nodes[0].start()
+    if is_late:
+        cluster.wait(RESUMED_S)
+        for key in names("small"):
+            cluster.delete(key)
+    come_back(cluster, "2")
+    judge(cluster)

@@ -39,6 +39,7 @@ from typing import assert_never
 
 import cbor2
 
+from tiercluster.cluster.protocol.messages import SlotHistory
 from tiercluster.cluster.protocol.routing import SLOTS, holders, holders_and_guests
 from tiercluster.node.common.cold_messages import (
     ColdClose,
@@ -85,6 +86,7 @@ from .saved_index import (
     commits_in,
     header_in,
     holding_in,
+    plain_log,
     restore,
     saved,
     unpacked,
@@ -158,6 +160,7 @@ class Shutdown:
         self.holding = Holding(TierMap(), "", frozenset(), frozenset(), frozenset())
         self._unreplicated: Unreplicated = []
         self._unsettled: Mapping[int, Changes] = {}
+        self._logs: list[SlotHistory] = []
         self.closed: StoreClosed | None = None
 
     @property
@@ -190,6 +193,8 @@ class Shutdown:
         owned = frozenset(slot for slot in slots if directory.owned[slot])
         lacking = frozenset(filter(store.completeness.may_lack, range(SLOTS)))
         self.holding = Holding(tier_map, incarnation, slots, owned, lacking)
+        logs = store.change_log.slots
+        self._logs = [logs[slot].history(slot) for slot in sorted(owned.intersection(logs))]
         self._unreplicated, self._left_before = unreplicated, store.left.total()
         store.seal()
 
@@ -344,7 +349,8 @@ class Shutdown:
         holding = replace(holding, incomplete=holding.incomplete.union(lacking), entries=on_disk)
         marker = holding.incarnation or self._token, store.tier_health.generation(COLD)
         header = Header.of(store, holding.encode(), self._wall.stamp(now), self._unsettled)
-        header = header._replace(commits=self._ledger.commits_on_disk, locks=locks)
+        logs = [*map(plain_log, self._logs)]
+        header = header._replace(commits=self._ledger.commits_on_disk, locks=locks, logs=logs)
         return marker, saved(store, header, self._unreplicated)
 
 
@@ -733,12 +739,16 @@ class Startup:
         if lacks_ledger or store.left.total() > left_before:
             holding = replace(holding, incomplete=holding.slots)
         self._doubt(opened, [slot for slot in range(SLOTS) if slot not in slots])
-        self._peering.inherit(holding.map.version, header_in(opened.index).unsettled_changes)
+        header = header_in(opened.index)
+        owned = self._still_owned(holding)
+        is_same_history = holding.map.recovery == self._view.map.recovery
+        logs = [log for log in header.histories if is_same_history and log.slot in owned]
+        self._peering.inherit(holding.map.version, header.unsettled_changes, logs)
         # The rows that give way to a replica must be hidden on the disk, too:
         # 1. x = 2 reaches the replica but not our ledger, which has x = 1. We crash, and resume.
         # 2. A client reads x = 2, which we fetch from the replica.
         # 3. All crash before our next commit. The ledger is still valid, and has x = 1.
-        if self._still_owned(holding) - slots:
+        if owned - slots:
             store.ledger.hold_all_keys()
         # Incomplete slots may have had unchecked entries at the seal.
         below = store.packed.index.leaves.keys() | store.ledger.unloaded

@@ -13,12 +13,13 @@ from __future__ import annotations
 import struct
 from array import array
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass
-from itertools import compress
+from dataclasses import astuple, dataclass
+from itertools import compress, starmap
 from typing import Any, NamedTuple
 
 import cbor2
 
+from tiercluster.cluster.protocol.messages import Departure, SlotHistory
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.wall_clock import Stamp, WallClock
 from tiercluster.node.peers.replication.stream import Op
@@ -90,6 +91,7 @@ class Header(NamedTuple):
         unsettled: By slot, the keys whose rows other holders may lack (`peering`).
         commits: After a clean stop, the bounds of the range in which the last commit lies.
         locks: After a clean stop, the serialized locks.
+        logs: After a clean stop, the logs of changes of the owned slots; see `plain_log`.
     """
 
     holding: bytes
@@ -102,6 +104,7 @@ class Header(NamedTuple):
     unsettled: Mapping[int, PlainChanges]
     commits: Sequence[int] = (0, 0)
     locks: bytes = b""
+    logs: Sequence[Sequence[Any]] = ()
 
     @classmethod
     def of(
@@ -126,8 +129,21 @@ class Header(NamedTuple):
     def unsettled_changes(self) -> dict[int, Changes]:
         return {slot: Changes.of(plain) for slot, plain in self.unsettled.items()}
 
+    @property
+    def histories(self) -> list[SlotHistory]:
+        return [
+            SlotHistory(slot, since, intervals, tuple(starmap(Departure, departures)), *flags)
+            for slot, since, intervals, departures, *flags in self.logs
+        ]
+
     def encode(self) -> bytes:
         return _section(self)
+
+
+def plain_log(log: SlotHistory) -> Sequence[Any]:
+    """Return an element of `Header.logs`."""
+    departures = [*map(astuple, log.departures)]
+    return log.slot, log.since, log.intervals, departures, log.lacks, log.is_partial
 
 
 class _LogTable(NamedTuple):

@@ -57,6 +57,7 @@ class Peering:
         self._began = [0] * SLOTS  # the version with which each slot's interval began, or a later
         self._held_in = 0  # the version of the last map in which this node held slots
         self._inherited: Mapping[int, Changes] = {}
+        self._saved_logs: dict[int, SlotHistory] = {}  # of an adopted disk, until the next map
         self._unshared: dict[int, Changes] = {}  # unsettled until the replicas have the slot's log
         self._ticket = 0  # of the last loss that the logs know of
         self._close_at = inf
@@ -90,9 +91,13 @@ class Peering:
             found[slot].update(self._unshared[slot])
         return found
 
-    def inherit(self, version: int, unsettled: Mapping[int, Changes]) -> None:
+    def inherit(
+        self, version: int, unsettled: Mapping[int, Changes], logs: Iterable[SlotHistory]
+    ) -> None:
         """Continue from an adopted disk, which was written under the map of this version. The next
-        `use_map` logs what was unsettled then."""
+        `use_map` logs what was unsettled then, and continues the ``logs``. Nobody may have served
+        their slots since they were saved."""
+        self._saved_logs = {log.slot: log for log in logs}
         self._held_in = version
         self._inherited = unsettled
 
@@ -134,6 +139,8 @@ class Peering:
         old = self._map
         new = self._map = self._view.map
         self._close_at = inf if _is_anybody_away(new) else now + LINGER_S
+        saved_logs = self._saved_logs
+        self._saved_logs = {}
         if new.recovery != old.recovery or not self._state.incarnation:
             self._logs.clear()
         if self._state.incarnation:
@@ -141,6 +148,8 @@ class Peering:
         if new.holders_version <= old.version:
             return []
         moved = self._use_holders(old, new)
+        for slot in saved_logs.keys() & moved:
+            self._logs[slot].precede(saved_logs[slot])
         if not self._store.is_sealed:
             self._inherited = {}
         owned = [slot for slot in moved if self._store.directory.owned[slot]]

@@ -11,7 +11,7 @@ opens, exchanges and closes the logs. See docs/decisions/0102-the-change-log.md.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tiercluster.cluster.protocol.messages import Departure, SlotHistory
 from tiercluster.node.store.tables.key_hashes import KeyHashes
@@ -98,6 +98,12 @@ class SlotLog:
         return SlotHistory(
             slot, self.since, intervals, self.departures, self.lacks, self.is_partial
         )
+
+    def precede(self, saved: SlotHistory) -> None:
+        """Put the log that a clean stop has saved before this one, unless this has a gap."""
+        if not self.is_partial:
+            departures = saved.departures + self.departures
+            self.follow(replace(saved, departures=departures, lacks=saved.lacks or self.lacks))
 
     def follow(self, history: SlotHistory) -> None:
         """Take over the owner's log. Keys that only this node knows of stay."""
