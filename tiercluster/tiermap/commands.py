@@ -407,6 +407,7 @@ class HandedOver(CommandHeader):
         stops: True if the node is stopping, False if it is being drained.
         along: Members of the same machine that leave in the same step for the same reason. Each
             slot must have a holder that stays.
+        keeping: Those of all these members whose disks keep last copies of costly values.
     """
 
     node: NodeId
@@ -414,6 +415,7 @@ class HandedOver(CommandHeader):
     known: Count
     stops: bool = False
     along: Incarnations = ()
+    keeping: NodeIds = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -770,6 +770,7 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         lost_by=(),
         out_of_sync_version=0,
         stopping=False,
+        keeps_last_copies=False,
         disk_of=command.disk_of if keeps_cold else "",
         has_crashed=keeps_cold and command.has_crashed,
         reason="restarted" if member.state is NodeState.UP else f"came back after {member.state}",
@@ -1408,7 +1409,9 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
         if isinstance(member, Verdict):
             return member
         stopping = member.stopping or command.stops  # its NodeStopping may have been lost
-        after = with_member(after, replace(member, handed_over=True, stopping=stopping))
+        keeps = node in command.keeping
+        released = replace(member, handed_over=True, stopping=stopping, keeps_last_copies=keeps)
+        after = with_member(after, released)
         serving |= {member.id} if member.serves else set()
     who = command.node + (f" and {len(command.along)} more" if command.along else "")
     if not serving:  # members that own no keys have nothing to hand over

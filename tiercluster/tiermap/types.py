@@ -369,6 +369,7 @@ class Member:
     whole_in: Count = 0  # the last resumption, if it had all its entries while others had crashed
     declines_vote: bool = False  # the autopilot gives it none (`start --no-vote`)
     visits: Slots = ()  # the slots that it replicates as a guest (`Visit`)
+    keeps_last_copies: bool = False  # its stop left costly values that others had no room for
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]

@@ -8,7 +8,8 @@ import pytest
 
 from tests.cli.conftest import Run
 from tests.cli.staged import StagedCluster, stopped
-from tests.harness.memory_cluster import failed
+from tests.harness.memory_cluster import failed, joined
+from tiercluster.tiermap import HandedOver
 
 LAST = {"values_at_risk": 12, "last_copies": 12, "last_copy_bytes": 1000}
 FIGURE = "12 costly or much-read values"
@@ -98,3 +99,34 @@ def test_a_removal_that_ends_replication_needs_force_while_values_are_at_risk(
     ran = run("node", "remove", "n3")
     assert (ran.code, FIGURE in ran.err) == (6, True)
     assert run("node", "remove", "n3", "--force").code == 0
+
+
+def stop_with_last_copies(cluster: StagedCluster) -> None:
+    known = cluster.map.version
+    handed = HandedOver(id="h", by="n2", node="n2", incarnation="n2-a", known=known, stops=True)
+    cluster.commit(replace(handed, keeping=("n2",)))
+    cluster.commit(stopped("n2"))
+
+
+@pytest.mark.parametrize(
+    ("line", "non_voter"), [("remove n2", "n2"), ("drain n2", "n2"), ("replace n2 n3", "n3")]
+)
+def test_a_node_that_stopped_with_last_copies_is_given_up_only_by_force(
+    run: Run, cluster: StagedCluster, line: str, non_voter: str
+) -> None:
+    run("voter", "remove", non_voter)
+    stop_with_last_copies(cluster)
+    before = cluster.map
+    ran = run("node", *line.split())
+    assert (ran.code, cluster.map) == (6, before)
+    assert "start n2 and drain it" in ran.err
+    forced = run("node", "remove", "n2", "--force")
+    assert forced.code == 0
+    assert "warning: n2 stopped with the last copy" in forced.err
+
+
+def test_the_map_forgets_the_last_copies_of_a_node_that_is_back(cluster: StagedCluster) -> None:
+    stop_with_last_copies(cluster)
+    assert cluster.map.members[1].keeps_last_copies
+    cluster.commit(replace(joined("n2"), id="again", incarnation="n2-b", expected="n2-a"))
+    assert not cluster.map.members[1].keeps_last_copies

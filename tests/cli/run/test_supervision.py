@@ -235,3 +235,10 @@ def test_a_weight_that_a_shard_has_kept_holds_for_new_shards_and_ends_the_change
 def test_a_refused_machine_forgets_the_shards_that_never_ran() -> None:
     machine = Machine(2, had=1)
     assert Save(Record({0: ""}, 1)) in machine.core.handle(Ended("n1", Exit.DISMISSED), 0.0)
+
+
+def test_a_shard_that_is_left_over_with_last_copies_is_removed_by_force() -> None:
+    machine = Machine(1, had=2).serving()
+    assert machine.tell(machine.map()) == [Signal("n1.1", SIGTERM)]
+    down = machine.map(state=NodeState.DOWN, handed_over=True, keeps_last_copies=True)
+    assert machine.tell(Ended("n1.1", Exit.TERMINATED), down) == [Remove("n1.1", force=True)]

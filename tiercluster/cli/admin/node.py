@@ -9,6 +9,7 @@ from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cluster.protocol.last_copies import kept_by_stopped
 from tiercluster.node.monitoring.health.findings import new_voter_for
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import (
@@ -228,6 +229,10 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
                 "should vote"
             )
             raise Stop(Code.REFUSED, text)
+        shards = proposals.whole_node(tier_map, old).nodes
+        if loss := kept_by_stopped([m for m in tier_map.present if m.id in shards]):
+            override = f"`voter replace {old} {new}` and `node remove {old} --force`"
+            raise Stop(Code.REFUSED, f"{loss}; to give them up, run {override}")
         voter.pass_vote(admin, old, new, timeout)
     unchanged = f"{new} was already a voter and {old} was not: the voters are unchanged"
     click.echo(unchanged if comes.votes else f"{new} has replaced {old} as a voter", err=True)

@@ -189,8 +189,8 @@ class Machine:
                 self._write(node, member.IS_ALIVE)
             case decided.EndLoan(node):
                 self._write(node, member.END_LOAN)
-            case decided.Remove(node):
-                self._propose(partial(RemoveNode, node=node))
+            case decided.Remove(node, force):
+                self._propose(partial(RemoveNode, node=node, force=force))
             case decided.TakeBack(node):
                 self._propose(partial(Restore, node=node, tiers=TIERS))
             case decided.Delete(number):

@@ -92,6 +92,7 @@ class EndLoan:
 @dataclass(frozen=True, slots=True)
 class Remove:
     node: str
+    force: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -409,7 +410,7 @@ class Supervision:
         # Only the map tells whether others have its keys. A stop that has given up does not.
         is_drained = all(record.admin is AdminState.OUT for record in member.tiers)
         if member.state is NodeState.DOWN and (member.handed_over or is_drained):
-            return [Remove(process.node)] if may_go else []
+            return _remove(member) if may_go else []
         if may_go and process.state is _State.SERVING and _is_placed(process, member):
             process.state = _State.STOPPING
             return [Signal(process.node, SIGTERM)]
@@ -430,6 +431,15 @@ class Supervision:
     def _save(self, record: Record) -> list[Action]:
         was, self._record = self._record, record
         return [Save(record)] if record != was else []
+
+
+def _remove(member: Member) -> list[Action]:
+    """Remove a left-over shard, even with last copies: waiting would make no room for them."""
+    if not member.keeps_last_copies:
+        return [Remove(member.id)]
+    effect = "costly values that no other member had room for are lost"
+    warning = log("warning", "shard_removed_with_last_copies", shard=member.id, effect=effect)
+    return [warning, Remove(member.id, force=True)]
 
 
 def _end_loans(processes: Iterable[_Process]) -> list[Action]:

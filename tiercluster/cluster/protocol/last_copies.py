@@ -8,6 +8,8 @@ does, from these counters in the members' statuses (decision 0028):
     last_copy_bytes    the room that they take
     rows_too_large     how many of them are too large for the disks of their other holders
     spare_bytes        the room on its disk that is free, or taken by cheap values
+
+A stopped member has no status. For it, the map has `Member.keeps_last_copies`.
 """
 
 from __future__ import annotations
@@ -62,11 +64,27 @@ def loss_by(command: Command, tier_map: TierMap, status_of: StatusOf) -> str:
 
     named = [m for m in tier_map.present if m.id in (command.node, *command.along)]
     if isinstance(command, RemoveNode):
-        return _unless_handed_over(named, count) or _of_last_replicas(tier_map, after.map, count)
+        return (
+            kept_by_stopped(named)
+            or _unless_handed_over(named, count)
+            or _of_last_replicas(tier_map, after.map, count)
+        )
     leaving = [m for m in named if m.tier(Tier.COLD).admin is not AdminState.OUT]
     if Tier.COLD not in command.tiers:
         return ""
-    return _of_drain(leaving, after.map, count)
+    return kept_by_stopped(leaving) or _of_drain(leaving, after.map, count)
+
+
+def kept_by_stopped(members: Sequence[Member]) -> str:
+    """Say which of the members have stopped with last copies, and what to do; empty if none."""
+    keeping = [member for member in members if member.keeps_last_copies]
+    if not keeping:
+        return ""
+    return (
+        f"{listed([m.id for m in keeping])} stopped with the last copy of costly or much-read "
+        "values, which the others had no room for: add a node, or increase --cold, then start "
+        f"{keeping[0].first_member} and drain it"
+    )
 
 
 def costly_values(count: int) -> str:

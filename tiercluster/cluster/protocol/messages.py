@@ -905,6 +905,7 @@ class Ping(Fields):
     commit: Unsigned = 0  # the last one of its ledger
     has_suspended: bool = False  # rows, for which it needs the logs of changes
     progress: Unsigned = 0  # rises while its copying gets anywhere
+    keeps_last_copies: bool = False  # it is stopping, and others have no room for them
 
 
 @message

@@ -64,7 +64,7 @@ class ProbeDenied:
 @dataclass(frozen=True, slots=True)
 class PingReceived:
     """A member's ping arrived at ``at`` (monotonic seconds). Our answer lets the member serve until
-    ``leased_until``. ``lacking``: its incomplete slots. ``sole_parts`` and ``progress``: as in
+    ``leased_until``. ``lacking``: its incomplete slots. The fields after it are as in
     `ShardTurn`."""
 
     node: str
@@ -78,6 +78,7 @@ class PingReceived:
     lacking: int = 0
     sole_parts: int = 0
     progress: int = 0
+    keeps_last_copies: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +138,7 @@ class ShardTurn:
     ``lost``: the costly values that this process has found lost, by cause.
     ``visits``: the slots in which this node wants to be a guest.
     ``progress``: rises while its copying gets anywhere (`store/progress.py`).
+    ``keeps_last_copies``: it is stopping, and no other member has room for some costly values.
     """
 
     at: float
@@ -156,6 +158,7 @@ class ShardTurn:
     lost: tuple[tuple[Loss, int], ...] = ()
     visits: tuple[int, ...] = ()
     progress: int = 0
+    keeps_last_copies: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -361,6 +361,7 @@ class Coordinator:
     def _note_copying(self, node: str, report: ShardTurn | PingReceived, now: float) -> None:
         """Record what a member has yet to pass on. Its progress extends all waits for copies."""
         self._rebalance.sole_parts[node] = report.sole_parts
+        self._rebalance.keeps_last_copies[node] = report.keeps_last_copies
         if report.progress > self._progress.get(node, 0):
             self._replicas.note_progress(now)
             for deadline in self._handover_deadlines():

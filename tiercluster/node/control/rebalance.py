@@ -35,6 +35,7 @@ class Rebalancer:
         self._fully_synced: dict[str, tuple[str, int]] = {}
         self._leaving: dict[str, str] = {}  # the incarnation of each member that announced its exit
         self.sole_parts: dict[str, int] = {}  # as each member has last reported
+        self.keeps_last_copies: dict[str, bool] = {}  # likewise
 
     def note(
         self,
@@ -111,6 +112,7 @@ class Rebalancer:
             known=tier_map.version,
             stops=is_stopping,
             along=tuple((m.id, m.incarnation) for m in along),
+            keeping=tuple(m.id for m in (me, *along) if self.keeps_last_copies.get(m.id)),
         )
         return [Proposal("hand over", tier_map.version, command)]
 

@@ -589,6 +589,7 @@ class ShardCore:
         self._heartbeats.sole_parts = sole_parts
         progress = self._background.progress.steps
         self._heartbeats.progress = progress
+        self._heartbeats.keeps_last_copies = self.engine.keeps_last_copies
         ledger = self.engine.store.ledger.is_used, self.engine.ledger.version_to_void
         health = self.engine.tier_health
         disk = COLD in health.writable, health.tiers[COLD].is_read_only
@@ -607,6 +608,7 @@ class ShardCore:
             *disk,
             visits=visits,
             progress=progress,
+            keeps_last_copies=self._heartbeats.keeps_last_copies,
         )
         if self.engine.store.is_sealed:
             turn = replace(turn, complete_in=self.engine.shutdown.holding.complete_in)

@@ -590,6 +590,11 @@ class ShardEngine:
             note=self._recovery.note(place),
         )
 
+    @property
+    def keeps_last_copies(self) -> bool:
+        """Whether this node's stop leaves costly values that no other member has room for."""
+        return self.reconciler.keeps_last_copies or self.parts.replicator.keeps_last_copies
+
     def _copy_counters(self) -> tuple[tuple[str, int], ...]:
         """Of small and large values together; see `cluster/protocol/last_copies.py`."""
         rows, parts = self.reconciler, self.parts.replicator

@@ -123,6 +123,7 @@ class Heartbeats:
         self.is_leaving = self.hands_over = False
         self.sole_parts = 0
         self.progress = 0
+        self.keeps_last_copies = False
 
     def update_members(self, now: float) -> None:
         """Take the view's new map: whom to ping, and whose grants the lease needs. See
@@ -334,6 +335,7 @@ class Heartbeats:
             self._sender.durable,
             self._sender.has_suspended,
             self.progress,
+            self.keeps_last_copies,
         )
         for node in nodes:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
@@ -385,6 +387,7 @@ class Heartbeats:
                 ping.lacking,
                 ping.sole_parts,
                 ping.progress,
+                ping.keeps_last_copies,
             )
             self._outbox.append(ToControl(report))
             fully_synced_in = ping.map_version if is_fully_synced and not ping.leaving else 0

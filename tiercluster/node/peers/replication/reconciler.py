@@ -157,6 +157,10 @@ class Reconciler:
         rows = self._rows(offers.sole_slots, offers.copies is not _Copies.COMPLETE)
         return Amount(rows.values, self._store.budget.room_of_rows(rows.size_bytes))
 
+    @property
+    def keeps_last_copies(self) -> bool:
+        return self._offers.keeps_last_copies
+
     def _rows(self, slots: set[int], with_lacking: bool) -> Amount:
         """All valuable rows of these slots; ``with_lacking``: and others that may lack a copy."""
         worths = self._ledger.worths
@@ -364,6 +368,7 @@ class _Offers:
         short_slots: Those of this node that have too few working disks for their copies.
         sole_slots: Those whose rows no other member can have.
         too_large: The rows that were too large for another holder in the last pass.
+        keeps_last_copies: This node is stopping, and a valuable row has found no room.
 
     ``evict`` removes a key, with its slot, as one that another holder has evicted.
     """
@@ -396,6 +401,7 @@ class _Offers:
         self.short_slots: set[int] = set()
         self.sole_slots: set[int] = set()
         self.too_large = 0
+        self.keeps_last_copies = False
         self._doubted: set[int] = set()  # slots with a new holder, whose rows are not marked yet
         self._pass = Task()
         self._now = self._due = -inf
@@ -571,7 +577,9 @@ class _Offers:
         for key in [key for key, state in left.items() if state in final]:
             del left[key]  # waiting would not help
             self._settle(rows[key])
-            if not self._returns:
+            if self._returns:
+                self.keeps_last_copies = True
+            else:
                 self._ledger.counts["lost_in_handover"] += 1
         return [*left.values()]
 

@@ -159,6 +159,7 @@ class Replicator:
         self._deferred: dict[HeldPart, None] = {}  # their targets were busy in this round
         self._repairs: dict[HeldPart, _Repair] = {}  # written by `_record`
         self.stranded = 0  # how many of those are STRANDED
+        self.keeps_last_copies = False  # this node is stopping, and a valuable part found no room
         self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
         self._lane = background.lane()
@@ -261,6 +262,7 @@ class Replicator:
         self._to_copy = {}
         self._repairs = {}
         self.stranded = 0
+        self.keeps_last_copies = False
         self._round_at = 0.0
         self._to_mark = self._table.held_by_worth()
         self._unmarked = len(self._table)
@@ -473,6 +475,8 @@ class Replicator:
             stays_here = returns and repair.refused
             if not (targets or stays_here):
                 self._record(held, _Repair(_Search.STRANDED, repair.refused))
+            elif not targets and is_valuable:
+                self.keeps_last_copies = True
             lacking = lacking[:1]
         elif self._is_leaving and not self._awaits_stand_ins:
             return True  # one copy that stays is enough: its node makes the others

@@ -290,6 +290,7 @@ def test_two_holders_that_leave_together_do_not_count_on_each_other(three: Nodes
     stop(three, "n2")
     three.wait(SOON_S)
     assert sole_parts(three, "n1") == sole_parts(three, "n2") == 0
+    assert not three.cluster["n1"].core.engine.keeps_last_copies
     assert all("n3" in three.having(part) for part in three.sent_parts())
 
 
@@ -500,6 +501,7 @@ def test_a_stop_evicts_no_costly_value_even_for_much_costlier_ones(make: Make, s
     two.wait(10)
     assert (two.count("evicted"), two.count("large_values_evicted")) == evicted
     assert sole_parts(two, "n1") == two.cluster["n1"].core.engine.reconciler.lacking == 0
+    assert two.cluster["n1"].core.engine.keeps_last_copies
 
 
 @pytest.mark.slow
