@@ -79,3 +79,16 @@ def test_a_long_absence_from_full_disks_loses_no_costly_value(
     store(cluster, "cheap", 0.3, ROW, CHEAP_S)
     come_back(cluster, "3")
     judge(cluster, may_miss=("cheap",))
+
+
+@pytest.mark.parametrize("size_bytes", [ROW, LARGE])
+@pytest.mark.parametrize("cheap_share", [0.0, 0.3])
+def test_a_stop_without_replicas_loses_no_costly_value_that_the_others_have_no_room_for(
+    make: Make, size_bytes: int, cheap_share: float
+) -> None:
+    cluster = make(nodes=2, voters=1, replicas=1, memory_bytes=MEMORY_BYTES, cold_bytes=DISK_BYTES)
+    store(cluster, "costly", 0.75, size_bytes, HOUR_S)  # 56 % of two disks, with one copy
+    leave(cluster, "2", "stop")
+    store(cluster, "cheap", cheap_share, ROW, CHEAP_S)
+    come_back(cluster, "2")
+    judge(cluster, may_miss=("cheap",))

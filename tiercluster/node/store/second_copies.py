@@ -7,6 +7,7 @@
 | stands in for a member that has been away for less than SHORT_OUTAGE_S | nothing |
 | is any other second copy | what is worth much less; if it is valuable, anything cheap |
 | is of a value that a stopping member keeps on its disk | never a valuable one |
+| is for a member that is about to hand the slot back | never a valuable one |
 | is extra: it stands in, beside a usual holder | no precious one; see `extra_copies.py` |
 
 If a second copy evicted its equals, the loss of a node would become a loss of values. See
@@ -44,6 +45,7 @@ class SecondCopies:
         self._moved: set[int] = set()  # the slots whose holders are all about to change
         self.parked: set[int] = set()  # the slots of members that are stopping with their disks
         self.extra: set[int] = set()  # the slots in which copies on this node are extra
+        self._handing_back: set[tuple[str, int]] = set()
         self._ring = Ring(())
         self._filling_first: dict[str, set[int]] = {}
         self._is_degraded = False  # some member counts as no copy, or is still arriving
@@ -64,6 +66,7 @@ class SecondCopies:
         stopping = {member.id for member in tier_map.members if stops_with_disk(member)}
         table = holders(tier_map) if stopping else ()
         self.parked = {slot for slot, nodes in enumerate(table) if stopping.intersection(nodes)}
+        self._handing_back = _handing_back(tier_map)
         self._moved = set()
         if tier_map.old_ring:
             serving, copies = serving_nodes(tier_map), tier_map.copies
@@ -120,7 +123,8 @@ class SecondCopies:
         """What a copy in this slot may evict on that node. ``is_volatile``: no returning member
         would bring the value back."""
         usual = self._usually_evicts(node, slot, now)
-        return min(usual, Evicts.CHEAP) if slot in self.parked and not is_volatile else usual
+        is_safe_elsewhere = slot in self.parked or (node, slot) in self._handing_back
+        return min(usual, Evicts.CHEAP) if is_safe_elsewhere and not is_volatile else usual
 
     def _usually_evicts(self, node: str, slot: int, now: float) -> Evicts:
         member = self._view.members.get(node)
@@ -146,6 +150,25 @@ def is_new(view: MapView, node: str) -> bool:
     """Whether the node is still joining. What it evicts is then no reason for others to follow."""
     member = view.members.get(node)
     return member is not None and is_newcomer(view.map, member)
+
+
+def _handing_back(tier_map: TierMap) -> set[tuple[str, int]]:
+    """Return each node and slot that it holds only until the returning members serve."""
+    ring = ring_of(tier_map)
+    returning = {
+        m.id for m in tier_map.members if m.is_backfilling and not is_newcomer(tier_map, m)
+    }
+    if not returning:
+        return set()
+    serving = serving_nodes(tier_map)
+    present = ring.best(serving, tier_map.copies, tier_map.unplaced)
+    future = ring.best(serving | returning, tier_map.copies, tier_map.unplaced)
+    return {
+        (node, slot)
+        for slot, nodes in enumerate(present)
+        for node in nodes
+        if node not in future[slot]
+    }
 
 
 def _filling_first(tier_map: TierMap) -> dict[str, set[int]]:

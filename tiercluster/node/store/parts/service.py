@@ -305,6 +305,8 @@ class PartService:
         is_extra = self.extras.includes(part) and not is_last
         if is_extra and not self._store.budget.admits_extra(room_for(part), value.band):
             return _moved(PartState.NO_ROOM)
+        if self._store.budget.crowds_newcomers(room_for(part), value.band, args.evicts):
+            return _moved(PartState.NO_ROOM)
         before = counts["large_values_evicted"]
         if args.is_copy and self._rule.is_repair(args.evicts):
             self._store.missing.note_copy(part.size_bytes, now, is_offer=True)

@@ -249,10 +249,20 @@ class DiskBudget:
 
     def admits(self, size_bytes: int, band: int, evicts: int) -> bool:
         """Whether to take a copy of a row or a part, given what it may evict (`Evicts`)."""
+        if self.crowds_newcomers(size_bytes, band, evicts):
+            return False
         if evicts > Evicts.LESSER or size_bytes <= self._free_bytes:
             return True
         highest = highest_evicted(band, evicts)
         return evicts != Evicts.NEVER and size_bytes <= self._room_up_to(highest)
+
+    def crowds_newcomers(self, size_bytes: int, band: int, evicts: int) -> bool:
+        """Whether a valuable copy that is safe on another disk would take the newcomers' share.
+
+        Newcomers are not evicted, so even cheap writes would then evict valuable values."""
+        if evicts != Evicts.CHEAP or not is_valuable(band):
+            return False
+        return size_bytes + self.limit // NEWCOMERS_SHARE + self.least_bytes > self.spare_bytes
 
     def note_newcomer(self, stamp: int, value_bytes: int) -> None:
         """A large value has got another part, and with it this stamp and size."""
