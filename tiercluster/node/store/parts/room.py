@@ -94,6 +94,10 @@ class Room:
         room_bytes = budget.ranked_room(value.size_bytes + needed) - needed
         if value.size_bytes > room_bytes - min(budget.ledger_bytes, budget.least_bytes):
             return PartState.NO_ROOM
+        # A ledger that was given up stays on the disk until the map has voided it.
+        former = self._store.ledger.former
+        if former and budget.used_bytes + former.left_bytes + needed > budget.limit:
+            return PartState.BUSY
         account = self._store.accounts.get(value.namespace)
         if account and (refusal := self._make_in_share(account, value, part, evicts, now)):
             return refusal

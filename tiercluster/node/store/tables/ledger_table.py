@@ -82,6 +82,7 @@ class Rows:
 
     index: PackedIndex
     unloaded: set[int] = field(default_factory=set)
+    left_bytes: int = 0  # that its files may still take after it was given up
 
     def may_have(self, key: bytes, slot: int) -> bool:
         return slot in self.unloaded or self.index.find(key, slot) is not None
@@ -185,6 +186,7 @@ class LedgerTable:
             self.missing.note_given_up(self.index, self.worths)
             if self.unloaded and self._budget.ranking.lowest_row != LAST:
                 self.missing.custody.forget(self.unloaded)
+            self._rows.left_bytes = self._budget.ledger_bytes
             self.former, self.is_open = self.former or self._rows, False
             self.lifetime, self.hidden_in = self.lifetime + 1, self.commit
             self._begin()

@@ -223,6 +223,17 @@ def test_an_abandoned_part_gives_its_room_back() -> None:
     assert (shard.state(ARRIVING), list(shard.cold.files)) == (PartState.ABSENT, [STORED.name])
 
 
+def test_a_part_waits_for_the_room_of_a_ledger_that_is_not_void_yet() -> None:
+    shard = Shard()
+    store = shard.shard.store
+    store.ledger.is_used = True
+    store.budget.ledger_bytes = store.budget.limit - store.budget.file_bytes
+    store.ledger.abandon()
+    assert shard.ask(*write(ABSENT)).state == PartState.BUSY
+    shard.tick(0.1)
+    assert shard.ask(*write(ABSENT)).state == PartState.READY
+
+
 def test_a_second_copy_waits_while_the_writer_is_at_work() -> None:
     shard, copy = Shard(), MovePart(ARRIVING.pack(), 0, 0, Via.RELAY, True, Evicts.NEVER)
     assert shard.ask(copy).state == PartState.BUSY
