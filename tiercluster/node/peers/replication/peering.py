@@ -139,6 +139,7 @@ class Peering:
         old = self._map
         new = self._map = self._view.map
         self._close_at = inf if _is_anybody_away(new) else now + LINGER_S
+        self._note_absences()
         saved_logs = self._saved_logs
         self._saved_logs = {}
         if new.recovery != old.recovery or not self._state.incarnation:
@@ -231,11 +232,16 @@ class Peering:
         """Close the logs when they are needed no longer, or send those of slots with a new loss."""
         if self._unshared and not self._sender.unpeered():
             self._unshared = {}
-        is_due = self._logs and now >= self._close_at
-        if is_due and not any(self._sender.contact.has_suspended.values()):
+        if self._logs:
+            self._note_absences()
+        if now >= self._close_at and not self._store.change_log.is_awaited:
             self._logs.clear()
         if lacking := self._note_losses():
             self._sender.send_logs(self._share(lacking))
+
+    def _note_absences(self) -> None:
+        has_suspended = any(self._sender.contact.has_suspended.values())
+        self._store.change_log.is_awaited = self._close_at == inf or has_suspended
 
     def _note_losses(self) -> list[int]:
         """Return the owned slots that have had their first loss since their logs were opened."""

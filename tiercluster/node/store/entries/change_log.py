@@ -122,6 +122,7 @@ class ChangeLog:
     def __init__(self, hashes: KeyHashes) -> None:
         self._hashes = hashes
         self.slots: dict[int, SlotLog] = {}
+        self.is_awaited = False  # some member is away, or has said that it has suspended rows
 
     def note_keys(self, keys: Sequence[bytes], slots: Sequence[int]) -> None:
         """Record that these keys were written, deleted or given a new expiry."""

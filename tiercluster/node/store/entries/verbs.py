@@ -395,8 +395,7 @@ class Verbs:
         allowed = []
         for at, old in enumerate(found):
             key = batch.keys[at]
-            # A new token would end all values of its tag, also those on healthy disks.
-            if old is None and has_spare(key) and self._may_return(key, batch.slots[at], now):
+            if old is None and has_spare(key) and self._is_token_away(key, batch.slots[at], now):
                 continue
             if _is_allowed(args, at, old):
                 allowed.append(at)
@@ -415,6 +414,11 @@ class Verbs:
         for at in allowed if args.attached_keys else ():
             self._attach(args, at, batch.slots[at], now)
         return self._write(batch.select(allowed), answer, origin, now)
+
+    def _is_token_away(self, key: bytes, slot: int, now: float) -> bool:
+        """If so, a new token would end all values of its tag, also those on healthy disks."""
+        is_any_away = self._change_log.is_awaited or self._store.has_entries_out
+        return is_any_away and self._may_return(key, slot, now)
 
     def _attach(self, args: Store, at: int, slot: int, now: float) -> None:
         """This precedes the write of the key, so the answer waits until the replicas have both."""
