@@ -41,7 +41,8 @@ def samples(indices: list[int]) -> list[numpy.ndarray]:
 
 class Dataset:
     def __init__(self, load: Load, count: int) -> None:
-        self.__getitems__, self._count = load, count
+        self.__getitems__ = load
+        self._count = count
 
     def __len__(self) -> int:
         return self._count
@@ -78,7 +79,8 @@ def main() -> None:
         diskcache.Cache(f"{directory}/theirs") as peer,
     ):
         print(f"{'ms':40} tiercluster diskcache  ratio")
-        one_embedding, one_sample = peer.memoize()(embedding), peer.memoize()(sample)
+        one_embedding = peer.memoize()(embedding)
+        one_sample = peer.memoize()(sample)
         compare(
             f"{len(texts):,} embeddings",
             lambda load: load(texts),

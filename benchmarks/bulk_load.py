@@ -82,7 +82,8 @@ def kept(cache: Client, sample: list[int], size: int) -> float:
 
 
 def measure(load: Load, total_bytes: int) -> tuple[str, ...]:
-    count, waits = total_bytes // load.value_bytes, []
+    count = total_bytes // load.value_bytes
+    waits = []
     with (
         cluster(load.nodes, load.memory_mib) as address,
         Client(address, serializer="bytes", timeout=30) as cache,

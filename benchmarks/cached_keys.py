@@ -48,7 +48,9 @@ def calls() -> None:
         tempfile.TemporaryDirectory() as directory,
         tiercluster.local(directory, size="64MiB") as cache,
     ):
-        report, new, old = cache.cached(defined("report")), iter(range(300)), iter(range(300))
+        report = cache.cached(defined("report"))
+        new = iter(range(300))
+        old = iter(range(300))
         print(
             fastest_us(lambda: report(-1), 10, 1000),
             fastest_us(lambda: report.key_for(-1), 10, 1000),

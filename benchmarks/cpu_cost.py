@@ -82,14 +82,16 @@ def calls(client: Client, address: str) -> dict[str, tuple[Call, int]]:
 
 def idle_share(clock: int) -> float:
     """CPU seconds a second that the node spends unasked."""
-    cpu, began = time.clock_gettime(clock), time.monotonic()
+    cpu = time.clock_gettime(clock)
+    began = time.monotonic()
     time.sleep(IDLE_S)
     return (time.clock_gettime(clock) - cpu) / (time.monotonic() - began)
 
 
 def cost(call: Call, count: int, clock: int, idle: float) -> tuple[float, float]:
     """CPU microseconds a call: in this process, in the node."""
-    theirs, began = time.clock_gettime(clock), time.monotonic()
+    theirs = time.clock_gettime(clock)
+    began = time.monotonic()
     ours = time.process_time()
     for i in range(count):
         call(i)

@@ -37,8 +37,12 @@ TITLE = f"{REF} fails over and recovers"
 SLOT_S = 0.1  # reads are counted in slots of this length
 WIDTH, GAP, ROW = 630, 30, 16  # points: of a panel, between two, of a line of flags or a band
 LETTER = 5.4 / WIDTH  # an average letter, as a share of the time axis
-PAPER, INK, GRID = "#ffffff", "#1c2330", "#e4e8ee"
-BLUE, PALE_BLUE, ORANGE = "#2f74d0", "#9cc3f5", "#c77700"
+PAPER = "#ffffff"
+INK = "#1c2330"
+GRID = "#e4e8ee"
+BLUE = "#2f74d0"
+PALE_BLUE = "#9cc3f5"
+ORANGE = "#c77700"
 STATES = {
     "UP": "#bfe5c8",
     "DOWN": "#f2a5a0",
@@ -220,7 +224,8 @@ def _latency(axes: Axes, scene: Scene) -> None:
         took = [slot.percentile(percent) or math.nan for slot in scene.slots]
         axes.plot([n * SLOT_S for n in range(len(took))], took, color=colour, label=name)
         seen += [math.log10(seconds) for seconds in took if seconds > 0]
-    low, high = math.floor(min(seen, default=-3)), math.floor(max(seen, default=-3)) + 1
+    low = math.floor(min(seen, default=-3))
+    high = math.floor(max(seen, default=-3)) + 1
     axes.set(ylim=(10**low, 10**high), yscale="log")
     axes.yaxis.set_major_formatter(lambda seconds, _: _duration(seconds))
     axes.minorticks_off()

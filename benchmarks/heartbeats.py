@@ -61,7 +61,9 @@ class Node:
     """One member: the shell of its cores, and the link of its map subscriber."""
 
     def __init__(self, cluster: Cluster, member: Member) -> None:
-        self.id, self.votes, self._cluster = member.id, member.votes, cluster
+        self.id = member.id
+        self.votes = member.votes
+        self._cluster = cluster
         self.messages = self.bytes = 0
         self.cpu_s = self._control_at = 0.0
         settings = NodeSettings(
@@ -103,7 +105,8 @@ class Node:
         drive(self._core, self, TurnEnded(False), self._cluster.now)
 
     def _replied(self, sender: bytes, frames: list[bytes]) -> None:
-        reply, now = decode_reply(frames), self._cluster.now
+        reply = decode_reply(frames)
+        now = self._cluster.now
         if sender == FEED:
             self._subscriber.replies_received([reply], now)
         else:
@@ -165,13 +168,16 @@ class Node:
 
 class Cluster:
     def __init__(self, members: int) -> None:
-        self.now, self.state = 0.0, MapState(tier_map(members))
+        self.now = 0.0
+        self.state = MapState(tier_map(members))
         self.mail: deque[tuple[Node, Callable[..., None], bytes, Any]] = deque()
         self.nodes = {member.id: Node(self, member) for member in self.state.map.members}
 
     def run(self, seconds: float) -> None:
         for node in self.nodes.values():
-            node.messages, node.bytes, node.cpu_s = 0, 0, 0.0
+            node.messages = 0
+            node.bytes = 0
+            node.cpu_s = 0.0
         for _ in range(round(seconds / STEP_S)):
             self.now += STEP_S * 1.0001  # so that rounding makes no timer a whole step late
             for node in self.nodes.values():

@@ -64,7 +64,8 @@ def of_ranks(play: Play, ranks: Sequence[int]) -> float:
     misses = size = 0
     for key, rank, now in zip(play.keys, ranks, play.times, strict=True):
         if key not in held or expires[key] <= now:
-            misses, size = misses + 1, size + play.size(key) * (key not in held)
+            misses = misses + 1
+            size = size + play.size(key) * (key not in held)
             expires[key] = now + (play.ttl_of(key) or math.inf)
         held[key] = rank
         heapq.heappush(order, (rank, key))
@@ -88,7 +89,8 @@ def by_next_request(keys: list[bytes]) -> list[int]:
 
 def of_published(play: Play, policy: str) -> float:
     library = import_module("libcachesim")
-    cache, request = getattr(library, policy)(play.room_bytes, hashpower=16), library.Request()
+    cache = getattr(library, policy)(play.room_bytes, hashpower=16)
+    request = library.Request()
     numbers: dict[bytes, int] = {}
     misses = 0
     for key in play.keys:
@@ -109,7 +111,8 @@ def of_nodes(play: Play, nodes: int) -> tuple[float, float]:
                     cache.set(key, noise(crc32(key), play.size(key)), ttl=play.ttl_of(key))
         said = admin.status_of(address)
     assert said is not None
-    written, read = said.counters["cold_bytes_written"], said.counters["cold_bytes_read"]
+    written = said.counters["cold_bytes_written"]
+    read = said.counters["cold_bytes_read"]
     return misses / len(play.keys), written / max(read, 1)
 
 
@@ -130,7 +133,8 @@ def main() -> None:
         keys = trace[: given.requests]
         play = Play(keys, room, room / (len(set(trace)) * given.share), given.ttl)
         ours, written = of_nodes(play, given.nodes)
-        lru, best = of_ranks(play, range(len(keys))), of_ranks(play, by_next_request(keys))
+        lru = of_ranks(play, range(len(keys)))
+        best = of_ranks(play, by_next_request(keys))
         ratios = (ours, lru, *(of_published(play, policy) for policy in published), best)
         cells = (path.name.split(".")[0], *(f"{ratio:.3f}" for ratio in ratios), f"{written:.1f}")
         print("| " + " | ".join(cells) + " |", flush=True)

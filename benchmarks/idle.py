@@ -46,7 +46,8 @@ def wait_until_stable(addresses: list[str]) -> None:
         while time.monotonic() - since < CALM_S:
             time.sleep(CALM_S / 10)
             if (newest := admin.hello().version) != version:
-                version, since = newest, time.monotonic()
+                version = newest
+                since = time.monotonic()
             if since - began > SERVE_S:
                 raise SystemExit("the cluster does not come to rest")
 
@@ -78,9 +79,11 @@ def main() -> None:
         with Client(addresses, timeout=5.0) as client:
             wait_until_all_serve(client)
         wait_until_stable(addresses)
-        began, before = time.monotonic(), [threads(pid) for pid in pids]
+        began = time.monotonic()
+        before = [threads(pid) for pid in pids]
         time.sleep(args.seconds)
-        took, after = time.monotonic() - began, [threads(pid) for pid in pids]
+        took = time.monotonic() - began
+        after = [threads(pid) for pid in pids]
     total = 0.0
     for node, (old, new) in enumerate(zip(before, after, strict=True), 1):
         shares = {thread: 100 * (s - old.get(thread, 0.0)) / took for thread, s in new.items()}

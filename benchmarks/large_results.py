@@ -132,8 +132,10 @@ class Bench:
 
 def start_ours(bench: Bench, count: int = 1, cpu: int | None = None) -> tuple[Store, dict]:
     """The store, and the arguments for another client of it."""
-    home, keys = bench.home(OURS), make_keys(bench.directory / "keys")
-    half, disk = f"{bench.memory_mib // 2}MiB", f"{bench.disk_mib}MiB"
+    home = bench.home(OURS)
+    keys = make_keys(bench.directory / "keys")
+    half = f"{bench.memory_mib // 2}MiB"
+    disk = f"{bench.disk_mib}MiB"
     flags = "--credentials", str(keys), "--hot", half, "--warm", half, "--cold", disk
     nodes = cluster_of(count, home, *flags)
     pids = [bench.stack.enter_context(server(node.command, node.port, cpu)) for node in nodes]
@@ -178,7 +180,8 @@ def speaking_redis(bench: Bench, name: str, settings: dict, cpu: int | None) -> 
     """The fields of a `Store` from ``client`` to ``set_many``."""
     import redis
 
-    home, port = bench.home(name), free_port()
+    home = bench.home(name)
+    port = free_port()
     certificate, key = make_certificate(home)
     settings = settings | {"bind": "127.0.0.1", "dir": home, "tls-port": port}
     settings |= {"tls-cert-file": certificate, "tls-key-file": key, "tls-auth-clients": "no"}
@@ -197,7 +200,8 @@ def speaking_redis(bench: Bench, name: str, settings: dict, cpu: int | None) -> 
 def start_extstore(bench: Bench, name: str) -> Store:
     from pymemcache.client import base
 
-    home, port = bench.home(name), free_port()
+    home = bench.home(name)
+    port = free_port()
     certificate, key = make_certificate(home)
     command = ["memcached", "-l", "127.0.0.1", "-p", str(port), "-m", str(bench.memory_mib)]
     command += ["-Z", "-o", f"ssl_chain_cert={certificate},ssl_key={key}"]
@@ -290,9 +294,11 @@ def from_disk(store: Store, uncached: bool) -> Iterator[list[int]]:
     if uncached:
         drop_cached(store.directory)
     sizes: list[int] = []
-    reads, device_bytes = store.disk_reads(), read_from_device(store)
+    reads = store.disk_reads()
+    device_bytes = read_from_device(store)
     yield sizes
-    reads, device_bytes = store.disk_reads() - reads, read_from_device(store) - device_bytes
+    reads = store.disk_reads() - reads
+    device_bytes = read_from_device(store) - device_bytes
     if reads < MIN_FROM_DISK * len(sizes):
         raise SystemExit(f"{store.name} read only {reads} of {len(sizes)} entries from its disk")
     if uncached and device_bytes < MIN_FROM_DISK * sum(sizes):
@@ -321,7 +327,8 @@ Times = dict[str, list[float]]  # for each store, the seconds of a call in each 
 
 def in_turns(stores: Sequence[Store], rounds: Iterable, turn: Callable[[Store, Any], Any]) -> dict:
     """For each store, what its turns returned."""
-    results, rng = {store.name: [] for store in stores}, random.Random(1)
+    results = {store.name: [] for store in stores}
+    rng = random.Random(1)
     for given in rounds:
         for store in rng.sample(stores, len(stores)):
             results[store.name].append(turn(store, given))
@@ -350,7 +357,8 @@ def hot(bench: Bench) -> Iterator[Figure]:
 
 def hot_turn(store: Store, entry: tuple[str, bytes]) -> float:
     key, value = entry
-    took, until = [], time.perf_counter() + ROUND_S
+    took = []
+    until = time.perf_counter() + ROUND_S
     while not took or time.perf_counter() < until:
         seconds, found = timed(store.client.get, key)
         verify(store, {key: found}, lambda _: value)
@@ -360,7 +368,8 @@ def hot_turn(store: Store, entry: tuple[str, bytes]) -> float:
 
 def large(bench: Bench) -> Iterator[Figure]:
     ours, arguments = start_ours(bench, 3)
-    stores, size = [ours, *bench.start(REDIS, VALKEY, KVROCKS)], bench.asked.large_mib * MiB
+    stores = [ours, *bench.start(REDIS, VALKEY, KVROCKS)]
+    size = bench.asked.large_mib * MiB
     count = max(2, bench.asked.rounds // ROUNDS_A_LARGE_ROUND)
     keys = [f"{16 * MiB}:to warm up", *(f"{size}:{number}" for number in range(count))]
     turn = partial(large_turn, bench.asked.uncached)
@@ -417,7 +426,8 @@ def array_peak(arguments: dict, size: int, verb: str) -> tuple[int, bytes]:
 
 
 def disk(bench: Bench) -> Iterator[Figure]:
-    asked, bench = bench.asked, replace(bench, memory_mib=bench.asked.memory_mib)
+    asked = bench.asked
+    bench = replace(bench, memory_mib=bench.asked.memory_mib)
     on_disk = [start_ours(bench)[0], *bench.start(EXTSTORE, KVROCKS)]
     stores = [*on_disk, *bench.start(REDIS, VALKEY, evicts=True)]
     batches = TIMES_MEMORY * asked.memory_mib * MiB // BATCH_BYTES // len(DISK_SIZES)
@@ -454,7 +464,8 @@ def disk_timings(stores: list[Store], size: int, keys: list[str], asked: Any) ->
 
 def disk_turn(count: int, uncached: bool, store: Store, keys: list[str]) -> float:
     """A miss is quick, so a call is charged as if it had found all of its keys."""
-    took, values = [], {}
+    took = []
+    values = {}
     with from_disk(store, uncached) as sizes:
         for part in cut(keys, count):
             if count == 1:
@@ -473,7 +484,8 @@ def disk_turn(count: int, uncached: bool, store: Store, keys: list[str]) -> floa
 
 def kept(store: Store, size: int, keys: list[str]) -> float:
     """The share of a sample, spread evenly from the oldest key to the newest."""
-    sample, count = keys[:: 1 + len(keys) // SAMPLE_KEYS], 0
+    sample = keys[:: 1 + len(keys) // SAMPLE_KEYS]
+    count = 0
     step = min(BULK, BULK_BYTES // size)
     for first in range(0, len(sample), step):
         verify(store, found := store.get_many(sample[first : first + step]))

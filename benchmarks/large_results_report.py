@@ -9,14 +9,20 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-KiB, MiB = 2**10, 2**20
-OURS, REDIS, VALKEY, KVROCKS, EXTSTORE = "tiercluster", "Redis", "Valkey", "Kvrocks", "extstore"
+KiB = 2**10
+MiB = 2**20
+OURS = "tiercluster"
+REDIS = "Redis"
+VALKEY = "Valkey"
+KVROCKS = "Kvrocks"
+EXTSTORE = "extstore"
 
 ROOT = Path(__file__).parents[1]
 SAVED = ROOT / "benchmarks" / "large_results.json"
 PAGE = ROOT / "docs" / "benchmarks.md"
 CHART = ROOT / "docs" / "images" / "large-results.svg"
-BEGIN, END = "<!-- large_results.py: begin -->", "<!-- large_results.py: end -->"
+BEGIN = "<!-- large_results.py: begin -->"
+END = "<!-- large_results.py: end -->"
 
 
 class Setup(NamedTuple):
@@ -181,7 +187,12 @@ def shown_size(size: int) -> str:
 # --- the chart ----------------------------------------------------------------------------------
 
 # In pixels. The chart is narrow so that a phone can show its text at nearly full size.
-WIDTH, MARGIN, BARS_X, BARS_WIDTH, ROW, GAP = 440, 12, 172, 184, 16, 12
+WIDTH = 440
+MARGIN = 12
+BARS_X = 172
+BARS_WIDTH = 184
+ROW = 16
+GAP = 12
 CHARTED = ("large read", "large write", "hot", "disk")  # each with its smallest values
 STYLE = """
 text { font: 13px system-ui, sans-serif; fill: #1c2330 }
@@ -218,7 +229,8 @@ def panels(figures: Sequence[Figure]) -> Iterator[Panel]:
     loads = [f for f in figures if isinstance(f, Load)]
     kept = {load.server: statistics.mean(share for _, share in load.kept) for load in loads}
     bars = [Bar(label_of(server), share, f"{share:.0%}") for server, share in kept.items()]
-    total, memory = shown_size(loads[0].total_bytes), shown_size(loads[0].memory_bytes)
+    total = shown_size(loads[0].total_bytes)
+    memory = shown_size(loads[0].memory_bytes)
     yield Panel(f"Kept of {total}, with {memory} of memory", "higher", bars)
     for operation in CHARTED:
         timings = [f for f in figures if isinstance(f, Timing) and f.operation == operation]
@@ -267,7 +279,8 @@ def drawn(panel: Panel, top: int) -> Iterator[str]:
     yield text(f"{panel.better} is better", WIDTH - MARGIN, top, "muted", "end")
     longest = max(bar.value for bar in panel.bars)
     for row, bar in enumerate(panel.bars, 1):
-        whose, y = "ours" if row == 1 else "theirs", top + 2 + ROW * row
+        whose = "ours" if row == 1 else "theirs"
+        y = top + 2 + ROW * row
         width = round(BARS_WIDTH * bar.value / longest)
         yield text(bar.label, MARGIN, y, "label")
         yield f'<rect class="{whose}" x="{BARS_X}" y="{y - 10}" width="{width}" height="11"/>'

@@ -37,7 +37,8 @@ class Missed(Exception):
 
 
 def script_s(code: str, place: Path, key: str) -> float:
-    command, env = python_command("-c", code, str(place), key), python_environment(os.environ)
+    command = python_command("-c", code, str(place), key)
+    env = python_environment(os.environ)
     began = time.perf_counter()
     done = subprocess.run(command, env=env, check=False)
     if done.returncode == MISS:
@@ -75,7 +76,8 @@ def hits(name: str, place: Path, rounds: int, count: int, value: bytes) -> None:
 
 def writes(place: Path, rounds: int, count: int) -> None:
     def store_s(store: Callable[[str, bytes], object]) -> float:
-        prefix, began = os.urandom(4).hex(), time.perf_counter()
+        prefix = os.urandom(4).hex()
+        began = time.perf_counter()
         for number in range(count):
             store(f"{prefix}:{number}", VALUE)
         return time.perf_counter() - began

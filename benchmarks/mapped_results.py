@@ -57,10 +57,12 @@ from servers import free_port, server
 import tiercluster
 from tiercluster.testing import Cluster
 
-LOCAL, LRU = "`local()`", "exact LRU, simulated"
+LOCAL = "`local()`"
+LRU = "exact LRU, simulated"
 TRACE = ROOT / "tiercluster" / "cli" / "lab" / "demo" / "traces" / "web07.keys.gz"
 CHART = ROOT / "docs" / "images" / "mapped-results.svg"
-BEGIN, END = "<!-- mapped_results.py: begin -->", "<!-- mapped_results.py: end -->"
+BEGIN = "<!-- mapped_results.py: begin -->"
+END = "<!-- mapped_results.py: end -->"
 FUNCTIONS = 12  # each with a typical size and cost
 HITS = 5  # in each round
 REST_S = 6.0  # in which the nodes unlink the files of deleted values
@@ -180,7 +182,8 @@ class Result(NamedTuple):
 
 
 def invented(requests: int, seed: int) -> list[Result]:
-    keys, drawn = gzip.decompress(TRACE.read_bytes()).decode().split(), random.Random(seed)
+    keys = gzip.decompress(TRACE.read_bytes()).decode().split()
+    drawn = random.Random(seed)
     typical = [(drawn.uniform(6.15, 6.9), drawn.uniform(-1.3, 2.8)) for _ in range(FUNCTIONS)]
     results = {}
     for key in dict.fromkeys(keys[:requests]):
@@ -193,7 +196,8 @@ class Lru:
     """What `joblib.Memory.reduce_size` would keep if it were called after each miss."""
 
     def __init__(self, room_bytes: int) -> None:
-        self._sizes, self._free_bytes = OrderedDict[str, int](), room_bytes
+        self._sizes = OrderedDict[str, int]()
+        self._free_bytes = room_bytes
 
     def get(self, key: str) -> int | None:
         if key in self._sizes:
@@ -209,7 +213,8 @@ class Lru:
 
 def recomputing(stack: ExitStack, root: Path, calls: list[Result]) -> dict[str, float]:
     """For each store, the seconds spent on results that had been computed before."""
-    room, enter = sum(one.size_bytes for one in set(calls)) // 10, stack.enter_context
+    room = sum(one.size_bytes for one in set(calls)) // 10
+    enter = stack.enter_context
     caches = {
         LOCAL: enter(tiercluster.local(root / "full", size=room)),
         "diskcache": enter(diskcache.Cache(root / "full-diskcache", size_limit=room)),
@@ -218,7 +223,9 @@ def recomputing(stack: ExitStack, root: Path, calls: list[Result]) -> dict[str, 
     if shutil.which("redis-server"):
         limit = "--maxmemory", str(room), "--maxmemory-policy", "allkeys-lru"
         caches["Redis, LRU"] = redis_client(stack, *limit)
-    spent, seen, noise = dict.fromkeys(caches, 0.0), set(), os.urandom(10**7)
+    spent = dict.fromkeys(caches, 0.0)
+    seen = set()
+    noise = os.urandom(10**7)
     for key, size_bytes, cost_s in calls:
         value = noise[:size_bytes]
         for name, cache in caches.items():
@@ -283,7 +290,8 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0, help="of their sizes and costs")
     parser.add_argument("--directory", default="/var/tmp")
     parser.add_argument("--save", action="store_true")
-    chosen, rows = parser.parse_args(), {}
+    chosen = parser.parse_args()
+    rows = {}
     with tempfile.TemporaryDirectory(dir=chosen.directory) as root:
         usual = everyday.measure(Path(root), chosen.rounds)
     with tempfile.TemporaryDirectory(dir=chosen.directory) as root, ExitStack() as stack:

@@ -95,7 +95,8 @@ def lease_cpu(near: Client, pid: int, seconds: float) -> tuple[float, float]:
     """CPU milliseconds a second of the node: idle, and while a client holds a lease."""
 
     def spent(reads: bool) -> float:
-        clock, began = cpu_clock(pid), time.monotonic()
+        clock = cpu_clock(pid)
+        began = time.monotonic()
         before = time.clock_gettime(clock)
         while time.monotonic() < began + seconds:
             if reads:
@@ -125,7 +126,8 @@ def main() -> None:
         print(f"get_many of 100          {many_us(near, asked.rounds):8.1f} us")
         for what, pause_s in (("busy reader", 0.0), ("reader that sleeps", 0.0005)):
             took = news_us(near, writer, pause_s, asked.writes)
-            p50, p99 = took[len(took) // 2], took[int(len(took) * 0.99)]
+            p50 = took[len(took) // 2]
+            p99 = took[int(len(took) * 0.99)]
             print(f"news, {what:18} p50 {p50:8.0f} us, p99 {p99:8.0f} us")
         idle, held = lease_cpu(near, pid, asked.seconds)
         print(f"node, CPU ms a second    {idle:8.1f} idle, {held:8.1f} with one client's lease")

@@ -41,7 +41,9 @@ KEYS = 2000
 BULK = 100
 VALUE_BYTES = 1024
 VERBS = ("get", "set", "get 100", "set 100")
-OURS, REDIS, MEMCACHED = "tiercluster", "redis-py", "pymemcache"
+OURS = "tiercluster"
+REDIS = "redis-py"
+MEMCACHED = "pymemcache"
 PORT = "redis-py, us"  # Redis's client at our Redis port
 PROGRAMS = {REDIS: "redis-server", MEMCACHED: "memcached", PORT: sys.executable}
 MODULES = {REDIS: "redis", MEMCACHED: "pymemcache", PORT: "redis"}
@@ -84,7 +86,8 @@ def redis_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int
 
 
 def port_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int) -> Subject:
-    port, redis_port = free_port(), free_port()
+    port = free_port()
+    redis_port = free_port()
     command = start_command(directory / "port", port)
     stack.enter_context(server([*command, "--redis", f"127.0.0.1:{redis_port}"], redis_port, cpu))
     return _redis_client(stack, PORT, redis_port)
@@ -233,7 +236,8 @@ def timer_in(stack: ExitStack, checkout: Path, cpu: int | None, asked: argparse.
     """Starts this program again with the checkout's package, to `take_turns`."""
     command = [sys.executable, str(Path(__file__).resolve()), f"--take-turns={json.dumps(cpu)}"]
     command += ["--servers", str(asked.servers), "--seconds", str(asked.seconds)]
-    env, pipe = os.environ | {"PYTHONPATH": str(checkout.resolve())}, subprocess.PIPE
+    env = os.environ | {"PYTHONPATH": str(checkout.resolve())}
+    pipe = subprocess.PIPE
     other = stack.enter_context(
         subprocess.Popen(command, cwd=checkout, env=env, stdin=pipe, stdout=pipe, text=True)
     )

@@ -26,7 +26,8 @@ def main() -> None:
     print("| members by domain | busiest, of an even share | copies made, of its own | ms of CPU |")
     print("| --- | --- | --- | --- |")
     for sizes in LAYOUTS:
-        tier_map, began = map_of(sizes), time.process_time()
+        tier_map = map_of(sizes)
+        began = time.process_time()
         table = holders(tier_map)
         took_ms = (time.process_time() - began) * 1e3
         held = Counter(node for nodes in table for node in nodes)

@@ -82,7 +82,8 @@ def kill(rounds: int, before: Path | None) -> None:
 
 def p99_until(client: Client, is_over: Callable[[], bool]) -> tuple[float, float]:
     """Of small reads, in ms; and the seconds that they went on."""
-    began, times = time.perf_counter(), []
+    began = time.perf_counter()
+    times = []
     while not times or not is_over():
         look_at = time.perf_counter() + LOOK_S
         while (asked_at := time.perf_counter()) < look_at:

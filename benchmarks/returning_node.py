@@ -30,7 +30,8 @@ from tiercluster.client.admin import Admin
 from tiercluster.common.units import parse_size
 from tiercluster.errors import TierclusterError
 
-BATCH_BYTES, BATCH_KEYS = 4 * 2**20, 1000
+BATCH_BYTES = 4 * 2**20
+BATCH_KEYS = 1000
 TIMEOUT_S = 3600.0
 
 
@@ -38,8 +39,10 @@ class Relay:
     """Passes the connections to its ``port`` on to another, and counts their bytes."""
 
     def __init__(self, to_port: int) -> None:
-        self.port, self.bytes = free_port(), 0
-        self._to_port, self._lock = to_port, threading.Lock()
+        self.port = free_port()
+        self.bytes = 0
+        self._to_port = to_port
+        self._lock = threading.Lock()
         self._listener = socket.create_server(("127.0.0.1", self.port))
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -119,9 +122,11 @@ def main() -> None:
     parser.add_argument("--changed", type=float, default=1.0, help="percent of the keys")
     parser.add_argument("--assert-percent", type=float, default=float("inf"))
     args = parser.parse_args()
-    size, numbers = args.value, list(range(args.node * 3 // 2 // args.value))
+    size = args.value
+    numbers = list(range(args.node * 3 // 2 // args.value))
     chosen = random.Random(0).sample(numbers, 2 * round(len(numbers) * args.changed / 100))
-    changed, deleted = chosen[::2], chosen[1::2]
+    changed = chosen[::2]
+    deleted = chosen[1::2]
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         nodes = cluster_of(3, folder, "--cold", f"{3 * args.node // 10**6 + 200}MB")
@@ -141,17 +146,21 @@ def main() -> None:
         with client() as writer:
             store(writer, numbers, False, size)
         wait_until(lambda: is_complete(nodes), "all copies are complete")
-        before, began = moved(), time.monotonic()
+        before = moved()
+        began = time.monotonic()
         os.kill(pids[1], signal.SIGTERM)
         wait_until(lambda: has_ended(pids[1]), "n2 has stopped")
-        network, stop_s = moved() - before, time.monotonic() - began
+        network = moved() - before
+        stop_s = time.monotonic() - began
         with client() as writer:
             store(writer, changed, True, size)
             writer.delete_many(map(key_of, deleted))
-        before, began = moved(), time.monotonic()
+        before = moved()
+        began = time.monotonic()
         stack.enter_context(server(nodes[1].command, nodes[1].port))
         wait_until(lambda: is_complete(nodes), "n2 is complete")
-        network, start_s = network + moved() - before, time.monotonic() - began
+        network = network + moved() - before
+        start_s = time.monotonic() - began
         with Admin(addresses) as admin:
             counters = counters_of(admin, nodes[1])
         percent = 100 * network / args.node

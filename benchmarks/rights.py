@@ -40,7 +40,8 @@ def compare(name: str, calls: list[Callable[[], object]], rounds: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=200)
-    rounds, port = parser.parse_args().rounds, free_port()
+    rounds = parser.parse_args().rounds
+    port = free_port()
     connect = partial(Client, f"127.0.0.1:{port}", namespace="team-a", timeout=READY_S)
     with tempfile.TemporaryDirectory() as directory:
         keys = make_keys(Path(directory, "keys"))

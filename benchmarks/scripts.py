@@ -17,7 +17,8 @@ RUNS = 500
 
 
 def main() -> None:
-    script, began = compile_script(UNLOCK), time.thread_time()
+    script = compile_script(UNLOCK)
+    began = time.thread_time()
     for _ in range(RUNS):
         run_script(script, [b"k"], [b"k"], echo, Budget(), 2)
     ordinary_ms = (time.thread_time() - began) / RUNS * 1000

@@ -74,7 +74,8 @@ def make_keys(directory: Path) -> Path:
 
 def make_certificate(directory: Path) -> tuple[str, str]:
     """The files of a certificate for 127.0.0.1 and of its key, for a peer with TLS."""
-    certificate, key = str(directory / "tls.crt"), str(directory / "tls.key")
+    certificate = str(directory / "tls.crt")
+    key = str(directory / "tls.key")
     command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
     command += ["-nodes", "-subj", "/CN=peer", "-addext", "subjectAltName=IP:127.0.0.1"]
     subprocess.run([*command, "-keyout", key, "-out", certificate], check=True, capture_output=True)

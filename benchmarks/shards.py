@@ -28,7 +28,9 @@ from servers import READY_S
 from tiercluster import AsyncClient
 from tiercluster.client.admin import Admin
 
-KEYS, AT_ONCE, VALUE_BYTES = 2000, 64, 1024
+KEYS = 2000
+AT_ONCE = 64
+VALUE_BYTES = 1024
 
 Call = Callable[[str], Awaitable[object]]
 
@@ -36,7 +38,8 @@ Call = Callable[[str], Awaitable[object]]
 @contextmanager
 def machine(shards: int, port: int) -> Iterator[list[int]]:
     """The process ids of its shards, once each has its keys."""
-    address, program = f"127.0.0.1:{port}", [sys.executable, "-m", "tiercluster"]
+    address = f"127.0.0.1:{port}"
+    program = [sys.executable, "-m", "tiercluster"]
     with tempfile.TemporaryDirectory() as data:
         flags = [f"--shards={shards}", f"--listen={address}", f"--data={data}"]
         with subprocess.Popen(
@@ -62,14 +65,16 @@ async def cost(call: Call, at_once: int, count: int, pids: list[int]) -> list[fl
             await call(f"key{i % KEYS}")
 
     clocks = list(map(cpu_clock, pids))
-    before, ours = list(map(time.clock_gettime, clocks)), time.process_time()
+    before = list(map(time.clock_gettime, clocks))
+    ours = time.process_time()
     await asyncio.gather(*map(caller, range(at_once)))
     spent = [time.clock_gettime(clock) - was for clock, was in zip(clocks, before, strict=True)]
     return [s / count * 1e6 for s in (max(spent), sum(spent), time.process_time() - ours)]
 
 
 async def measure(asked: argparse.Namespace, pids: list[int]) -> dict[str, list[float]]:
-    value, found = os.urandom(VALUE_BYTES), {}
+    value = os.urandom(VALUE_BYTES)
+    found = {}
     async with AsyncClient(f"127.0.0.1:{asked.port}", serializer="bytes", timeout=READY_S) as cache:
         await cache.set_many({f"key{i}": value for i in range(KEYS)})
         verbs: dict[str, tuple[Call, int]] = {

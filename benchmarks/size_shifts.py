@@ -70,7 +70,8 @@ def resident_mb(pids: Sequence[int]) -> float:
 
 @contextmanager
 def sampled(pids: Sequence[int]) -> Iterator[list[float]]:
-    samples, is_over = [resident_mb(pids)], threading.Event()
+    samples = [resident_mb(pids)]
+    is_over = threading.Event()
 
     def sample() -> None:
         while not is_over.wait(0.1):
@@ -88,7 +89,8 @@ def sampled(pids: Sequence[int]) -> Iterator[list[float]]:
 def batches(
     name: str, key_bytes: int, sizes: range, total_bytes: float
 ) -> Iterator[dict[str, bytes]]:
-    cost, rng = key_bytes + sizes[len(sizes) // 2] + ENTRY_BYTES, random.Random(1)
+    cost = key_bytes + sizes[len(sizes) // 2] + ENTRY_BYTES
+    rng = random.Random(1)
     each = BATCH_BYTES // cost
     for first in range(0, int(total_bytes / cost), each):
         keys = (f"{name}{number}".ljust(key_bytes) for number in range(first, first + each))
@@ -96,7 +98,8 @@ def batches(
 
 
 def longest_get_ms(client: Client, key: str, seconds: float) -> float:
-    longest_s, until = 0.0, time.monotonic() + seconds
+    longest_s = 0.0
+    until = time.monotonic() + seconds
     while (began := time.monotonic()) < until:
         client.get(key)
         longest_s = max(longest_s, time.monotonic() - began)
@@ -111,7 +114,8 @@ def play(shift: Shift, client: Client, pids: Sequence[int], args: argparse.Names
         client.set_many(batch)
         first += batch
     popular = random.Random(2).sample(first, int(len(first) * shift.popular))
-    written, total_bytes = len(first), 1.2 * (args.hot + args.warm) * share
+    written = len(first)
+    total_bytes = 1.2 * (args.hot + args.warm) * share
     with sampled(pids) as samples:
         for number, batch in enumerate(batches("b", 10, shift.after, total_bytes)):
             if number % (total_bytes // BATCH_BYTES // READS) == 0:

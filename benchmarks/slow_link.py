@@ -48,7 +48,8 @@ def main() -> None:
     values = {size: os.urandom(parse_size(size)) for size in given.sizes}
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
-        ours, theirs = free_port(), free_port()
+        ours = free_port()
+        theirs = free_port()
         stack.enter_context(server(start_command(Path(folder), ours, "--hot", "256MiB"), ours))
         stack.enter_context(server(["redis-server", "--port", str(theirs), "--save", ""], theirs))
         with Client(f"127.0.0.1:{ours}", timeout=30) as cache, Redis(port=theirs) as redis:

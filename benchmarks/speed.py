@@ -51,7 +51,8 @@ def asked_by(connect: Callable[[], Any], seconds: float, start: Any, count: Any)
     client = connect()
     client.get(KEYS[0])
     start.wait()
-    done, until = 0, time.monotonic() + seconds
+    done = 0
+    until = time.monotonic() + seconds
     while time.monotonic() < until:
         client.get(KEYS[done % GETS])
         done += 1
@@ -64,7 +65,8 @@ def crowd(connect: Callable[[], Any]) -> Measure:
     """Seconds for each call of many clients, each a process of its own."""
 
     def measure(seconds: float) -> float:
-        fork, seconds = multiprocessing.get_context("fork"), max(seconds, CROWD_ROUND_S)
+        fork = multiprocessing.get_context("fork")
+        seconds = max(seconds, CROWD_ROUND_S)
         shared = connect, seconds, fork.Barrier(CLIENTS), (count := fork.Value("q", 0))
         clients = [fork.Process(target=asked_by, args=shared) for _ in range(CLIENTS)]
         for client in clients:
@@ -80,7 +82,8 @@ def repeated(call: Callable[[], Any]) -> Measure:
     """Seconds for each call of one client, the median."""
 
     def measure(seconds: float) -> float:
-        took, until = [], time.perf_counter() + seconds
+        took = []
+        until = time.perf_counter() + seconds
         while (began := time.perf_counter()) < until:
             call()
             took.append(time.perf_counter() - began)
@@ -123,7 +126,8 @@ def redis_with_replica(stack: ExitStack, directory: Path) -> Measure:
 
 
 def of_verb(subject: peers.Subject, verb: str) -> Measure:
-    size, rng = BULK if verb.endswith("100") else 1, random.Random(1)
+    size = BULK if verb.endswith("100") else 1
+    rng = random.Random(1)
     return lambda seconds: statistics.median(peers.timed(subject.calls[verb], size, seconds, rng))
 
 
@@ -161,12 +165,15 @@ def free_rows(stack: ExitStack, directory: Path) -> Iterator[Row]:
 
     from tiercluster import AsyncClient, Client
 
-    theirs, ours = redis_subject(stack, directory, None, 1), our_subject(stack, directory, None, 1)
+    theirs = redis_subject(stack, directory, None, 1)
+    ours = our_subject(stack, directory, None, 1)
     for subject in (theirs, ours):
         subject.calls["set 100"](KEYS)
-    address, loop = f"127.0.0.1:{ours.port}", asyncio.new_event_loop()
+    address = f"127.0.0.1:{ours.port}"
+    loop = asyncio.new_event_loop()
     stack.callback(loop.close)
-    redis_client, our_client = aredis.Redis(port=theirs.port), AsyncClient(address)
+    redis_client = aredis.Redis(port=theirs.port)
+    our_client = AsyncClient(address)
     stack.callback(lambda: loop.run_until_complete(redis_client.aclose()))
     stack.callback(lambda: loop.run_until_complete(our_client.close()))
     name = f"{GETS} concurrent gets with asyncio, beside redis-py's"

@@ -35,7 +35,8 @@ TICK_S = 0.01
 def cost_of_reads() -> None:
     keys = [namespaced_key(b"sessions", b"user:%d" % n) for n in range(100_000)]
     for size in (1, 100):
-        reads, sizes = ReadCounts(), [1] * size
+        reads = ReadCounts()
+        sizes = [1] * size
         gets = [Get(tuple(keys[at : at + size])) for at in range(0, len(keys), size)]
 
         def note(
@@ -50,21 +51,28 @@ def cost_of_reads() -> None:
 
 def filled(entries: int, others: int) -> tuple[ShardEngine, Counter[bytes], Counter[bytes]]:
     """A shard, and the true entries and bytes of each namespace."""
-    shard, rng = ShardEngine(NodeSettings(id="n1"), "t"), random.Random(1)
+    shard = ShardEngine(NodeSettings(id="n1"), "t")
+    rng = random.Random(1)
     shard.use_map(MapState(TierMap("c", 1, 1, (Member("n1", "h:1"),), "")), 0.0)
     shard.store.set_slots(1, [0] * SLOTS, 0, bytes((1,)) * SLOTS)
     shard.sweep.tick = lambda now: None  # the expired rows stay
-    packed, block, counts, sizes = shard.store.packed, Block(), Counter(), Counter()
-    block.count, block.live = MAX_ENTRIES, 2**MAX_ENTRIES - 1
+    packed = shard.store.packed
+    block = Block()
+    counts = Counter()
+    sizes = Counter()
+    block.count = MAX_ENTRIES
+    block.live = 2**MAX_ENTRIES - 1
     for name in (*SHARES, *(b"%d" % n for n in range(min(others, 200)))):  # names need no disk
         key = namespaced_key(name, b"hot")
         shard.store.put_hot(Batch.of(Record(key, 1, 1, b""), slot_of(key), NEVER))
-    names, weights = [*SHARES, b""], [*SHARES.values(), 1 - sum(SHARES.values())]
+    names = [*SHARES, b""]
+    weights = [*SHARES.values(), 1 - sum(SHARES.values())]
     for first in range(0, entries, MAX_ENTRIES):
         shard.store.log.add(number := packed.numbers.next(), shard.store.log.reserve(1), block)
         for at, name in enumerate(rng.choices(names, weights, k=MAX_ENTRIES)):
             key = namespaced_key(name or b"%d" % rng.randrange(others), b"%d" % (first + at))
-            size, is_alive = min(20 + int(rng.lognormvariate(6, 1.5)), 2**23), at % 10 > 0
+            size = min(20 + int(rng.lognormvariate(6, 1.5)), 2**23)
+            is_alive = at % 10 > 0
             address = number * MAX_ENTRIES + at
             packed.index.put(key, slot_of(key), address, NEVER if is_alive else 0.0, size)
             counts[name] += is_alive
@@ -75,10 +83,12 @@ def filled(entries: int, others: int) -> tuple[ShardEngine, Counter[bytes], Coun
 def cost_of_a_count(entries: int, others: int) -> None:
     shard, counts, sizes = filled(entries, others)
     query = Request(Kind.USAGE, 1, 1, 0, bytes(8), False, UsageQuery(recount=True))
-    now, turns = 1.0, []
+    now = 1.0
+    turns = []
     shard.handle(query, Origin(b"", 1, Kind.USAGE), now)
     while shard.usage(now).is_counting:
-        now, began = now + TICK_S, time.process_time()
+        now = now + TICK_S
+        began = time.process_time()
         shard.tick(now)
         turns.append(time.process_time() - began)
     print(
@@ -87,7 +97,8 @@ def cost_of_a_count(entries: int, others: int) -> None:
     )
     held = {usage.namespace: usage for usage in shard.usage(now).held}
     for name, share in SHARES.items():
-        count, size = held[name].entries / counts[name], held[name].size_bytes / sizes[name]
+        count = held[name].entries / counts[name]
+        size = held[name].size_bytes / sizes[name]
         print(f"  namespace with {share:5.1%}: entries {count - 1:+.1%}, bytes {size - 1:+.1%}")
 
 

@@ -32,7 +32,8 @@ class Model(distributed.WorkerPlugin):
     def setup(self, worker: distributed.Worker) -> None:
         from sentence_transformers import SentenceTransformer  # noqa: PLC0415 - only workers need it
 
-        self.model, self.count = SentenceTransformer(MODEL, device="cpu"), 0
+        self.model = SentenceTransformer(MODEL, device="cpu")
+        self.count = 0
 
 
 def embed(texts: list[str]) -> numpy.ndarray:

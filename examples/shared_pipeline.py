@@ -62,7 +62,8 @@ def announce(step: str) -> None:
 def cluster() -> Iterator[list[int]]:
     """Run ``tiercluster dev``; yields the process ids of its nodes."""
     tiercluster = [sys.executable, "-m", "tiercluster"]
-    command, said = [*tiercluster, "dev", "--port", str(PORT)], ""
+    command = [*tiercluster, "dev", "--port", str(PORT)]
+    said = ""
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as dev:

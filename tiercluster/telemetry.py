@@ -61,7 +61,8 @@ class AsyncClient(async_client.AsyncClient):
 
 @contextmanager
 def _reported(operation: Operation, namespace: str) -> Iterator[None]:
-    name, began = operation.name or type(operation).__name__, perf_counter()
+    name = operation.name or type(operation).__name__
+    began = perf_counter()
     attributes: dict[str, str | bool] = {
         "db.system.name": "tiercluster",
         "db.operation.name": name,

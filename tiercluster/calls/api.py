@@ -331,7 +331,8 @@ class Api:
         large value only the manifest."""
         for _ in range(READ_TRIES):
             yield read
-            data, flags = read.datas[0], read.flags[0]
+            data = read.datas[0]
+            flags = read.flags[0]
             if data is None or flags != ENVELOPE:
                 return None if data is None else Envelope(NO_METADATA, data, flags)
             entry = (yield from self.tags.valid({0: data}, read.until)).get(0)
@@ -592,7 +593,8 @@ class Api:
             entries = yield from self._entries_to_overwrite(keys, values, tags, metadata)
             if entries is None:
                 return list(keys)
-            datas, flags = [data for data, _ in entries], bytes([kind for _, kind in entries])
+            datas = [data for data, _ in entries]
+            flags = bytes([kind for _, kind in entries])
             ttl_s = self.ttl_of(ttl)
             stored = yield from self._set_mixed(encoded_keys, datas, flags, ttl_s)
             return [key for key, one in zip(keys, stored, strict=True) if not one]
@@ -615,7 +617,8 @@ class Api:
         """Store the small values together, then the large ones in turn; return which are stored."""
         large = {at: data for at, data in enumerate(datas) if isinstance(data, Large)}
         small = {at: data for at, data in enumerate(datas) if not isinstance(data, Large)}
-        keys, kinds = [encoded_keys[at] for at in small], bytes([flags[at] for at in small])
+        keys = [encoded_keys[at] for at in small]
+        kinds = bytes([flags[at] for at in small])
         write = StoreOp(Mode.SET, keys, [*small.values()], kinds, ttl_s)
         stored: dict[int, bool] = {}
         try:
@@ -655,7 +658,8 @@ class Api:
         expected: int = 0,
     ) -> Procedure[int]:
         """`store_once` for a value that is prepared already."""
-        ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
+        ttl_s = self.ttl_of(ttl)
+        expected = integer("version", expected)
         if isinstance(data, Large):
             return self.store_large_once(mode, encoded_key, data, flags, ttl_s, expected)
         if mode is Mode.ADD:
@@ -828,7 +832,8 @@ class Api:
         )
 
     def send_incr(self, key: Key, fields: Incr) -> Procedure[int]:
-        operation, initial = IncrOp(fields), fields.initial
+        operation = IncrOp(fields)
+        initial = fields.initial
         yield operation
         counter = operation.counter
         assert counter is not None
@@ -1058,7 +1063,8 @@ def _take_sealed(read: GetOp) -> dict[int, bytes]:
     taken: dict[int, bytes] = {}
     for index, data in enumerate(read.datas):
         if data is not None and read.flags[index] == ENVELOPE:
-            taken[index], read.datas[index] = data, None
+            taken[index] = data
+            read.datas[index] = None
     return taken
 
 
@@ -1097,7 +1103,8 @@ class Swallowed:
         """``consequence``: the fallback used instead of raising, for the log. ``subject``: the
         cached function that is affected; each has bursts of its own."""
         error.__traceback__ = None  # its frames hold the error: a cycle, with the arguments in it
-        now, name = monotonic(), public_name(error)
+        now = monotonic()
+        name = public_name(error)
         what = f"{subject}: {name}" if subject else name
         with fork_lock():
             self._counts[name] += 1

@@ -58,7 +58,9 @@ def open_file(
         raise SerializationError("a file cannot be signed: with hmac_key, use get and set")
     if mode == "rb":
         return (yield from _open_to_read(api, key))
-    encoded_key, ttl_s, size = api.space.encode_key(key), api.ttl_of(ttl), integer("size", size, 0)
+    encoded_key = api.space.encode_key(key)
+    ttl_s = api.ttl_of(ttl)
+    size = integer("size", size, 0)
     metadata = yield from api.metadata(tags or (), Metadata(persist=persist))
     if metadata is None:
         raise Unavailable(NO_ROOM)
@@ -96,9 +98,12 @@ class Reading:
         self._is_adrift = False
         if not isinstance(source, bytes | memoryview):
             self._download: Download | None = source
-            self.size_bytes, self._buffer = source.manifest.size_bytes, memoryview(b"")
+            self.size_bytes = source.manifest.size_bytes
+            self._buffer = memoryview(b"")
         else:
-            self._download, self._buffer, self.size_bytes = None, memoryview(source), len(source)
+            self._download = None
+            self._buffer = memoryview(source)
+            self.size_bytes = len(source)
 
     def seek(self, offset: int, whence: int) -> int:
         starts = {os.SEEK_SET: 0, os.SEEK_CUR: self.position, os.SEEK_END: self.size_bytes}
@@ -111,7 +116,8 @@ class Reading:
     def read(self, size: int) -> Procedure[bytes]:
         """``size``: negative for all that is left."""
         left = max(self.size_bytes - self.position, 0)
-        found, size = BytesIO(), left if size < 0 else min(size, left)
+        found = BytesIO()
+        size = left if size < 0 else min(size, left)
         while found.tell() < size:
             found.write((yield from self.read_some(size - found.tell())))
         return found.getvalue()
@@ -136,13 +142,15 @@ class Reading:
     def _fetch(self, download: Download, size: int) -> Procedure[None]:
         """Fetch the pieces with the next ``size`` bytes, and read further ahead for as long as
         reads are sequential."""
-        start, end = self.position - self.position % bytes_of(1), self.position + size
+        start = self.position - self.position % bytes_of(1)
+        end = self.position + size
         is_straight_on = start == self._start + len(self._buffer)
         wanted = max(end + -end % bytes_of(1) - start, 2 * len(self._buffer) * is_straight_on)
         self.close()
         size_bytes = min(wanted, bytes_of(BUFFERED_PIECES), self.size_bytes - start)
         yield from download.read(start, buffer := memoryview(bytearray(size_bytes)))
-        self._start, self._buffer = start, buffer
+        self._start = start
+        self._buffer = buffer
 
     def close(self) -> None:
         self._buffer = memoryview(b"")
@@ -154,8 +162,10 @@ class Writing:
     def __init__(
         self, api: Api, encoded_key: bytes, ttl_s: float | None, metadata: Metadata, upload: Upload
     ) -> None:
-        self._api, self._store = api, partial(api.put_entry, encoded_key, ttl_s)
-        self._metadata, self._process = metadata, process()
+        self._api = api
+        self._store = partial(api.put_entry, encoded_key, ttl_s)
+        self._metadata = metadata
+        self._process = process()
         self._upload: Upload | None = upload  # None once it has failed or ended
         self._unsent = bytearray()
         self.position = 0
@@ -163,7 +173,8 @@ class Writing:
     def write(self, data: Any) -> Procedure[int]:
         view = memoryview(data)
         flat = view.cast("B") if view.nbytes and view.c_contiguous else view.tobytes()
-        upload, rest = self._take(), memoryview(flat)
+        upload = self._take()
+        rest = memoryview(flat)
         while len(rest) >= (room := bytes_of(BUFFERED_PIECES) - len(self._unsent)):
             yield from upload.send((self._unsent, rest[:room]))
             self._unsent, rest = bytearray(), rest[room:]

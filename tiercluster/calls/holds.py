@@ -58,11 +58,13 @@ class Hold:
     """
 
     def __init__(self, holds: Holds, encoded_key: bytes) -> None:
-        self._holds, self.encoded_key = holds, encoded_key
+        self._holds = holds
+        self.encoded_key = encoded_key
         self._holder_id = randbits(62) + 1
         self._fence_and_end = 0, -inf  # one value, so that no thread sees half an update
         self.safe_until = self.confirmed_at = -inf
-        self.is_wanted, self.is_lost = True, False
+        self.is_wanted = True
+        self.is_lost = False
         self._is_refused = False  # the owner would not restore the lost lock: stop renewing
         self._was_held = False  # the lock was still ours when it was released or given up
         self._in_flight_until = -inf  # a request that takes the lock may be applied until then
@@ -150,7 +152,8 @@ class Hold:
 
     def _mark_unwanted(self) -> None:
         if self.is_wanted:
-            self._was_held, self.is_wanted = monotonic() < self.safe_until, False
+            self._was_held = monotonic() < self.safe_until
+            self.is_wanted = False
 
     def _release_if_cancelled(self, error: BaseException) -> Procedure[None]:
         """After a cancellation or an interrupt, try briefly to release the lock right away: the
@@ -168,7 +171,8 @@ class Hold:
 
         A request that was not answered may still be applied. This records until when, so that
         `needs_upkeep` keeps releasing the lock for long enough."""
-        began, fence = monotonic(), self._fence_and_end[0]
+        began = monotonic()
+        fence = self._fence_and_end[0]
         asked = LockOp(
             mode, [self.encoded_key], [CLAIM.pack(self._holder_id, fence, False)], [ttl], fence
         )
@@ -259,8 +263,10 @@ class RollingHold(Hold):
         self, holds: Holds, encoded_key: bytes, longest_s: float, relies_on: Sequence[bytes]
     ) -> None:
         super().__init__(holds, encoded_key)
-        self.relies_on, self.has_lapsed = relies_on, False
-        self._ttl, self._rolls_until = 0.0, monotonic() + longest_s
+        self.relies_on = relies_on
+        self.has_lapsed = False
+        self._ttl = 0.0
+        self._rolls_until = monotonic() + longest_s
 
     def acquire(self, ttl: float) -> Procedure[int]:
         self._ttl = ttl
@@ -347,7 +353,8 @@ class Holds:
     ) -> None:
         """``wake`` is called when a hold needs upkeep, with True if a round should run at once.
         ``report`` gets an error and its consequence for each release beyond MAX_GIVEN_UP."""
-        self._wake, self._report = wake, report
+        self._wake = wake
+        self._report = report
         self._dropped = WeakSet[Hold]()
         self._wanted: dict[Hold, tuple[int, int]] = {}  # each with the process that holds it
         self._given_up: dict[Hold, tuple[int, int]] = {}

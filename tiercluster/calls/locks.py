@@ -75,7 +75,8 @@ class LockState:
             return False  # a lock that we may already have stays ours
         if self._hold is not None:
             self._hold.give_up()
-        self._hold, self.is_lost = hold, False
+        self._hold = hold
+        self.is_lost = False
         if monotonic() < hold.ends:
             self._late = 0
             return True
@@ -90,7 +91,8 @@ class LockState:
         limit."""
         if wait_s is not None:
             wait_s = number("wait", wait_s)
-        waited, pause = 0.0, FIRST_PAUSE_S
+        waited = 0.0
+        pause = FIRST_PAUSE_S
         while not (yield from self.try_acquire()):
             if wait_s is not None and waited >= wait_s:
                 return False
@@ -98,7 +100,8 @@ class LockState:
             if wait_s is not None:
                 length = min(length, wait_s - waited)
             yield Pause(length)
-            waited, pause = waited + length, min(pause * 1.5, MAX_PAUSE_S)
+            waited = waited + length
+            pause = min(pause * 1.5, MAX_PAUSE_S)
         return True
 
     def enter(self, wait_s: float | None, name: Key) -> Procedure[None]:
@@ -125,17 +128,20 @@ class LockState:
         if self._hold is None:
             return False
         was_ours = yield from self._hold.release()
-        self._hold, self.is_lost = None, not was_ours
+        self._hold = None
+        self.is_lost = not was_ours
         return was_ours
 
     def extend(self, ttl: TTL) -> Procedure[bool]:
         """Hold the lock for ``ttl`` seconds from now (None: the original TTL); False if lost."""
-        left, hold = self.ttl if ttl is None else lock_s(ttl), self._hold
+        left = self.ttl if ttl is None else lock_s(ttl)
+        hold = self._hold
         if hold is None or not hold.is_wanted:
             return False
         if (yield from hold.extend(left)):
             return True
-        self._hold, self.is_lost = None, True
+        self._hold = None
+        self.is_lost = True
         with suppress(TierclusterError):  # it is released later
             yield from hold.release()
         return False

@@ -132,7 +132,8 @@ class PipelineCalls:
     def _store(
         self, verb: Verb, key: Key, value: Any, ttl: TTL | Default, persist: bool | None
     ) -> Self:
-        encoded_key, ttl_s = self._api.space.encode_key(key), self._api.ttl_of(ttl)
+        encoded_key = self._api.space.encode_key(key)
+        ttl_s = self._api.ttl_of(ttl)
         data, flags = self._api.values.encode(value, encoded_key)
         if self._api.persists(persist, is_large=isinstance(data, Large)):
             flags |= PERSISTENT
@@ -272,8 +273,10 @@ def _add(api: Api, calls: Sequence[Call]) -> Procedure[list[Any]]:
 
 
 def _write_of(calls: Sequence[Call]) -> StoreOp | TouchOp | DeleteOp:
-    encoded_keys, ttls = [call.encoded_key for call in calls], [call.ttl_s for call in calls]
-    datas, flags = [call.data for call in calls], bytes([call.flags for call in calls])
+    encoded_keys = [call.encoded_key for call in calls]
+    ttls = [call.ttl_s for call in calls]
+    datas = [call.data for call in calls]
+    flags = bytes([call.flags for call in calls])
     write: StoreOp | TouchOp
     match calls[0].verb:
         case Verb.SET:

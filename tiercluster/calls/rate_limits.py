@@ -41,7 +41,8 @@ class WindowCount(NamedTuple):
 def rate_limit(api: Api, name: Key, limit: int, per: TTL, cost: int) -> Procedure[Allowance]:
     """Count a call and return whether it is within the limit. With ``on_error="miss"`` a cluster
     failure allows the call, as an empty cache would."""
-    limit, cost = integer("limit", limit, 1), integer("cost", cost, 1)
+    limit = integer("limit", limit, 1)
+    cost = integer("cost", cost, 1)
     per_s = number("per", seconds(per) or 0.0, MIN_WINDOW_S, MAX_WINDOW_S)
     # Each window has two counters of its own. A shared hash tag puts both on one node.
     digest = xxh3_128_hexdigest(b"%r:%s" % (float(per_s), encode_key(name)))

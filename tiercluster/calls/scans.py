@@ -81,7 +81,8 @@ class KeyScan:
 
 def all_keys(api: Api, prefix: Key, most: int | None = None) -> Procedure[list[bytes]]:
     """The encoded keys with this prefix."""
-    scan, found = KeyScan(api, prefix, None, most), []
+    scan = KeyScan(api, prefix, None, most)
+    found = []
     while not scan.is_done:
         found += yield from scan.encoded_keys()
     return found
@@ -127,7 +128,8 @@ def delete_matching(
     api: Api, prefix: Key, pattern: re.Pattern[str], on_keys: OnKeys = ignore_keys
 ) -> Procedure[int]:
     """Delete the keys with this prefix that match as a whole. Each message has its own timeout."""
-    began, start = monotonic(), api.space.starting_with(prefix)
+    began = monotonic()
+    start = api.space.starting_with(prefix)
     reached = KeyScan(api, prefix, None, None)  # all that it has listed is deleted
 
     def covers(encoded_key: bytes) -> bool:
@@ -140,7 +142,8 @@ def delete_matching(
         """Delete from ``reached`` on. A retry resumes there, even if an earlier run has only
         stalled and is still active."""
         nonlocal reached
-        deleted, scan = 0, reached.branch()
+        deleted = 0
+        scan = reached.branch()
         while not scan.is_done:
             page = yield from scan.encoded_keys(to_delete=True)
             on_keys(len(page))
@@ -165,7 +168,8 @@ def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
     start = api.space.starting_with(group)
 
     def delete(spared: bytes = b"") -> Procedure[list[str]]:
-        deleted, scan = list[str](), KeyScan(api, group, None, None)
+        deleted = list[str]()
+        scan = KeyScan(api, group, None, None)
         while not scan.is_done:
             if found := {*(yield from scan.encoded_keys(to_delete=True))} - {spared}:
                 yield (operation := DeleteOp(tuple(found)))
@@ -190,7 +194,9 @@ class Pattern:
     def __init__(self, pattern: Key) -> None:
         """InvalidKey if the pattern is not a valid key, or has an unclosed ``[``."""
         text = decode_text(encode_key(pattern))
-        segments, self.prefix, is_literal = [""], "", True
+        segments = [""]
+        self.prefix = ""
+        is_literal = True
         for token in _TOKEN.finditer(text):
             if token["char"] == "[":
                 raise InvalidKey(f"unclosed [ in the pattern {text!r}; escape it as \\[")

@@ -80,7 +80,8 @@ class Unconfirmed:
         self.is_closed = False
         self._sweeps: dict[Hashable, Sweep] = {}
         self._groups: dict[Any, Sweep] = {}  # found by a lookup, so they count as keys
-        self._near, self._remembers = near, remembers
+        self._near = near
+        self._remembers = remembers
 
     def retry_soon(self) -> None:
         """Have `retry_all` run until nothing is pending. `DeleteRetrier` implements this."""
@@ -262,7 +263,8 @@ class Unconfirmed:
         claim of a cancelled holder is left to expire: its delete may be in flight, and could arrive
         after a later write."""
         with fork_lock():
-            now, found = monotonic(), ((name, self.pending.get(name)) for name in names)
+            now = monotonic()
+            found = ((name, self.pending.get(name)) for name in names)
             free = {
                 name: invalidation
                 for name, invalidation in found

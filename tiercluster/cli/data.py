@@ -96,7 +96,8 @@ def _stream_out(client: ClientLike, key: str) -> None:
     except KeyError:
         raise Stop(Code.FAILED, f"{key} not found") from None
     with file:
-        size_bytes, _ = file.seek(0, os.SEEK_END), file.seek(0)
+        size_bytes = file.seek(0, os.SEEK_END)
+        _ = file.seek(0)
         is_shown = size_bytes > MAX_VALUE_BYTES and not sys.stdout.isatty()
         pieces = iter(partial(file.read, PIECE_BYTES), b"")
         _copy(pieces, partial(click.echo, nl=False), size_bytes, is_shown=is_shown)
@@ -106,7 +107,8 @@ def _copy(
     pieces: Iterable[bytes], write: Callable[[bytes], object], size_bytes: int, *, is_shown: bool
 ) -> None:
     """``is_shown``: with a progress bar, if stderr is a terminal. ``size_bytes``: 0 if unknown."""
-    is_shown, done_bytes = is_shown and sys.stderr.isatty(), 0
+    is_shown = is_shown and sys.stderr.isatty()
+    done_bytes = 0
     try:
         for piece in pieces:
             write(piece)
@@ -230,7 +232,8 @@ def _stream_in(
     client: ClientLike, key: str, start: bytes, ttl: float | None, persist: bool | None
 ) -> None:
     """``start`` has been read from stdin already. An endless input ends with ValueTooLarge."""
-    stdin, size_bytes = sys.stdin.buffer, 0
+    stdin = sys.stdin.buffer
+    size_bytes = 0
     with suppress(OSError):
         if S_ISREG((stat := os.fstat(stdin.fileno())).st_mode):
             size_bytes = len(start) + max(stat.st_size - stdin.tell(), 0)

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 DEFAULT_PORT = 7701
 DEFAULT_CLUSTER = f"127.0.0.1:{DEFAULT_PORT}"
 # Set by the flags.
-CLUSTER_META, LOCAL_META = "tiercluster.cluster", "tiercluster.local"
+CLUSTER_META = "tiercluster.cluster"
+LOCAL_META = "tiercluster.local"
 CREDENTIALS_META = "tiercluster.credentials"
 PROXY_META = "tiercluster.proxy"
 

@@ -24,7 +24,10 @@ def with_local_last(ctx: click.Context, words: list[str]) -> list[str]:
     if at is None:
         return words
     end = _end_of_options(words)
-    flag, before, after, rest = words[at], words[:at], words[at + 1 : end], words[end:]
+    flag = words[at]
+    before = words[:at]
+    after = words[at + 1 : end]
+    rest = words[end:]
     if flag == FLAG and after and _is_directory(ctx, before, after[0], after[1:] + rest):
         flag += f"={after.pop(0)}"
     others = before + after

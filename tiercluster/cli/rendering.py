@@ -101,7 +101,8 @@ def styled(value: object) -> Text:
 
 def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table: fitted to a terminal, with whole lines elsewhere."""
-    out, rows = console(), list(rows)
+    out = console()
+    rows = list(rows)
     if len(rows) > MAX_FITTED_ROWS:
         _print_aligned(headings, rows)
     elif out.is_terminal:

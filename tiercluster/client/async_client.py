@@ -483,7 +483,8 @@ class AsyncClient(Handle[AsyncConnection]):
             case Operation():
                 if not step.patience:
                     step.patience = self._patience
-                connection, timeout = self._connection, self._options.timeout
+                connection = self._connection
+                timeout = self._options.timeout
                 if self._near is None and not self._pending_invalidations:
                     return await connection.call(step, timeout)
                 with nullcontext() if self._near is None else self._near.around(step):
@@ -547,7 +548,10 @@ class AsyncLock:
     def __init__(
         self, run: AsyncRunProcedure, state: LockState, name: Key, wait: float | None
     ) -> None:
-        self._run, self._state, self._name, self._wait = run, state, name, wait
+        self._run = run
+        self._state = state
+        self._name = name
+        self._wait = wait
 
     def __repr__(self) -> str:
         return f"AsyncLock({self._name!r}, fence={self.fence})"

@@ -309,7 +309,8 @@ class HitReporter(Hits):
         """In the child of a fork: the parent reports these hits."""
         self.pending.clear()
         self._spent_s.clear()
-        self._alarms, self._is_reporting = SimpleQueue(), False
+        self._alarms = SimpleQueue()
+        self._is_reporting = False
 
     def _run(self) -> None:
         if not self._rest():

@@ -149,7 +149,8 @@ class Client(Handle[Connection]):
         Raises:
             SerializationError: This client cannot decode the stored value.
         """
-        api, near = self._api, self._near
+        api = self._api
+        near = self._near
         if near is not None and (value := near.find(api.space.prefix, key)) is not ABSENT:
             return value
         encoded_keys = (api.space.encode_key(key),)
@@ -895,7 +896,10 @@ class Lock:
     writes from an earlier holder. Cluster failures are raised even with ``on_error="miss"``."""
 
     def __init__(self, run: RunProcedure, state: LockState, name: Key, wait: float | None) -> None:
-        self._run, self._state, self._name, self._wait = run, state, name, wait
+        self._run = run
+        self._state = state
+        self._name = name
+        self._wait = wait
 
     def __repr__(self) -> str:
         return f"Lock({self._name!r}, fence={self.fence})"
@@ -999,7 +1003,10 @@ class CacheMapping(MutableMapping[str, Any]):
         self, run: RunProcedure, api: Api, scan: Callable[[], Iterator[str]], ttl: TTL | Default
     ) -> None:
         api.ttl_of(ttl)  # report an invalid TTL now, not on the first write
-        self._run, self._api, self._scan, self._ttl = run, api, scan, ttl
+        self._run = run
+        self._api = api
+        self._scan = scan
+        self._ttl = ttl
 
     def __getitem__(self, key: Key) -> Any:
         found = self._run(

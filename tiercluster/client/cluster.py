@@ -105,7 +105,8 @@ class ClusterBackend(Backend):
         """Remember the newest map: the client may be gone before the thread begins."""
         connections = filter(None, [followed() for followed in self._followed])
         routers = [*filter(None, [connection.router for connection in connections])]
-        clusters, known = {router.tier_map.identity for router in routers}, self._router
+        clusters = {router.tier_map.identity for router in routers}
+        known = self._router
         if clusters and known is not None and known.tier_map.identity not in clusters:
             self._router = None  # the cluster was recreated, so its versions have begun anew
         self._keep(*routers)
@@ -274,14 +275,16 @@ class EventWatcher:
             self._pool.release(session)
 
     def _follow(self, session: Session) -> None:
-        seen, again = -1, True
+        seen = -1
+        again = True
         while not self._is_stopped:
             try:
                 is_newer = session.wait_for_map(seen, monotonic() + EVENTS_POLL_S)
                 # Fetch once more after the last change: the member asked may have been behind.
                 if is_newer or again:
                     self._deliver(run(fetch_events(self._since), partial(self._call, session)))
-                    seen, again = session.feed.version, is_newer
+                    seen = session.feed.version
+                    again = is_newer
             except TierclusterError as error:
                 _log.info("following events: %s: %s", type(error).__name__, error)
                 self._rest()

@@ -25,7 +25,8 @@ class _RawReader(io.RawIOBase):
     mode = "rb"
 
     def __init__(self, run: Run, reading: Reading) -> None:
-        self._run, self._reading = run, reading
+        self._run = run
+        self._reading = reading
 
     def readable(self) -> bool:
         return True
@@ -57,7 +58,8 @@ class Writer(io.BufferedIOBase):
     mode = "wb"
 
     def __init__(self, run: Run, writing: Writing) -> None:
-        self._run, self._writing = run, writing
+        self._run = run
+        self._writing = writing
         self._opened_during = sys.exception()
         self._skips_close = False
 
@@ -111,7 +113,8 @@ class AsyncFile:
     """
 
     def __init__(self, run: Run, opened: Reading | Writing) -> None:
-        self._run, self._opened = run, opened
+        self._run = run
+        self._opened = opened
         self._opened_during = sys.exception()
         self.closed = False
 

@@ -141,7 +141,8 @@ class Handle(StandsFor, Generic[C]):
         share = Share(settings, self.namespaced(""))
         options = replace(options, store=share.lender._options.store)
         self._borrow(share.lender, options, options.namespace)
-        self._share, self._owns_connection = share, True
+        self._share = share
+        self._owns_connection = True
 
     def _connect(self) -> C:
         raise NotImplementedError
@@ -217,7 +218,8 @@ class Handle(StandsFor, Generic[C]):
 
     def _repr_html_(self) -> str:
         """For notebooks. It asks no node, so it can neither wait nor fail."""
-        options, stats = self._options, self._stats()
+        options = self._options
+        stats = self._stats()
         facts = {
             "namespace": repr(self.namespace),
             "serializer": options.values.name,
@@ -254,12 +256,14 @@ class Handle(StandsFor, Generic[C]):
         return other
 
     def _borrow(self, lender: Self, options: Options, namespace: bytes) -> None:
-        self._backend, self._keeper = lender._backend, lender._keeper
+        self._backend = lender._backend
+        self._keeper = lender._keeper
         self._hits = lender._hits
         self._loop_connections = lender._loop_connections
         self._share = lender._share
         self._setup(options, lender._swallowed, namespace, lender._near)
-        self._connection, self._retrier = lender._connection, lender._retrier
+        self._connection = lender._connection
+        self._retrier = lender._retrier
         self._prober = lender._prober
 
     def _run(self, procedure: Procedure[Any]) -> Any:

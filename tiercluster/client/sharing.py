@@ -24,7 +24,8 @@ class _Group:
     """The clients with equal ``settings``. ``lender``: a client that holds what they share."""
 
     def __init__(self, settings: object, lender: Any) -> None:
-        self.settings, self.lender = settings, lender
+        self.settings = settings
+        self.lender = lender
         self.shares = WeakSet[Share]()
 
 

@@ -115,7 +115,8 @@ def clear_at_owners(encoded_key: bytes) -> Procedure[list[DeletePrefixOp]]:
             # 1. n1 deletes the prefix in the slots that it owns.
             # 2. n2 dies before it has done so. n1 takes over its slots, with their replicas.
             # 3. If we only went on with the members that are left, those keys would live on at n1.
-            router, left = newest, _owners(newest)
+            router = newest
+            left = _owners(newest)
     return done
 
 

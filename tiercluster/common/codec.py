@@ -133,7 +133,8 @@ def from_plain(cls: type[T], plain: Any) -> T:
 
 
 def _derived(kind: Any, limit: Range | Size | None) -> Form:
-    origin, inner = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    inner = get_args(kind)
     match limit:
         case Range(least, most) if kind is int:
             return _integer(least, most)
@@ -201,7 +202,9 @@ def _float(least: float, most: float) -> Form:
 
 
 def _string(kind: type, limit: Size) -> Form:
-    of_kind, least, most = _PLAIN[kind].unpack, limit.least, limit.most
+    of_kind = _PLAIN[kind].unpack
+    least = limit.least
+    most = limit.most
 
     def unpack(plain: Any) -> Any:
         string = of_kind(plain)
@@ -256,8 +259,11 @@ _ARRAYS = frozenset((tuple, list))
 
 
 def _any_number_of(item: Any, limit: Size) -> Form:
-    form, least, most = form_of(item), limit.least, limit.most
-    unpack_item, is_optional = form.unpack, NoneType in get_args(item)
+    form = form_of(item)
+    least = limit.least
+    most = limit.most
+    unpack_item = form.unpack
+    is_optional = NoneType in get_args(item)
 
     def unpack(plain: Any) -> tuple[Any, ...]:
         if type(plain) not in _ARRAYS or not least <= len(plain) <= most:
@@ -334,7 +340,8 @@ def record(cls: type[Any], *, omits_defaults: bool = False) -> Form:
     fields that have defaults are left out if all of them hold it, and the last ones may be missing
     in what arrives."""
     annotations = annotations_of(cls)
-    names, forms = tuple(annotations), list(map(form_of, annotations.values()))
+    names = tuple(annotations)
+    forms = list(map(form_of, annotations.values()))
 
     def make_by_names(*values: Any) -> Any:
         return cls(**dict(zip(names, values, strict=False)))
@@ -373,9 +380,11 @@ def _row(
     required_packers = [(at, packer) for at, packer in packers if at < required]
 
     def pack(value: Any) -> list[Any]:
-        values, needed = values_of(value), packers
+        values = values_of(value)
+        needed = packers
         if defaults and values[required:] == defaults:
-            values, needed = values[:required], required_packers
+            values = values[:required]
+            needed = required_packers
         plain = [*values]
         for at, packer in needed:
             plain[at] = packer(plain[at])
@@ -441,12 +450,15 @@ def scan(data: bytes, max_items: int) -> None:
     """ValueError unless the bytes are exactly one item, made of at most ``max_items`` integers,
     floats, booleans, nulls, and strings and arrays of known length. It builds nothing, where cbor2
     would build a million objects for each MiB."""
-    at, end, missing = 0, len(data), 1
+    at = 0
+    end = len(data)
+    missing = 1
     for _ in range(max_items):
         if at >= end:
             raise ValueError("frame cut short")
         head = data[at]
-        major, size = head >> 5, head & 31
+        major = head >> 5
+        size = head & 31
         at += 1
         if major > _ARRAY and head not in _SIMPLE:
             raise ValueError(f"items of type {major} are not allowed")

@@ -81,7 +81,8 @@ def _checked_content(text: str) -> bytes:
         decoded = urlsafe_b64decode(text.removeprefix(PREFIX) + "==")
     except ValueError:
         return b""
-    content, crc = decoded[:-_CRC_BYTES], decoded[-_CRC_BYTES:]
+    content = decoded[:-_CRC_BYTES]
+    crc = decoded[-_CRC_BYTES:]
     return content if crc == _crc(content) else b""
 
 

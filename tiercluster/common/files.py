@@ -55,14 +55,16 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, at: int) -> None:
     view = memoryview(data)
     while view:
         written = os.pwrite(fd, view, at)
-        view, at = view[written:], at + written
+        view = view[written:]
+        at = at + written
 
 
 def replace_file(
     path: str | os.PathLike[str], *chunks: bytes, mode: int = 0o666, fsync: bool = True
 ) -> None:
     """Replace the file's content with these chunks, fully or not at all; durably if ``fsync``."""
-    beside, at = f"{os.fspath(path)}.new", 0
+    beside = f"{os.fspath(path)}.new"
+    at = 0
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
     with open(os.open(beside, flags, mode), "wb", buffering=0) as file:
         for chunk in chunks:

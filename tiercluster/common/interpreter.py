@@ -57,7 +57,8 @@ def _implicit_directories(added: list[str], given: str) -> set[str]:
     because ``given``, the PYTHONPATH, has relative entries. ``added``: the other entries before the
     standard library. The program may have changed its directory since it started."""
     main = sys.modules.get("__main__")
-    spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)
+    spec = getattr(main, "__spec__", None)
+    file = getattr(main, "__file__", None)
     scripts = [*sys.argv[:1], *([file] if file and spec is None else [])]  # only `file` is absolute
     # Python does not record the directory in which it started. It derives entries from it: one for
     # -m, and the relative ones of PYTHONPATH. It searched them before the program could add any, so

@@ -13,7 +13,8 @@ from .addresses import port_problem
 HOST = "127.0.0.1"
 # The range above 32768 is the kernel's own, for outgoing connections: any client could take such a
 # port while its node is down.
-LOWEST, HIGHEST = 15_000, 32_000
+LOWEST = 15_000
+HIGHEST = 32_000
 MAX_TRIES = 200
 
 

@@ -68,7 +68,8 @@ class TierclusterBackend(Backend):
         arguments = client_arguments(given, "cashews", "cbor")
         on_error = arguments.setdefault("on_error", "miss" if suppress else "raise")
         self._client = connect(AsyncClient, arguments)
-        self._suppresses, self._swallowed = on_error == "miss", Swallowed()
+        self._suppresses = on_error == "miss"
+        self._swallowed = Swallowed()
         self._updates = Updates()
         self._is_init = False
 
@@ -115,7 +116,8 @@ class TierclusterBackend(Backend):
         self, key: str, value: Any, expire: float | None = None, exist: bool | None = None
     ) -> bool:
         """``exist``: store only if the key exists, or only if it does not."""
-        client, data = self._client, await self._encoded(key, value, expire)
+        client = self._client
+        data = await self._encoded(key, value, expire)
         if exist is None:
             return await _translated(client.set(fit(key), data, expire or None))
         store = client.replace if exist else client.add
@@ -350,7 +352,9 @@ def _removable(api: Api, key: str, values: Sequence[str]) -> Procedure[Members]:
 
 def _enter(draft: Draft, values: Sequence[str], expire_s: float) -> list[str]:
     """Add members, and return the members to prune."""
-    members, now, is_first = _members(draft.value), time.time(), not draft.is_changed
+    members = _members(draft.value)
+    now = time.time()
+    is_first = not draft.is_changed
     left_s = 0.0 if not members else inf if draft.ttl_s is None else draft.ttl_s
     for value in values:
         known_end = members[value][0] if value in members else 0.0

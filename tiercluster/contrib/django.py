@@ -164,7 +164,8 @@ class TierclusterCache(BaseCache):
         *,
         tags: Iterable[str] = (),
     ) -> Any:
-        name, ttl = self._key(key, version), self._ttl(timeout)
+        name = self._key(key, version)
+        ttl = self._ttl(timeout)
         return run(self.client, get_or_add, name, default, ttl, tags)
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
@@ -268,7 +269,8 @@ class TierclusterCache(BaseCache):
         *,
         tags: Iterable[str] = (),
     ) -> Any:
-        name, ttl = self._key(key, version), self._ttl(timeout)
+        name = self._key(key, version)
+        ttl = self._ttl(timeout)
         return await run_async(self.aclient, get_or_add, name, default, ttl, tags)
 
     async def atouch(
@@ -290,7 +292,8 @@ class TierclusterCache(BaseCache):
         *,
         ignore_key_check: bool = False,
     ) -> int:
-        name, initial = self._key(key, version), 0 if ignore_key_check else None
+        name = self._key(key, version)
+        initial = 0 if ignore_key_check else None
         try:
             return await self.aclient.incr(name, delta, initial=initial, ttl=None)
         except KeyError:
@@ -378,14 +381,16 @@ class TierclusterCache(BaseCache):
         """Iterate over the keys that match a glob pattern such as ``"user:*"``, in any order.
 
         ``itersize`` is ignored. It is accepted for compatibility with django-redis."""
-        start, glob = self._start(version), KeyGlob(pattern)
+        start = self._start(version)
+        glob = KeyGlob(pattern)
         for name in self.client.scan(start + glob.prefix):
             if glob.matches(key := name.removeprefix(start)):
                 yield key
 
     async def aiter_keys(self, pattern: str, version: int | None = None) -> AsyncIterator[str]:
         """Like `iter_keys`, for use with ``async for``."""
-        start, glob = self._start(version), KeyGlob(pattern)
+        start = self._start(version)
+        glob = KeyGlob(pattern)
         async for name in self.aclient.scan(start + glob.prefix):
             if glob.matches(key := name.removeprefix(start)):
                 yield key

@@ -96,13 +96,15 @@ class TierclusterFileSystem(ChainedFileSystem):
             )
         super().__init__()
         self.fs = fsspec.filesystem(target_protocol, **target_options or {}) if fs is None else fs
-        self.sep, self.root_marker = self.fs.sep, self.fs.root_marker
+        self.sep = self.fs.sep
+        self.root_marker = self.fs.root_marker
         settings = tuple(sorted((name, _frozen(value)) for name, value in options.items()))
         make = _client.__wrapped__ if isinstance(nodes, Client) else _client  # keep none alive
         self.client = make(_frozen(nodes), settings)
         self._target = self.fs.to_dict(include_password=False)
         # fsspec also calls these on the class, which has no target.
-        self._strip_protocol, self._parent = self._stripped, self.fs._parent
+        self._strip_protocol = self._stripped
+        self._parent = self.fs._parent
 
     def _stripped(self, path: Any) -> Any:
         if isinstance(path, list):
@@ -161,7 +163,8 @@ class TierclusterFileSystem(ChainedFileSystem):
         """The bytes from ``start`` up to ``end``, or to the end of the file."""
         if start >= (end := min(end, version.size)):
             return b""
-        numbers, blocks = range(start // BLOCK_BYTES, (end - 1) // BLOCK_BYTES + 1), list[bytes]()
+        numbers = range(start // BLOCK_BYTES, (end - 1) // BLOCK_BYTES + 1)
+        blocks = list[bytes]()
         for at in range(0, len(numbers), MAX_BLOCKS):
             blocks += self._blocks(path, version, numbers[at : at + MAX_BLOCKS])
         blocks[-1] = blocks[-1][: end - numbers[-1] * BLOCK_BYTES]
@@ -169,12 +172,15 @@ class TierclusterFileSystem(ChainedFileSystem):
         return b"".join(blocks)
 
     def _blocks(self, path: str, version: Version, numbers: range) -> list[bytes]:
-        api, run, found = api_of(self.client), runner_of(self.client), dict[str, Any]()
+        api = api_of(self.client)
+        run = runner_of(self.client)
+        found = dict[str, Any]()
         keys = {number: f"fsspec/{version.name}/{number}" for number in numbers}
         run(api.or_recompute(api.get_many(keys.values(), found)))
 
         def is_missing(number: int) -> bool:
-            block, size = found.get(keys[number]), version.size - number * BLOCK_BYTES
+            block = found.get(keys[number])
+            size = version.size - number * BLOCK_BYTES
             return not isinstance(block, bytes) or len(block) != min(size, BLOCK_BYTES)
 
         for gap in [list(group) for missing, group in groupby(numbers, is_missing) if missing]:
@@ -184,7 +190,8 @@ class TierclusterFileSystem(ChainedFileSystem):
         return [found[key] for key in keys.values()]
 
     def _fetch(self, path: str, version: Version, gap: Sequence[int]) -> list[bytes]:
-        start, end = gap[0] * BLOCK_BYTES, min((gap[-1] + 1) * BLOCK_BYTES, version.size)
+        start = gap[0] * BLOCK_BYTES
+        end = min((gap[-1] + 1) * BLOCK_BYTES, version.size)
         data = self.fs.cat_file(path, start=start, end=end)
         # The version is asked for again. Otherwise:
         # 1. We open the file, and somebody overwrites it.

@@ -31,7 +31,8 @@ from .signing import SignedCodec
 
 ROOT = "joblib/"  # of all keys, so that a client can be shared
 MAX_NAME = 200  # characters of a function's name in a key; a longer one is hashed
-OUTPUT, METADATA = "output", "metadata"
+OUTPUT = "output"
+METADATA = "metadata"
 
 CallId = Sequence[str]  # the function, and the hash of its code and arguments
 
@@ -104,7 +105,8 @@ class _KeyedByCode(memory.MemorizedFunc):
         pass
 
     def _is_in_cache_and_valid(self, call_id: CallId) -> bool:
-        metadata, is_valid = self.store_backend.find(call_id), self.cache_validation_callback
+        metadata = self.store_backend.find(call_id)
+        is_valid = self.cache_validation_callback
         if metadata and is_valid is not None and not is_valid(metadata):
             self.store_backend.clear_item(call_id)
             return False
@@ -121,7 +123,8 @@ class MemorizedFunc(_KeyedByCode):
         return super()._call((self.func_id, self._get_args_id(*args, **kwargs)), args, kwargs)
 
     def _call(self, call_id: CallId, args: Any, kwargs: Any, shelving: bool = False) -> Any:
-        compute, made = super()._call, []
+        compute = super()._call
+        made = []
 
         def load() -> Any:
             made.append(compute(call_id, args, kwargs, shelving))
@@ -143,7 +146,9 @@ class ResultStore:
     """What joblib's functions ask of a store backend. It has no files, so it is no subclass."""
 
     def __init__(self, client: Client, lock: bool | float | None, compress: object) -> None:
-        self._client, self._lock, self._compress = client, lock, compress
+        self._client = client
+        self._lock = lock
+        self._compress = compress
         # Users of joblib expect every result to last, so each counts as costly.
         self._persist = api_of(client).persists(None, cost_s=math.inf)
         self.location = f"tiercluster:{client.namespace}"

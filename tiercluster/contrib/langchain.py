@@ -68,7 +68,8 @@ class TierclusterCache(BaseCache):
         self._has_warned = False
 
     def lookup(self, prompt: str, llm_string: str) -> list[Generation] | None:
-        api, key = self._json_api(), self._prefix + _digest(prompt, llm_string)
+        api = self._json_api()
+        key = self._prefix + _digest(prompt, llm_string)
         stored = runner_of(self._client)(api.or_recompute(api.get(key, None)))
         try:
             return None if stored is None else self._generations(stored)
@@ -76,7 +77,8 @@ class TierclusterCache(BaseCache):
             return None
 
     def update(self, prompt: str, llm_string: str, return_val: Sequence[Generation]) -> None:
-        api, key = self._json_api(), self._prefix + _digest(prompt, llm_string)
+        api = self._json_api()
+        key = self._prefix + _digest(prompt, llm_string)
         try:
             stored = self._encode(list(return_val))
             if self._generations(stored) != list(return_val):

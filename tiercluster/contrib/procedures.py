@@ -64,7 +64,9 @@ class Draft:
     is_changed: bool = False
 
     def put(self, value: Any, ttl_s: float | None) -> None:
-        self.value, self.ttl_s, self.is_changed = value, ttl_s, True
+        self.value = value
+        self.ttl_s = ttl_s
+        self.is_changed = True
 
 
 def update(api: Api, key: str, change: Callable[[Draft], T]) -> Procedure[T]:
@@ -154,7 +156,8 @@ def _undecodable_version(api: Api, encoded_key: bytes) -> Procedure[int]:
 
 def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) -> Procedure[Any]:
     """As `get_or_set`, but a value that was stored while ours was made stays, and is returned."""
-    encoded_key, tags = api.space.encode_key(key), checked_tags(tags)
+    encoded_key = api.space.encode_key(key)
+    tags = checked_tags(tags)
     if (found := (yield from api.cached(encoded_key))) is not None:
         return found.value
     # Read the tags first, so that an invalidation during the computation affects the value.

@@ -86,7 +86,8 @@ class TierclusterDict(BaseStorage[str, Any]):
         self, client: Client, *, serializer: Any, ttl_offset: int | None, **options: Any
     ) -> None:
         super().__init__(serializer=serializer, **options)
-        self._client, self._ttl_offset = client, ttl_offset
+        self._client = client
+        self._ttl_offset = ttl_offset
 
     def __contains__(self, key: object) -> bool:
         return isinstance(key, str) and self._client.exists(fit(key))

@@ -51,7 +51,8 @@ class SignedCodec(ValueCodec):
         if not isinstance(secrets, Secret):
             secrets = _OptionSecret(checked_secrets(secrets))
         self._secret: Secret = secrets
-        self._serializer, self._plain = serializer, ValueCodec(serializer)
+        self._serializer = serializer
+        self._plain = ValueCodec(serializer)
         self.max_entry_bytes = self._plain.max_entry_bytes
         self.name = f"signed {self._plain.name}"
 
@@ -99,7 +100,8 @@ class SignedCodec(ValueCodec):
     def decode(self, data: Buffer, flags: int, encoded_key: bytes = b"") -> Any:
         if flags == INT:
             return self._plain.decode(data, flags)
-        signature, body = data[:SIGNATURE_BYTES], memoryview(data)[SIGNATURE_BYTES:]
+        signature = data[:SIGNATURE_BYTES]
+        body = memoryview(data)[SIGNATURE_BYTES:]
         secrets = self._secret.keys()
         for secret in secrets:
             if hmac.compare_digest(signature, _signature(secret, encoded_key, (body,))):

@@ -61,7 +61,8 @@ def return_holes(max_heap_bytes: int) -> Iterator[None]:
         heap_start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[44])
     except OSError:  # macOS, or no descriptor is left
         return
-    function, libc = ctypes.PYFUNCTYPE, ctypes.pythonapi
+    function = ctypes.PYFUNCTYPE
+    libc = ctypes.pythonapi
     heap = range(heap_start, function(c_void_p, c_ssize_t)(("sbrk", libc))(0))
     # While the holes are taken, new entries go on top of the heap. If that went on for ever, there
     # might always be one that keeps the top from coming down.
@@ -83,7 +84,8 @@ def return_holes(max_heap_bytes: int) -> Iterator[None]:
 
 def _discard_pages(address: int, size_bytes: int) -> None:
     """Return the pages that lie wholly in this memory, which must be ours. They read as zeros."""
-    first, end = address + -address % mmap.PAGESIZE, address + size_bytes
+    first = address + -address % mmap.PAGESIZE
+    end = address + size_bytes
     if (whole_bytes := end - end % mmap.PAGESIZE - first) > 0:
         ctypes.pythonapi.madvise(c_void_p(first), c_size_t(whole_bytes), c_int(mmap.MADV_DONTNEED))
 

@@ -32,7 +32,8 @@ class Traffic(NamedTuple):
 def traffic_of(descriptor: int) -> Traffic:
     """The defaults if the connection is closed."""
     option, layout = _TCP_INFO if sys.platform == "linux" else _TCP_CONNECTION_INFO
-    info, size = ctypes.create_string_buffer(layout.size), ctypes.c_uint32(layout.size)
+    info = ctypes.create_string_buffer(layout.size)
+    size = ctypes.c_uint32(layout.size)
     if _libc().getsockopt(descriptor, socket.IPPROTO_TCP, option, info, ctypes.byref(size)):
         return Traffic()
     *ages_ms, received_bytes = layout.unpack(info.raw)

@@ -101,7 +101,8 @@ class LocalDirectory:
         others.discard(self.name.name)  # which another process may just have created
         if not others:
             return ""
-        other, uid = self.parent / min(others), os.geteuid()
+        other = self.parent / min(others)
+        uid = os.geteuid()
         return (
             f"{other} is the cache of another user id, and is not used; if it is yours, move it in "
             f"place of {self.name} and run `chown -R {uid} {self.name}`"

@@ -190,7 +190,8 @@ class GetOp(Operation):
 
     def put(self, index: int, data: Buffer, flags: int) -> None:
         """Replace what was found by what it stands for, which only a codec may be given."""
-        self.datas[index], self.flags[index] = cast(bytes, data), flags
+        self.datas[index] = cast(bytes, data)
+        self.flags[index] = flags
 
     def take_over(self, index: int, later: GetOp, at: int = 0) -> None:
         """Replace what was found by the result of a later read, which has that key ``at``."""
@@ -200,7 +201,8 @@ class GetOp(Operation):
 
     def hide(self, index: int) -> None:
         """Make a miss of what was found."""
-        self.datas[index], self.flags[index] = None, 0
+        self.datas[index] = None
+        self.flags[index] = 0
         self.claimed = 0
 
     def hits_and_misses(self) -> tuple[int, int]:
@@ -241,7 +243,11 @@ class StoreOp(Operation):
     ) -> None:
         """``datas`` and ``flags``: one value and one byte per key; ``expected``: the version for
         CAS."""
-        self.mode, self.keys, self.datas, self.flags, self.ttl = mode, keys, datas, flags, ttl
+        self.mode = mode
+        self.keys = keys
+        self.datas = datas
+        self.flags = flags
+        self.ttl = ttl
         self.expected = expected
         self.versions = [0] * len(keys)
 
@@ -276,7 +282,10 @@ class LockOp(Operation):
         ttls: Sequence[float],
         expected: int = 0,
     ) -> None:
-        self.mode, self.keys, self.claims, self.ttls = mode, keys, claims, ttls
+        self.mode = mode
+        self.keys = keys
+        self.claims = claims
+        self.ttls = ttls
         self.expected = expected
         self.answers: list[int | None] = [None] * len(keys)
         self.sends = 0
@@ -355,7 +364,8 @@ class PeekOp(Operation):
     def __init__(
         self, keys: Sequence[bytes], is_at: bool = False, *, with_heads: bool = False
     ) -> None:
-        self.keys, self.is_at = keys, is_at
+        self.keys = keys
+        self.is_at = is_at
         self.with_heads = with_heads
         self.heads = [b""] * len(keys)
         self.sizes = [0] * len(keys)
@@ -365,5 +375,7 @@ class PeekOp(Operation):
 
     def hide(self, index: int) -> None:
         """Make a miss of what was found."""
-        self.versions[index], self.ttls[index], self.flags[index] = 0, None, 0
+        self.versions[index] = 0
+        self.ttls[index] = None
+        self.flags[index] = 0
         self.heads[index] = b""

@@ -38,7 +38,8 @@ from tiercluster.values.sections import Buffer
 
 from .parts import Part, pieces
 
-CHECKSUM_BYTES, LENGTH_BYTES = 8, 2
+CHECKSUM_BYTES = 8
+LENGTH_BYTES = 2
 # Linux may cache a write of 2 MiB as one huge page, which is mapped in a tenth of the time.
 WRITTEN_PIECES = 2
 MAX_GATHERED = 1024  # buffers in one system call
@@ -65,14 +66,16 @@ class PartFile:
     """The open file of a part. Each ``start`` is the position of a piece in the part."""
 
     def __init__(self, part: Part, descriptor: int) -> None:
-        self._part, self.descriptor = part, descriptor
+        self._part = part
+        self.descriptor = descriptor
         self._seed = xxh3_64_intdigest(part.pack())
         self._pieces = pieces(0, part.size_bytes)
 
     def allocate(self) -> None:
         """Prepare a new, empty file. Where the system can, all its space is allocated at once, so
         that a full disk is noticed before any byte has been sent."""
-        size_bytes, description = file_bytes(self._part), self._part.pack()
+        size_bytes = file_bytes(self._part)
+        description = self._part.pack()
         allocate(self.descriptor, 0, size_bytes)
         trailer = description + len(description).to_bytes(LENGTH_BYTES, "big")
         write_all(self.descriptor, trailer, size_bytes - len(trailer))
@@ -124,7 +127,8 @@ class PartFile:
         return whole[: self._part.size_bytes]
 
     def _verify_all(self, whole: memoryview) -> None:
-        content, size = whole[: self._part.size_bytes], self._pieces.step
+        content = whole[: self._part.size_bytes]
+        size = self._pieces.step
 
         def verify(start: int) -> None:
             at = self._checksum_at(start)
@@ -162,12 +166,15 @@ def _from_both_ends(verify: Callable[[int], None], starts: range) -> None:
 
 def divided(buffers: Iterable[Buffer], size_bytes: int) -> Iterator[list[memoryview]]:
     """The same bytes in groups of this size, without a copy. The last one may be smaller."""
-    group, room = list[memoryview](), size_bytes
+    group = list[memoryview]()
+    room = size_bytes
     for buffer in buffers:
         rest = memoryview(buffer)
         while len(rest) >= room:
             yield [*group, rest[:room]]
-            group, rest, room = [], rest[room:], size_bytes
+            group = []
+            rest = rest[room:]
+            room = size_bytes
         if rest:
             group.append(rest)
             room -= len(rest)
@@ -190,7 +197,8 @@ def _map(descriptor: int, size_bytes: int, is_writable: bool) -> tuple[memoryvie
 
     Before Python 3.13 `mmap.mmap` keeps a descriptor, so a program that held a thousand results
     could open no more files. Hence the C library's function."""
-    libc, protection = _libc(), mmap.PROT_READ | mmap.PROT_WRITE * is_writable
+    libc = _libc()
+    protection = mmap.PROT_READ | mmap.PROT_WRITE * is_writable
     address = libc.mmap(None, size_bytes, protection, mmap.MAP_PRIVATE, descriptor, 0)
     if address == _MAP_FAILED:
         _raise_errno()

@@ -197,7 +197,8 @@ class Cluster(Nodes):
             ValueError: If there is no such node, if it is running, or if these nodes are too few.
             ClusterError: If a node does not start, or the cluster does not recover in time.
         """
-        starting, running = sorted(set(map(self._known, nodes))), self._running()
+        starting = sorted(set(map(self._known, nodes)))
+        running = self._running()
         if twice := [node for node in starting if node in running]:
             raise ValueError(f"{twice[0]} is running: call kill_node({twice[0]!r}) first")
         if 2 * (len(starting) + len(running)) <= len(self.ids):

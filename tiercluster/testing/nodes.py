@@ -40,7 +40,8 @@ class Nodes:
         self.directory = directory
         self.ids = [f"n{i + 1}" for i in range(count)]
         self.processes: dict[str, Process] = {}
-        self._flags, self._program = tuple(flags), tuple(program)
+        self._flags = tuple(flags)
+        self._program = tuple(program)
         self._group: int | None = None  # the process group that the nodes join
         self._reserved = ExitStack()
         weakref.finalize(self, self._reserved.close)  # if it is never started
@@ -63,7 +64,8 @@ class Nodes:
         return python_environment(environment(**ALONE, **SMALL))
 
     def command(self, node: str) -> list[str]:
-        mine, host = self.ports[node], self.host(node)
+        mine = self.ports[node]
+        host = self.host(node)
         return [
             *(*self._program, "start", "--id", node),
             *("--listen", f"{host}:{mine.client}"),
@@ -86,7 +88,8 @@ class Nodes:
             self.processes[node] = self._spawn(node)
 
     def _spawn(self, node: str) -> Process:
-        command, env = self.command(node), self.environment(node)
+        command = self.command(node)
+        env = self.environment(node)
         start = partial(spawn, command, env, process_group=self._group)
         return Process(self.directory / node, start)
 

@@ -53,7 +53,8 @@ class Process:
     paths that ``start`` is called with."""
 
     def __init__(self, log: Path, start: Callable[[Path, Path], Child]) -> None:
-        self.out, self.err = log.with_suffix(".out"), log.with_suffix(".err")
+        self.out = log.with_suffix(".out")
+        self.err = log.with_suffix(".err")
         self.out.touch()
         self.err.touch()
         self._offset = self.out.stat().st_size
@@ -142,7 +143,8 @@ def doomed_group(directory: Path | None) -> Iterator[int]:
     Nothing is ever written. The kernel closes our pipe however we die, the leader then exits, and
     that wakes the sweeper. It has its own session, so it survives both its own signal and one that
     is sent to our process group."""
-    pipe, nowhere = subprocess.PIPE, subprocess.DEVNULL
+    pipe = subprocess.PIPE
+    nowhere = subprocess.DEVNULL
     lead = ["/bin/sh", "-c", "read _"]
     with subprocess.Popen(lead, stdin=pipe, stdout=pipe, stderr=nowhere, process_group=0) as leader:
         assert leader.stdin is not None

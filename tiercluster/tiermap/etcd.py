@@ -78,7 +78,8 @@ class MapLog:
     """One node's view of the log, and the state derived from it."""
 
     def __init__(self, name: str, node: str, call: Call) -> None:
-        self._state_key, self._log = f"{name}/state", f"{name}/log/"
+        self._state_key = f"{name}/state"
+        self._log = f"{name}/log/"
         self._own = f"{self._log}{node}/"
         self._call = call
         self.state = MapState()
@@ -110,10 +111,13 @@ class MapLog:
         entry does this, so that nodes do not race."""
         if len(self._entries) < MAX_ENTRIES or not self._entries[-1].key.startswith(self._own):
             return
-        old, rest = self._entries[: MAX_ENTRIES // 2], self._entries[MAX_ENTRIES // 2 :]
+        old = self._entries[: MAX_ENTRIES // 2]
+        rest = self._entries[MAX_ENTRIES // 2 :]
         base = _states(self._base, old)[-1]
         if snapshot_at := self._write_snapshot(base, old):
-            self._base, self._entries, self._snapshot_at = base, rest, snapshot_at
+            self._base = base
+            self._entries = rest
+            self._snapshot_at = snapshot_at
 
     # --- reading --------------------------------------------------------------------------------
 
@@ -130,7 +134,9 @@ class MapLog:
         same = {s.map.digest for s in states if s.map.version == known.version}
         if not found.snapshot_at or not (newer or same) or same - {known.digest}:
             raise EtcdError(OTHER_HISTORY)
-        self._revision, self._snapshot_at, self._base = found.revision, found.snapshot_at, base
+        self._revision = found.revision
+        self._snapshot_at = found.snapshot_at
+        self._base = base
         self._entries, self.state = list(found.entries), states[-1]
         return _last_of_each_version(newer or states[-1:])
 
@@ -186,7 +192,8 @@ class EtcdDriver:
         self._log = log
         self._barriers: list[tuple[str, float]] = []  # token and deadline
         self._status: LeaderStatus | None = None
-        self._sick, self._report_at = "", 0.0
+        self._sick = ""
+        self._report_at = 0.0
         self._well_at = now
         self.pause_s = 0.0  # until the next try; 0 unless the last one has failed
 
@@ -206,7 +213,8 @@ class EtcdDriver:
 
     def on_success(self, now: float) -> list[ConsensusEvent[MapState]]:
         was_sick, self._sick = self._sick, ""
-        self._well_at, self.pause_s = now, 0.0
+        self._well_at = now
+        self.pause_s = 0.0
         return [*self._new_status(WITH_ETCD), *([Healed()] if was_sick else [])]
 
     def on_failure(self, reason: str, now: float) -> list[ConsensusEvent[MapState]]:
@@ -215,7 +223,8 @@ class EtcdDriver:
         if now - self._well_at > TIMEOUT_S:
             events += self._new_status(WITHOUT_ETCD)
             if not self._sick or (reason != self._sick and now >= self._report_at):
-                self._sick, self._report_at = reason, now + REPORT_EACH_S
+                self._sick = reason
+                self._report_at = now + REPORT_EACH_S
                 events.append(Sick(reason))
         return events
 

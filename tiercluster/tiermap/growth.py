@@ -17,7 +17,8 @@ def candidates(tier_map: TierMap) -> list[Member]:
     missing = ENOUGH_VOTERS - len(tier_map.raft_voters)
     if missing <= 0 or tier_map.autopilot.is_off or not _are_all_voters_up(tier_map):
         return []
-    taken, node_of = {m.machine for m in tier_map.voters}, tier_map.started_as()
+    taken = {m.machine for m in tier_map.voters}
+    node_of = tier_map.started_as()
     staying = (m for m in tier_map.members if m.lifecycle in _STAYING and not m.declines_vote)
     found = [m for m in staying if m.machine not in taken and node_of[m.id] == m.id]
     return found if len({m.machine for m in found}) >= missing else []
@@ -37,7 +38,8 @@ def next_in_line(tier_map: TierMap) -> list[Member]:
     if third and len(tier_map.voters) > 1:
         return [third]
     chosen = (*tier_map.voters, third) if third else tier_map.voters
-    machines, domains = {m.machine for m in chosen}, {m.domain for m in chosen}
+    machines = {m.machine for m in chosen}
+    domains = {m.domain for m in chosen}
     free = [m for m in candidates(tier_map) if m.machine not in machines]
     return [m for m in free if m.domain not in domains] or free
 

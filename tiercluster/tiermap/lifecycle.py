@@ -49,9 +49,13 @@ from .commands import (
 )
 from .types import HOLDING, OWNING, Member, MemberState, TierMap
 
-BACKFILLING, SERVING, LEAVING = MemberState.BACKFILLING, MemberState.SERVING, MemberState.LEAVING
-HANDED_OVER, NO_TIER = MemberState.HANDED_OVER, MemberState.NO_TIER
-DOWN, LEFT = MemberState.DOWN, MemberState.LEFT
+BACKFILLING = MemberState.BACKFILLING
+SERVING = MemberState.SERVING
+LEAVING = MemberState.LEAVING
+HANDED_OVER = MemberState.HANDED_OVER
+NO_TIER = MemberState.NO_TIER
+DOWN = MemberState.DOWN
+LEFT = MemberState.LEFT
 
 UP = HOLDING | {HANDED_OVER, NO_TIER}
 
@@ -106,7 +110,8 @@ _FROZEN_BY_STOP = {"backfilling", "handed_over", "out_of_sync", "catching_up", "
 def violations(before: TierMap, command: Command, after: TierMap) -> Iterator[str]:
     """Describe each illegal transition or flag that ``command`` has produced."""
     for node in sorted({m.id for m in (*before.members, *after.members)}):
-        old, new = before.member(node), after.member(node)
+        old = before.member(node)
+        new = after.member(node)
         source, target = (m.lifecycle if m else None for m in (old, new))
         targets = _targets(source, command, before.is_stopped)
         if old and new and old.incarnation == new.incarnation:

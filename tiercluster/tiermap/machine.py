@@ -416,7 +416,8 @@ def _events(before: TierMap, after: TierMap, command: Command) -> Iterator[Event
     for member in after.members:
         old = earlier.get(member.id)
         if _has_new_state_or_incarnation(old, member):
-            was, saved = old.state if old else NodeState.LEFT, after.stop.report_of(member)
+            was = old.state if old else NodeState.LEFT
+            saved = after.stop.report_of(member)
             facts = (("saved", saved.entries), ("lost", saved.lost)) if saved else evidence
             yield _event(after, command, member.id, was, member.state, member.reason, facts)
         if after.voters_since == after.version and old and bool(old.raft) != bool(member.raft):
@@ -438,7 +439,8 @@ def _stop_event(before: TierMap, after: TierMap, command: Command) -> Event:
 
 def _quota_event(before: TierMap, after: TierMap, command: LimitNamespace) -> Event:
     """Every client may read the events, so this one does not name its namespace."""
-    old, new = dict(before.quotas).get(command.namespace, 0), command.limit_bytes
+    old = dict(before.quotas).get(command.namespace, 0)
+    new = command.limit_bytes
     was, is_now = ("LIMITED" if limit else "UNLIMITED" for limit in (old, new))
     facts = ("old_bytes", old), ("new_bytes", new)
     return _event(after, command, CLUSTER, was, is_now, "the quota of a namespace changed", facts)
@@ -465,7 +467,8 @@ def _placement_events(state: MapState, after: TierMap, command: Command) -> Iter
         return
     was = state.map.member(command.node)
     assert was is not None
-    ref, shown = str(TierRef(was.id, Tier.COLD)), was.tier(Tier.COLD).state
+    ref = str(TierRef(was.id, Tier.COLD))
+    shown = was.tier(Tier.COLD).state
     if isinstance(command, DiskUnplaced):
         yield _event(after, command, ref, shown, shown, _UNPLACED, command.evidence)
     elif any((e.version, e.reason) == (was.unplaced_in, _UNPLACED) for e in state.events):
@@ -715,7 +718,8 @@ def _ignored_replicas_notice(tier_map: TierMap, command: NodeJoined) -> list[str
 def _ignored_limit_notice(tier_map: TierMap, command: NodeJoined) -> list[str]:
     """The notice for a node whose ``max_unavailable`` differs from the cluster's."""
     # Compare as printed: a third may be written with more or fewer digits.
-    agreed, offered = f"{tier_map.max_unavailable:g}", f"{command.max_unavailable:g}"
+    agreed = f"{tier_map.max_unavailable:g}"
+    offered = f"{command.max_unavailable:g}"
     if agreed == offered:
         return []
     return [f"the cluster uses max_unavailable = {agreed}; this node's {offered} is ignored"]
@@ -951,7 +955,8 @@ def _chosen_grantors(members: Sequence[Member]) -> set[str]:
     rest = sorted(members, key=lambda m: (not m.grants_leases, m.state is not NodeState.UP))
     chosen: list[Member] = []
     while rest and len(chosen) < MAX_GRANTORS:
-        seats, on_host = Counter(map(domain, chosen)), Counter(m.machine for m in chosen)
+        seats = Counter(map(domain, chosen))
+        on_host = Counter(m.machine for m in chosen)
         chosen.append(min(rest, key=lambda m: (seats[domain(m)], on_host[m.machine])))
         rest.remove(chosen[-1])
     while len(seats := Counter(map(domain, chosen))) >= MIN_DOMAINS:
@@ -1001,7 +1006,8 @@ def _is_room_for(member: Member, tier_map: TierMap) -> bool:
 
 def _voted_out(member: Member, grantors: tuple[str, ...]) -> Member:
     """The member marked DOWN, with a reason that names the grantors that reported it."""
-    by, others = member.unreachable_by, len(grantors) - (member.id in grantors)
+    by = member.unreachable_by
+    others = len(grantors) - (member.id in grantors)
     reason = f"unreachable from {len(by)} of its {others} grantors ({', '.join(by)})"
     return _taken_out(member, NodeState.DOWN, brief(reason))
 
@@ -1128,7 +1134,8 @@ def _current_record(
 
 def drain(tier_map: TierMap, command: Drain) -> Verdict:
     """Begin to drain the tiers of all named members. The guard judges the combined change."""
-    after, changed = tier_map, []
+    after = tier_map
+    changed = []
     for node in (command.node, *command.along):
         member = present_member(after, node)
         if isinstance(member, Verdict):
@@ -1196,9 +1203,11 @@ def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
     # DRAINED tells an operator that the disk may be pulled. A tier that has failed is still open
     # and probed by its node, so it too waits until that node has closed it and proposed Drained.
     if member.state is NodeState.UP:
-        admin, reason = AdminState.DRAINING, FORCED if command.force else "drain requested"
+        admin = AdminState.DRAINING
+        reason = FORCED if command.force else "drain requested"
     else:
-        admin, reason = AdminState.OUT, "drain requested; nothing there could be read"
+        admin = AdminState.OUT
+        reason = "drain requested; nothing there could be read"
     return replace(record, admin=admin, reason=reason, evidence=())
 
 
@@ -1878,7 +1887,8 @@ def limit_namespace(tier_map: TierMap, command: LimitNamespace) -> Verdict:
 def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
     """An operator's change of the voters. It replaces any step of the autopilot, and turns the
     autopilot off if that could undo it."""
-    pending, autopilot = tier_map.voter_change, tier_map.autopilot
+    pending = tier_map.voter_change
+    autopilot = tier_map.autopilot
     manual = replace(tier_map, voter_change=NO_CHANGE) if pending.is_automatic else tier_map
     verdict = _begin_or_cancel(manual, command)
     says_no = not command.raft and manual.voter_change.learner != command.node
@@ -1942,7 +1952,8 @@ def _refusal_of_change(waiting: TierMap) -> str:
     down = [m.id for m in voters if m.state is not NodeState.UP]
     if len(voters) > MAX_VOTERS:
         return f"there are {MAX_VOTERS} voters, which is the limit"
-    node_of, learner = waiting.started_as(), waiting.voter_change.learner
+    node_of = waiting.started_as()
+    learner = waiting.voter_change.learner
     if twins := [m.id for m in voters if m.id != learner and node_of[m.id] == node_of.get(learner)]:
         return f"{twins[0]} is already a voter, and the shards of a node share one vote"
     if not voters:
@@ -1960,7 +1971,8 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
-    change, voters = tier_map.voter_change, tier_map.next_voters
+    change = tier_map.voter_change
+    voters = tier_map.next_voters
     if not change.since or change.since != command.since or member not in voters:
         return stale("that change of the voters is no longer pending")
     others = [m for m in voters if m is not member and tier_map.is_ready_to_vote(m)]
@@ -1977,7 +1989,8 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
 def _complete_change(tier_map: TierMap, changing: Member) -> Verdict:
     """Change the voters. The autopilot makes a second voter only while a third stands by;
     otherwise the member that has just shown that it could vote becomes that standby."""
-    change, autopilot = tier_map.voter_change, tier_map.autopilot
+    change = tier_map.voter_change
+    autopilot = tier_map.autopilot
     if change.is_automatic and change.learner and len(tier_map.voters) == 1:
         if growth.standby(tier_map) is None:
             autopilot = AutopilotState(standby=changing.incarnation)
@@ -1997,7 +2010,8 @@ def _are_enough_ready(waiting: TierMap) -> bool:
     #   1. The only voter, A, commits a vote for B, whose Raft port A cannot reach.
     #   2. That ends A's log. The next one needs both A and B for a majority.
     #   3. Nothing is ever decided again, not even to take B's vote back.
-    voters, learner = waiting.next_voters, waiting.voter_change.learner
+    voters = waiting.next_voters
+    learner = waiting.voter_change.learner
     ready = [m.id for m in voters if waiting.is_ready_to_vote(m)]
     return 2 * len(ready) > len(voters) and (not learner or learner in ready)
 
@@ -2108,7 +2122,8 @@ class Guard:
 
     def _refusal_in(self, tier: Tier, before: TierMap, after: TierMap, is_planned: bool) -> str:
         """Check rules 1 and 2 for one class of tiers; empty if the step is allowed."""
-        were_out, are_out = unavailable(before, tier), unavailable(after, tier)
+        were_out = unavailable(before, tier)
+        are_out = unavailable(after, tier)
         if not set(are_out) - set(were_out):
             return ""
         members = after.present

@@ -571,7 +571,8 @@ class AutopilotState:
     second: Name = ""
 
 
-AUTOPILOT_IDLE, AUTOPILOT_OFF = AutopilotState(), AutopilotState(is_off=True)
+AUTOPILOT_IDLE = AutopilotState()
+AUTOPILOT_OFF = AutopilotState(is_off=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -644,7 +645,8 @@ class _CachedProperty(Generic[T]):
     a lock, which a client's forked child may inherit in the locked state."""
 
     def __init__(self, compute: Callable[[TierMap], T]) -> None:
-        self._compute, self.__doc__ = compute, compute.__doc__
+        self._compute = compute
+        self.__doc__ = compute.__doc__
 
     def __get__(self, tier_map: TierMap | None, owner: type) -> T:
         if tier_map is None:
@@ -787,7 +789,8 @@ class TierMap:
     @property
     def next_voters(self) -> tuple[Member, ...]:
         """The members that vote once `voter_change` has taken effect."""
-        node, raft = self.voter_change.node, self.voter_change.raft
+        node = self.voter_change.node
+        raft = self.voter_change.raft
         return tuple([m for m in self.members if (raft if m.id == node else m.votes)])
 
     def is_ready_to_vote(self, member: Member) -> bool:
@@ -875,7 +878,8 @@ class TierMap:
     def leaves_slots_with(self, node: str, earlier: TierMap) -> bool:
         """Whether ``node`` kept its slots in every map from ``earlier`` to this one, and so missed
         no acknowledged write. The caller must also check `Member.emptied_in`."""
-        was, me = earlier.member(node), self.member(node)
+        was = earlier.member(node)
+        me = self.member(node)
         if was is None or me is None or not was.serves:
             return False
         return (
@@ -886,7 +890,8 @@ class TierMap:
     def voids_ledger(self, node: str, earlier: TierMap) -> bool:
         """Whether a ledger of ``node`` that was last written under the ``earlier`` map may lack an
         acknowledged change, in a slot that the node owns in both maps."""
-        was, me = earlier.member(node), self.member(node)
+        was = earlier.member(node)
+        me = self.member(node)
         if was is None or me is None or self.releases_ledger(node, earlier):
             return True
         # It is not enough to own a slot then and now:

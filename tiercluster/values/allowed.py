@@ -93,7 +93,8 @@ def attribute_check(kind: type, fields: Collection[str]) -> Callable[[States], N
     Special names, such as ``__array_interface__``, are never allowed: Python and its libraries
     follow them as instructions. The exception is the state of a pydantic model, checked below.
     """
-    defined, is_model = definitions(kind), derives_from(kind, MODEL)
+    defined = definitions(kind)
+    is_model = derives_from(kind, MODEL)
     stores = [name for name, one in defined.items() if _is_storage(one)]
     assigned = [*_assigned_names(kind), *(f"_{name}" for name in fields)]
     own = [*fields, *stores, *(name for name in assigned if not _is_code(defined.get(name)))]
@@ -159,7 +160,8 @@ def _assigned_names(kind: type) -> Iterator[str]:
 
 def code_of(definition: Any) -> Iterator[CodeType]:
     """The code of a method, also within a decorator or a property."""
-    left, seen = [definition], set()
+    left = [definition]
+    seen = set()
     while left:
         if id(one := left.pop()) in seen:
             continue
@@ -304,7 +306,8 @@ def _by_position(keys: list[Any]) -> Iterator[list[Any]]:
     by position, so the items at each position are a group of their own."""
     groups = [keys]
     while groups:
-        group, positions = groups.pop(), defaultdict(list)
+        group = groups.pop()
+        positions = defaultdict(list)
         if all(type(item) is tuple for item in group):
             for at, item in chain.from_iterable(map(enumerate, group)):
                 positions[at].append(item)
@@ -352,7 +355,8 @@ def _batches(keys: Sequence[Any], allowed_s: float) -> Iterator[Sequence[Any]]:
     for at in range(0, len(keys), _BATCH_KEYS):
         yield keys[at : at + _BATCH_KEYS]
         now_s = thread_time()
-        longest_s, last_s = max(longest_s, now_s - last_s), now_s
+        longest_s = max(longest_s, now_s - last_s)
+        last_s = now_s
         if now_s - start_s - longest_s > allowed_s:
             raise _too_many_collisions()
 

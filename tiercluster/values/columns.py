@@ -48,7 +48,8 @@ def _checked(columns: Sequence[Any]) -> Sequence[list[Any]]:
 
 
 def _split_dicts(rows: list[Any]) -> list[Any] | None:
-    labels, keys = list(rows[0]), list(chain.from_iterable(rows))
+    labels = list(rows[0])
+    keys = list(chain.from_iterable(rows))
     is_alike = 0 < len(labels) * len(rows) == len(keys) and are_texts(keys)
     if not (is_alike and _are_labels(labels) and keys == labels * len(rows)):
         return None

@@ -115,7 +115,8 @@ _SCOPE_PREFIX = re.compile(rb"((?:[0-9a-f]{2}){0,%d}):" % MAX_USER_NAMESPACE_BYT
 def scope_of(prefix: bytes) -> bytes | None:
     """The user's namespace to which all keys with this encoded prefix belong, internal ones
     included. None if there is no single one."""
-    name, end = namespace_of(prefix), 1 + prefix[0]
+    name = namespace_of(prefix)
+    end = 1 + prefix[0]
     # Not by ``name``: the companions of these two are nobody's, and no quota would count them.
     if prefix[1:end] in (CATALOG, UPLOADS) and (found := _SCOPE_PREFIX.match(prefix, end)):
         name = bytes.fromhex(found[1].decode())

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from .keys import decode_text
 
-DEFAULT, OTHER = "(default)", "(other)"
+DEFAULT = "(default)"
+OTHER = "(other)"
 
 
 def label_of(namespace: bytes | None) -> str:

@@ -42,7 +42,8 @@ def join(sections: Iterable[Sequence[Buffer]]) -> list[Buffer]:
     joined: list[Buffer] = []
     end = 0
     for buffers in sections:
-        size, start = sum(map(len, buffers)), _start_after(end)
+        size = sum(map(len, buffers))
+        start = _start_after(end)
         joined += (_LENGTH.pack(size).ljust(start - end, b"\0"), *filter(len, buffers))
         end = start + size
     return joined

@@ -349,7 +349,8 @@ class ValueCodec:
             ):
                 raise TypeError("a serializer must be a name or an object with dumps and loads")
             self.name = type(serializer).__name__
-            self._encoding, chosen = Encoding.CUSTOM, serializer
+            self._encoding = Encoding.CUSTOM
+            chosen = serializer
         self._dumps: Callable[[Any], bytes | _InSections] = chosen.dumps
         readers = {**_READERS, Encoding.CUSTOM: chosen.loads}
         self._readers = {int(flags): readers[flags] for flags in _READABLE[self._encoding]}
@@ -377,9 +378,11 @@ class ValueCodec:
         if kind is int and MIN_INT <= value <= MAX_INT:
             return b"%d" % value, INT
         if kind is bytes and self._takes_bytes:
-            data, flags = value, RAW
+            data = value
+            flags = RAW
         else:
-            data, flags = self._serialize(value), int(self._encoding)
+            data = self._serialize(value)
+            flags = int(self._encoding)
             if type(data) is _InSections:
                 return as_entry(*data, self.max_entry_bytes)
         if len(data) > self.max_entry_bytes:
@@ -462,7 +465,8 @@ class ValueCodec:
         flags: bytes | bytearray,
         encoded_keys: Sequence[bytes],
     ) -> Iterator[tuple[K, Any]]:
-        decode, failed = self.decode, None
+        decode = self.decode
+        failed = None
         for key, data, flag, encoded_key in zip(keys, datas, flags, encoded_keys, strict=True):
             if data is None:
                 continue
@@ -578,7 +582,8 @@ def in_envelope(data: bytes, flags: int, metadata: Metadata) -> bytes:
 
 
 def _head(flags: int, metadata: Metadata, size_bytes: int) -> bytes:
-    count, tokens = len(metadata.tokens), b"".join([_TAG.pack(*one) for one in metadata.tokens])
+    count = len(metadata.tokens)
+    tokens = b"".join([_TAG.pack(*one) for one in metadata.tokens])
     if not metadata.trace:
         return _HEAD.pack(flags, count, metadata.cost_s) + tokens
     return _HEAD.pack(flags, count | _TRACED, metadata.cost_s) + tokens + _SIZE.pack(size_bytes)

@@ -166,7 +166,8 @@ def _long_list(items: list[Any], levels: int, sections: list[Section]) -> Any:
 
 
 def _of_columns(name: Any, padding: Any, *columns: Any) -> list[Any]:
-    kind, count = _stored_class(exactly(str, name)), len(exactly(bytes, padding)) // ROW_BYTES
+    kind = _stored_class(exactly(str, name))
+    count = len(exactly(bytes, padding)) // ROW_BYTES
     items = list(islice(_columns(kind).join(kind, *columns), count + 1))
     if len(items) != count:
         raise ValueError("columns do not have the length that their list has")
@@ -308,7 +309,8 @@ def exact_text(item: Any) -> str:
     reader lacks the options of the field, such as ``preserve_empty_path``.
 
     ValueError if the text gives another object, and TypeError if attributes would be lost."""
-    kind, text = type(item), str(item)
+    kind = type(item)
+    text = str(item)
     with suppress(ValueError):
         if (again := kind(text)) == item:
             if not _is_restored(item, again):
@@ -471,7 +473,8 @@ def register_type(
         return shape.make(kind, *found)
 
     name = f"{module_of(cls)}:{cls.__qualname__}"
-    earlier, _BY_NAME[name] = _BY_NAME.get(name, cls), cls
+    earlier = _BY_NAME.get(name, cls)
+    _BY_NAME[name] = cls
     _REGISTERED[cls] = name, Shape(lambda item: [version, *shape.components(item)], make)
     if module_of(cls) == SCRIPT:
         type.__setattr__(cls, _SHAPE, _REGISTERED[cls][1])
@@ -501,7 +504,8 @@ def checked_shape(
             raise ValueError(f"expected a tuple of {len(allowed)} parts for {kind.__qualname__}")
         for at, (part, kinds) in enumerate(zip(found, allowed, strict=True)):
             if type(part) not in kinds and object not in kinds:
-                expected, given = " or ".join(one.__name__ for one in kinds), type(part).__name__
+                expected = " or ".join(one.__name__ for one in kinds)
+                given = type(part).__name__
                 raise ValueError(
                     f"part {at} of {kind.__qualname__} must be {expected}, not {given}"
                 )
@@ -649,7 +653,8 @@ def _flag_bits(kind: Any, bits: Any) -> int:
 def _of_flags(kind: Any, bits: Any) -> Any:
     """Python keeps each combination of flags that it has made. One that is an integer can be
     forgotten again. The others are compared by identity, so they must stay, and have a limit."""
-    kept, is_integer = kind._value2member_map_, issubclass(kind, int)
+    kept = kind._value2member_map_
+    is_integer = issubclass(kind, int)
     if (known := kept.get(_flag_bits(kind, bits))) is not None:
         return known
     if bits < 0 or (bits & ~kind._flag_mask_ and kind._boundary_ is not KEEP):
@@ -693,7 +698,8 @@ def _with_fields(kind: type, names: list[str]) -> Shape:
     changed."""
     if native_base(kind) is not object:
         raise TypeError(f"{kind.__qualname__} has state besides its fields")
-    declared, listed = set(names), " ".join(names)
+    declared = set(names)
+    listed = " ".join(names)
     words = set(listed.split())  # a field of a pydantic model may have a space in its name
     check = attribute_check(kind, names)
 

@@ -32,7 +32,8 @@ HmacKey = str | bytes | Sequence[str | bytes]
 
 # An adapter may sign bytes of a stranger with the same secret. Its messages begin with a digit, so
 # none of its signatures is valid here.
-_SIGNING, _DERIVING = b"signed pickle 1", b"key of the arrays 1"
+_SIGNING = b"signed pickle 1"
+_DERIVING = b"key of the arrays 1"
 _ARRAYS = struct.Struct(">Q32s16s")  # their number, the salt and the tag
 _NO_ARRAYS = _ARRAYS.pack(0, b"", b"")
 _NONCE = bytes(12)  # each key is used once
@@ -130,7 +131,9 @@ def signed_anew(
     # Each byte is read once, for the check and for the new signature. Otherwise another process
     # could let us check one pickle, and sign another.
     signers, signed_for = origin or ((), b"")
-    found, keys, salt = sections.spans(data), [key, *signers], os.urandom(32)
+    found = sections.spans(data)
+    keys = [key, *signers]
+    salt = os.urandom(32)
     try:
         signature = _small_section(data, next(found), 32)
         of_arrays = _small_section(data, next(found), _ARRAYS.size)

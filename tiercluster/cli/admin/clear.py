@@ -143,8 +143,10 @@ def _clear_namespace(client: Client, namespace: bytes, on_keys: scans.OnKeys) ->
 
 def _clear_all(client: Client, timeout_s: float, on_keys: scans.OnKeys) -> int:
     """Nodes name only their largest namespaces, so others may appear once those are gone."""
-    run, api = runner_of(client), api_of(client)
-    cleared, count = set[bytes](), 0
+    run = runner_of(client)
+    api = api_of(client)
+    cleared = set[bytes]()
+    count = 0
     while True:
         names, unnamed_entries = run(api_of(client).store.namespaces())
         if not cleared:  # a namespace may have records of functions, but no results any more

@@ -35,7 +35,8 @@ from .diagnoses import FAIL, OK, WARN, Diagnosis, report
 
 CLOCK_AHEAD_S = 2.0  # an event from further in the future means that clocks differ
 LOSS_SHOWN_S = 7 * 86_400.0  # after its event
-FEW_FILES, ENOUGH_FILES = 1024, 4096
+FEW_FILES = 1024
+ENOUGH_FILES = 4096
 ASIDE = (FindingKind.DRAINING, FindingKind.NODE_DRAINED)  # these may be about all tiers of a node
 
 
@@ -148,7 +149,8 @@ def _etcd(settings: NodeSettings) -> Diagnosis:
 
 
 def _directory(directory: Path, setting: str) -> Diagnosis:
-    existing, flag = directory, f"--{setting.replace('_', '-')}"
+    existing = directory
+    flag = f"--{setting.replace('_', '-')}"
     try:
         with suppress(FileNotFoundError, NotADirectoryError):
             directory.stat()  # since Python 3.14, `exists` hides all other errors too

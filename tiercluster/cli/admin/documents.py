@@ -124,7 +124,8 @@ class Sums:
 def sums_of(view: View, machine: Machine) -> Sums:
     up = [m for m in machine.members if m.state is NodeState.UP and m.id in view.statuses]
     tiers = [view.tier(member.id, tier) for member in up for tier in Tier]
-    hot, hits = [view.tier(member.id, Tier.HOT) for member in up], sum(t.hits for t in tiers)
+    hot = [view.tier(member.id, Tier.HOT) for member in up]
+    hits = sum(t.hits for t in tiers)
     return Sums(
         state=_state_of_machine(machine, bool(up)),
         up=len(up),

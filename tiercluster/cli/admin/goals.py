@@ -140,7 +140,8 @@ def lacks_of_others(view: View, nodes: Collection[str]) -> list[str]:
 
 
 def _condition(view: View, member: Member, ref: TierRef, found: list[Finding]) -> TierCondition:
-    record, status = member.tier(ref.tier), view.statuses.get(member.id)
+    record = member.tier(ref.tier)
+    status = view.statuses.get(member.id)
     if member.state is NodeState.LEFT:
         return TierCondition.REMOVED
     if member.state is NodeState.DOWN and record.state is not TierState.DRAINED:
@@ -269,7 +270,8 @@ def judge_votes(intents: Mapping[str, VoteIntent], version: int, view: View) -> 
 
 def _vote(view: View, node: str) -> tuple[VoteCondition, str]:
     """The condition, and a sentence that says it."""
-    tier_map, member = view.map, view.map.member(node)
+    tier_map = view.map
+    member = view.map.member(node)
     if tier_map.voter_change.node == node:
         late = [m.id for m in tier_map.next_voters if not tier_map.is_ready_to_vote(m)]
         late = [node] if node in late else late  # the others wait for a learner
@@ -284,7 +286,8 @@ def _vote(view: View, node: str) -> tuple[VoteCondition, str]:
 
 def _not_voting(view: View, node: str, version: int) -> str:
     """Why the member does not vote, with a map of at least this version; empty if it does."""
-    status, member = view.statuses.get(node), view.map.member(node)
+    status = view.statuses.get(node)
+    member = view.map.member(node)
     if member is not None and member.state is not NodeState.UP:
         return f"{node} is {member.state}"
     if status is None:

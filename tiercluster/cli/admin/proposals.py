@@ -286,7 +286,9 @@ def wait_until_none(
     ``has_wait_flag``: the user said --wait. Then the reasons are printed on stderr whenever they
     change, or every PROGRESS_S if only their figures do, and the exit code after ``timeout_s`` is
     5; otherwise it is 1."""
-    deadline, printed, progress_left = monotonic() + timeout_s, "", timeout_s
+    deadline = monotonic() + timeout_s
+    printed = ""
+    progress_left = timeout_s
     while True:
         try:
             view = read_view(admin)
@@ -302,7 +304,8 @@ def wait_until_none(
         is_news = FIGURE.sub("", text) != FIGURE.sub("", printed)
         if has_wait_flag and (is_news or (text != printed and left < progress_left)):
             print_note(f"waiting: {text}")
-            printed, progress_left = text, left - PROGRESS_S
+            printed = text
+            progress_left = left - PROGRESS_S
         _pause(admin, view, min(left, POLL_S))
 
 

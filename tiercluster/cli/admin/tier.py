@@ -322,7 +322,9 @@ class Preview:
     def lines(self) -> list[str]:
         """For people."""
         refusal = [f"the cluster would refuse it: {self.refused}"] if self.refused else []
-        ref, node, share = self.ref, self.ref.node, self.share_of_hits
+        ref = self.ref
+        node = self.ref.node
+        share = self.share_of_hits
         if self.status is None:
             return [f"dry run: {node} is not responding: {ref} cannot be counted", *refusal]
         held = self.status.tier(ref.tier)

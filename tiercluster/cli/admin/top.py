@@ -140,7 +140,8 @@ def _rate(rate: float | None) -> str:
 def lookups_per_s(before: View, after: View, seconds: float) -> dict[str, float]:
     """Lookups per second by tier ref, and by machine. Omits tiers that did not answer, and those
     whose counters went back (a restart)."""
-    old, new = _lookups(before), _lookups(after)
+    old = _lookups(before)
+    new = _lookups(after)
     rates = {
         ref: (count - old[ref]) / seconds
         for ref, count in new.items()

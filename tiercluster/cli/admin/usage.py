@@ -154,7 +154,8 @@ def summary_of(ctx: click.Context, query: Query, limit: int, timeout_s: float) -
         tier_map = admin.hello()
         while True:  # a failover meanwhile voids the counts of all nodes
             reports = _reports(admin, [m.id for m in up_members(tier_map)], query, until)
-            ring_version, tier_map = tier_map.ring_version, admin.hello()
+            ring_version = tier_map.ring_version
+            tier_map = admin.hello()
             if tier_map.ring_version == ring_version or monotonic() >= until:
                 break
     if not reports:

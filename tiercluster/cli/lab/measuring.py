@@ -53,7 +53,8 @@ class Latencies:
 
     def percentile(self, percent: float) -> float:
         """The seconds within which this percentage of operations finished; 0 if there were none."""
-        wanted, seen = math.ceil(self.count * percent / 100), 0
+        wanted = math.ceil(self.count * percent / 100)
+        seen = 0
         for bucket, count in sorted(self._counts.items()):
             seen += count
             if seen >= wanted:

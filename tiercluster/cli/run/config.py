@@ -502,7 +502,8 @@ def _conflicts(settings: NodeSettings) -> Iterable[str]:
 
 def _is_beside(direct: str, settings: NodeSettings) -> bool:
     """Whether a client that reaches the client port may reach this one at the same host."""
-    host, listening = addresses.split(direct)[0], addresses.split(settings.listen)[0]
+    host = addresses.split(direct)[0]
+    listening = addresses.split(settings.listen)[0]
     return host == listening or addresses.is_wildcard(host) or addresses.is_wildcard(listening)
 
 

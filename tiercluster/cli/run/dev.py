@@ -44,11 +44,14 @@ from .children import Children, Ended, Lifeline, Ready, StopRequested, how_it_en
 from .config import DEFAULT_ORIGIN, ConfigError, Effective, load, load_or_stop, read_path
 
 MAX_NODES = 100  # with more, client ports would overlap the Raft ports
-FEW_VOTERS, MAX_VOTERS = 3, 5
+FEW_VOTERS = 3
+MAX_VOTERS = 5
 MAX_SHARDS = 9
 SHARD_PORTS = 10  # between two nodes with shards, whatever their number
 READY_S = 60.0
-RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET = 100, 200, 300
+RAFT_OFFSET = 100
+HTTP_OFFSET = 200
+REDIS_OFFSET = 300
 OFFSETS = 0, RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET
 STOP_S = 15.0  # for a clean stop of temporary data; then the process is killed
 WATCH_S = 1.0  # between looks at nodes that are not our children
@@ -287,7 +290,8 @@ def _chosen_sizes(effective: Effective) -> dict[str, str]:
 def _plan(
     i: int, votes: bool, voters: range, port: int, data: Path, extra: Sequence[str]
 ) -> NodePlan:
-    node, offsets = f"n{i + 1}", (0, HTTP_OFFSET, REDIS_OFFSET)
+    node = f"n{i + 1}"
+    offsets = (0, HTTP_OFFSET, REDIS_OFFSET)
     step = SHARD_PORTS if "--shards" in extra else 1
     listen, http, redis = (f"{HOST}:{port + offset + step * i}" for offset in offsets)
     redis = "" if "--credentials" in extra else redis  # it would let anyone bypass them
@@ -393,7 +397,8 @@ def dev(
     if shards is not None:
         if nodes > (most := MAX_NODES // SHARD_PORTS):
             raise Stop(Code.USAGE, f"--shards leaves ports for at most {most} nodes")
-        given["shards"], hosts = str(shards), hosts or nodes
+        given["shards"] = str(shards)
+        hosts = hosts or nodes
     elif data is not None and any(data.glob("n*/shards/[1-9]")):
         # They would run until their keys have moved, at the ports of the next nodes.
         raise Stop(Code.USAGE, f"the nodes in {data} have shards: add --shards N, which may be 1")
@@ -450,7 +455,9 @@ def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
 
 def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
     """What the nodes have saved, by their exit codes and their logs."""
-    problems, entries, is_counted = [], 0, True
+    problems = []
+    entries = 0
+    is_counted = True
     unknown = [
         f"{node} was started again by hand; its own log says what it has saved"
         for node in sorted(nodes.restarted)
@@ -534,7 +541,8 @@ def _next_command(listen: str) -> str:
 
 
 def _ready_line(cluster: Sequence[NodePlan]) -> str:
-    ids, addresses = ",".join(p.id for p in cluster), ",".join(p.listen for p in cluster)
+    ids = ",".join(p.id for p in cluster)
+    addresses = ",".join(p.listen for p in cluster)
     redis = ",".join(p.redis for p in cluster if p.redis) or "off"
     return f"ready nodes={ids} cluster={addresses} redis={redis} data={cluster[0].data.parent}"
 
@@ -548,12 +556,14 @@ def _check_ports(cluster: Sequence[NodePlan]) -> None:
 
 
 def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
-    alive, has_failed = {plan.id: plan for plan in cluster}, False
+    alive = {plan.id: plan for plan in cluster}
+    has_failed = False
     while nodes.running_again or alive:
         nodes.note_restarted()
         match nodes.events.receive(WATCH_S if nodes.lifelines else None):
             case Ended(node, code):
-                plan, has_failed = alive.pop(node), code != 0
+                plan = alive.pop(node)
+                has_failed = code != 0
                 if not has_failed and any(
                     s.get("with_cluster") for s in _saved(plan, nodes).values()
                 ):

@@ -84,7 +84,8 @@ def _recorded(data: Path, disks: int) -> int:
 def _by_free_space(disks: tuple[Path, ...]) -> int:
     """The bytes for each disk. All get the same, so the smallest decides. Directories on one file
     system divide its space, and one that has failed does not count."""
-    free_bytes, sharers = dict[int, int](), Counter[int]()
+    free_bytes = dict[int, int]()
+    sharers = Counter[int]()
     for disk in disks:
         with suppress(OSError):
             existing = next(p for p in (disk, *disk.absolute().parents) if p.exists())

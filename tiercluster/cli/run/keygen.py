@@ -54,7 +54,9 @@ from tiercluster.node.access.security import (
 )
 from tiercluster.values.signed import checked_secrets, secret_of
 
-START, SWITCH, FINISH = "start", "switch", "finish"
+START = "start"
+SWITCH = "switch"
+FINISH = "finish"
 STEPS = (START, SWITCH, FINISH)
 HMAC_KEY = "hmac_key"  # the file with the secret for pickles; no node gets it
 DEFAULT_NODES = ("n1", "n2", "n3")
@@ -407,7 +409,8 @@ def _switch_keys(out: Path) -> list[Path]:
         for file in key_files(out, folder / NEXT):
             stem = folder / file.stem
             (folder / OLD).mkdir(mode=0o700, exist_ok=True)
-            old, rights = read_public(_public(stem)), rights_in(_public(stem))
+            old = read_public(_public(stem))
+            rights = rights_in(_public(stem))
             write_for_rotation(folder / OLD / file.name, old, current=read_public(file))
             for secret in file.parent.glob(f"{file.stem}{SECRET}"):
                 os.replace(secret, folder / secret.name)

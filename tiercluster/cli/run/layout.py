@@ -76,7 +76,8 @@ def count_of(settings: NodeSettings) -> int:
 
 def problems(settings: NodeSettings) -> Iterator[str]:
     """The reasons why these settings cannot be divided."""
-    disks, count = settings.cold_dirs, count_of(settings)
+    disks = settings.cold_dirs
+    count = count_of(settings)
     if any(a.is_relative_to(b) or b.is_relative_to(a) for a, b in combinations(disks, 2)):
         yield "cold_dir lists a directory twice, or one inside another"
     elif len(disks) > MAX_SHARDS:

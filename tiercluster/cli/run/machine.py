@@ -141,12 +141,16 @@ class Machine:
     """The shell around `Supervision`. Its other threads only read what the main one publishes."""
 
     def __init__(self, layout: Layout, core: Supervision, announce: Callable[[bool], None]) -> None:
-        self._layout, self._settings, self._core = layout, layout.settings, core
+        self._layout = layout
+        self._settings = layout.settings
+        self._core = core
         self._announce = announce
         self._children = Children()
         self._events = self._children.events
-        self._view, self._life = core.view(), Life(monotonic(), "starting")
-        self._seeds, self._is_changing = core.seeds, True
+        self._view = core.view()
+        self._life = Life(monotonic(), "starting")
+        self._seeds = core.seeds
+        self._is_changing = True
         self._commands: Inbox[Command | None] = Inbox(2 * MAX_SHARDS)  # None: look at the map
         self._systemd = Supervisor(os.environ, lambda: self._life)
         self._is_asked_to_stop = False

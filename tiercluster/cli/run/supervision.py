@@ -161,7 +161,8 @@ class Supervision:
     """``now`` is in monotonic seconds. ``code`` and ``error`` say how the command ends."""
 
     def __init__(self, layout: Layout, now: float) -> None:
-        self._layout, self._record = layout, layout.record
+        self._layout = layout
+        self._record = layout.record
         old = {0, *layout.before.disks}
         self._processes = {
             settings.id: _Process(n, settings, n >= layout.count, now if n in old else math.inf)
@@ -170,10 +171,12 @@ class Supervision:
         for process in self._processes.values():
             process.is_kept = process.number < layout.record.kept
         self._is_ready = self._is_stable = self.is_stopping = False
-        self._remind_at, self._warn_at = now + REMIND_S, now
+        self._remind_at = now + REMIND_S
+        self._warn_at = now
         before = layout.before
         self._is_as_before = before == layout.record and before.kept == len(layout.nodes)
-        self.code, self.error = Code.DONE, ""
+        self.code = Code.DONE
+        self.error = ""
 
     @property
     def is_over(self) -> bool:
@@ -318,7 +321,8 @@ class Supervision:
 
     def _fail(self, code: Code, error: str) -> None:
         if not self.error:
-            self.code, self.error = code, error
+            self.code = code
+            self.error = error
 
     def _stop(self) -> list[Action]:
         self.is_stopping = True

@@ -245,7 +245,9 @@ class Writer:
             batch = Batch(self._namespace, tuple(self._entries), tuple(self._notes))
             self._write(f"{self._batches}.cbor", [codec.dumps(codec.to_plain(batch))])
             self._batches += 1
-        self._entries, self._notes, self._size_bytes = [], [], 0
+        self._entries = []
+        self._notes = []
+        self._size_bytes = 0
 
     def _write(self, name: str, pieces: Iterable[Buffer]) -> None:
         if len(self._members.infolist()) >= MAX_MEMBERS:
@@ -288,7 +290,9 @@ class Archive:
     def __init__(
         self, path: str | os.PathLike[str], file: _LimitedFile, progress: Progress
     ) -> None:
-        self._path, self._file, self._progress = path, file, progress
+        self._path = path
+        self._file = file
+        self._progress = progress
         self._stamp = self._current_stamp()
         self.size_bytes = self._stamp[0]
         self.namespaces: set[bytes] = set()

@@ -192,7 +192,10 @@ def _read_some(left: deque[bytes]) -> Procedure[_Read]:
 
 class _Export:
     def __init__(self, api: Api, run: RunProcedure, writer: Writer, progress: Progress) -> None:
-        self._api, self._run, self._writer, self._progress = api, run, writer, progress
+        self._api = api
+        self._run = run
+        self._writer = writer
+        self._progress = progress
         self._gaps: list[str] = []
         self._values = self._size_bytes = self._signed_pickles = self._outrun = 0
         self._keys_done = self._key_count = 0
@@ -258,23 +261,28 @@ class _Export:
             latest = self._run(contents.api.valid_entries(read, inf)).get(0)
             if latest is None or latest == envelope:
                 return None
-            at, envelope = 0, latest
+            at = 0
+            envelope = latest
         self._outrun += 1
         return None
 
     def _copy(self, contents: _Contents, read: _Read, at: int, envelope: Envelope) -> None:
         """What no client could read is left out, so that it cannot spoil the archive."""
-        space, encoded_key, (metadata, data, encoding) = contents.api.space, read.keys[at], envelope
+        space = contents.api.space
+        encoded_key = read.keys[at]
+        (metadata, data, encoding) = envelope
         value: bytes | int = data
         size_bytes = len(data)
         if encoding == MANIFEST:
             with suppress(SerializationError):
                 manifest = read_manifest(data)
                 value = self._download(read, encoded_key, manifest)
-                encoding, size_bytes = manifest.flags, manifest.size_bytes
+                encoding = manifest.flags
+                size_bytes = manifest.size_bytes
         if encoding not in container.VALUE_ENCODINGS or len(metadata.trace) > MAX_TRACE_BYTES:
             return
-        key, retention = encoded_key[len(space.prefix) :], read.retention(at, metadata.cost_s)
+        key = encoded_key[len(space.prefix) :]
+        retention = read.retention(at, metadata.cost_s)
         tags = tuple(tag for tag, _ in metadata.tokens)
         entry = Entry(
             key,

@@ -184,7 +184,9 @@ class Import:
                 "in one: export one at a time"
             )
         self._api, self._run = api_and_runner(cache)
-        self._archive, self._trusts, self._progress = archive, trusts, progress
+        self._archive = archive
+        self._trusts = trusts
+        self._progress = progress
         self._into = None if into is None else encode_namespace(into)
         self._counts = Counter[Fate]()
         self._reasons: dict[str, None] = {}
@@ -238,7 +240,8 @@ class Import:
 
     def _admit(self, arrival: _Arrival, source: Space) -> None:
         """Refuse a value that could run a stranger's code, and sign a pickle that could not."""
-        entry, secret = arrival.entry, self._api.options.secret
+        entry = arrival.entry
+        secret = self._api.options.secret
         if entry.encoding in _UNSIGNED_PICKLES and not self._trusts:
             self._refuse(arrival, Fate.UNTRUSTED, UNSIGNED)
         elif entry.encoding == SIGNED and secret is None:
@@ -249,7 +252,8 @@ class Import:
     @cached_property
     def _users_keys(self) -> tuple[bytes, ...]:
         """That of the user's local caches. Those also take the results of the user's server."""
-        local, of_line = self._api.store.directory, b""
+        local = self._api.store.directory
+        of_line = b""
         with suppress(ValueError):  # a damaged line has no secret
             of_line = hmac_key_in(credentials_in(os.environ)) if local else b""
         return (*existing_keys(local), *filter(None, [of_line]))
@@ -322,7 +326,8 @@ class Import:
 
     def _encoded(self, api: Api, arrival: _Arrival) -> tuple[bytes | Large, int]:
         value = self._archive.value_of(arrival.entry)
-        head, encoding = arrival.head, arrival.entry.encoding
+        head = arrival.head
+        encoding = arrival.entry.encoding
         if isinstance(value, bytes):
             return as_entry((head + value[len(head) :],), encoding, api.values.max_entry_bytes)
         pieces = _Pieces(value, head, self._note_progress)
@@ -352,7 +357,8 @@ class Import:
     def _add_together(self, mode: Mode, small: _Encoded) -> Procedure[None]:
         """If another client has stored a value since `_find_present`, that one stays."""
         arrivals = [one for one, _ in small]
-        keys, flags = [one.encoded_key for one in arrivals], bytes(one.flags for one in arrivals)
+        keys = [one.encoded_key for one in arrivals]
+        flags = bytes(one.flags for one in arrivals)
         write = OnceStoreOp(mode, keys, [data for _, data in small], flags, None)
         write.ttls = [one.entry.retention.left_s for one in arrivals]
         write.each_expected = [one.dead_version for one in arrivals]
@@ -427,7 +433,9 @@ class _Pieces(Sequence[bytes]):
     iterates over them to add up their sizes, and indexes those that it sends."""
 
     def __init__(self, value: LargeValue, head: bytes, progress: Callable[[int], None]) -> None:
-        self._value, self._head, self._progress = value, head, progress
+        self._value = value
+        self._head = head
+        self._progress = progress
         self._starts = range(0, len(value), PIECE_BYTES)
         self._sent: set[int] = set()
 

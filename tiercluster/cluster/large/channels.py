@@ -80,7 +80,8 @@ class Channel:
 
     def receive(self, into: memoryview) -> None:
         """Fill the buffer."""
-        at, size_bytes = 0, len(into)
+        at = 0
+        size_bytes = len(into)
         while at < size_bytes:
             at += self._receive_some(into[at:])
             if self._moved_at >= self._notice_at and at < size_bytes:
@@ -124,7 +125,8 @@ class Channel:
 
     def await_stored(self) -> None:
         """Wait until the other side has written all that was sent."""
-        found, buffer = b"", memoryview(bytearray(MAX_NOTICES))
+        found = b""
+        buffer = memoryview(bytearray(MAX_NOTICES))
         while len(found) < len(MAGIC):
             found = (found + buffer[: self._receive_some(buffer)]).lstrip(NOTICE)
         if found != MAGIC:

@@ -48,7 +48,8 @@ from .download import Download
 
 T = TypeVar("T")
 
-PARTIAL, NEW = ".part", "new"
+PARTIAL = ".part"
+NEW = "new"
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.005, 0.1  # between two looks at another process's download
 STALLED_TIMEOUTS = 2  # without progress; a writer that still runs gives up after one
 MAX_STEP_PIECES = 2 * PART_PIECES  # downloaded at a time
@@ -108,13 +109,16 @@ def _find_or_reserve(
     copy: _Copy, download: Download, patience_s: float
 ) -> Procedure[memoryview | None]:
     """The value, if it is here or another process brings it. None: we are to download it."""
-    last, since, pause_s = None, 0.0, FIRST_PAUSE_S
+    last = None
+    since = 0.0
+    pause_s = FIRST_PAUSE_S
     while not (found := (yield from copy.run(copy.find))):
         yield from download.check()  # first, or copies would make room for a value that is gone
         if (progress := (yield from copy.run(copy.reserve))) is None:
             return None
         if progress != last:
-            last, since = progress, monotonic()
+            last = progress
+            since = monotonic()
         elif monotonic() > since + patience_s:
             yield from copy.run(copy.give_up_waiting)
         yield Pause(pause_s)
@@ -124,7 +128,9 @@ def _find_or_reserve(
 
 def _fill(copy: _Copy, download: Download, timeout: float) -> Procedure[memoryview]:
     """Each step doubles while steps are quick: waiting processes must see the file grow."""
-    size_bytes, start, count = download.manifest.size_bytes, 0, WRITTEN_PIECES
+    size_bytes = download.manifest.size_bytes
+    start = 0
+    count = WRITTEN_PIECES
     buffer = memoryview(bytearray(min(size_bytes, bytes_of(MAX_STEP_PIECES))))
     while some := buffer[: min(bytes_of(count), size_bytes - start)]:
         began = monotonic()
@@ -157,14 +163,17 @@ class _Copy:
         is_writable: bool,
         report: Callable[[TierclusterError], None],
     ) -> None:
-        self._options, self._is_writable, self._report = options, is_writable, report
+        self._options = options
+        self._is_writable = is_writable
+        self._report = report
         self._directory = _directory_of(options.directory, os.geteuid())
         manifest = download.manifest
         self._part = part = Part(manifest.id, 0, 0, manifest.size_bytes, download.encoded_key)
         self._key = xxh3_128_hexdigest(part.key)
         self._name = f"{self._key}-{part.id.hex()}-{file_bytes(part)}"
         self._partial: _Partial | None = None
-        self._working, self._is_closed = threading.Lock(), False
+        self._working = threading.Lock()
+        self._is_closed = False
 
     def run(self, work: Callable[[], T]) -> Procedure[T]:
         """DiskCacheError if the work fails."""
@@ -303,7 +312,8 @@ def _make_room(folder: Path, key: str, needed_bytes: int, limit_bytes: int) -> N
         with suppress(FileNotFoundError):  # a download that has just been completed still counts
             (folder / name).unlink()
             del sizes[name]
-    disk, copies = shutil.disk_usage(folder), [n for n in sizes if not n.endswith(PARTIAL)]
+    disk = shutil.disk_usage(folder)
+    copies = [n for n in sizes if not n.endswith(PARTIAL)]
     spare_bytes = min(disk.total // SPARE_SHARE, MAX_SPARE_BYTES)
     room_bytes = min(limit_bytes - sum(sizes.values()), disk.free - spare_bytes)
     if room_bytes + sum(sizes[name] for name in copies) < needed_bytes:

@@ -66,7 +66,8 @@ class Download:
     def __init__(
         self, access: Access, router: Router | None, encoded_key: bytes, manifest: Manifest
     ) -> None:
-        self.encoded_key, self.manifest = encoded_key, manifest
+        self.encoded_key = encoded_key
+        self.manifest = manifest
         self._transfer = Transfer(access, router)
         self._kept_at: float | None = None
 
@@ -101,21 +102,26 @@ class Download:
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
         """Fill the buffer with whole pieces of the value, from this position on."""
-        transfer, ranges, end = self._transfer, list[_Range](), offset + len(into)
+        transfer = self._transfer
+        ranges = list[_Range]()
+        end = offset + len(into)
         transfer.note_progress()
         while (ranges := [one for one in ranges if one.into]) or into:
             while into and len(ranges) < MAX_CHANNELS:
                 number, start = divmod(offset, self.manifest.part_bytes)
                 part = self.manifest.part(self.encoded_key, number)
                 ranges.append(_Range(part, start, some := into[: part.size_bytes - start]))
-                offset, into = offset + len(some), into[len(some) :]
+                offset = offset + len(some)
+                into = into[len(some) :]
             yield from transfer.next_round()
             yield from transfer.update_map()
             yield from self._round(ranges, is_last=not into and end == self.manifest.size_bytes)
 
     def _round(self, ranges: list[_Range], *, is_last: bool) -> Procedure[None]:
         """``is_last``: no more of the value is read after these ranges."""
-        transfer, jobs, seen = self._transfer, list[Job](), [one.start for one in ranges]
+        transfer = self._transfer
+        jobs = list[Job]()
+        seen = [one.start for one in ranges]
 
         def keep_if_moving() -> Procedure[None]:
             if seen != (starts := [one.start for one in ranges]):
@@ -140,7 +146,8 @@ class Download:
     def _ask(self, node: str, wanted: _Range, jobs: list[Job]) -> Procedure[int]:
         """Add the job that fetches the range from this member, or else fetch its next pieces.
         Returns the member's `PartState`."""
-        is_far, via = self._transfer.is_far(node), self._transfer.via(node)
+        is_far = self._transfer.is_far(node)
+        via = self._transfer.via(node)
         if is_far and len(self.manifest.numbers) == 1:
             via = Via.RELAY  # a new channel would take a dozen round trips to get up to speed
         size_bytes = len(wanted.into)

@@ -40,7 +40,8 @@ class Placement:
 
     def __init__(self, tier_map: TierMap) -> None:
         self.map = tier_map
-        self._holders, self._ring = holders(tier_map), ring_of(tier_map)
+        self._holders = holders(tier_map)
+        self._ring = ring_of(tier_map)
         self.up = {member.id: member for member in tier_map.members if member.state is NodeState.UP}
         self._open = {
             node

@@ -11,7 +11,8 @@ from tiercluster.errors import ProtocolError
 MAGIC = b"PART\xff\xff\xff\x01"
 NUMBER_BYTES = SECRET_BYTES = 16
 PREAMBLE_BYTES = len(MAGIC) + NUMBER_BYTES
-MIN_DETOUR_S, MAX_DETOUR_S = 1.0, 300.0
+MIN_DETOUR_S = 1.0
+MAX_DETOUR_S = 300.0
 MAX_DETOURS = 4096
 
 _HEAD = Struct(f">H{NUMBER_BYTES}s{SECRET_BYTES}s")

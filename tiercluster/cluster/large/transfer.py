@@ -49,7 +49,8 @@ MAX_CHANNELS = 4  # of one call, at a time
 MAX_UPLOADS = 4  # of one client, at a time
 PLACE_PAUSE_S, MAX_PLACE_PAUSE_S = 0.002, 0.25  # of a waiting upload: for each one ahead, in all
 # A silent member is given this share of the timeout, so that time is left for another.
-PATIENCE_SHARE, MAX_PATIENCE_S = 3, 2.0
+PATIENCE_SHARE = 3
+MAX_PATIENCE_S = 2.0
 MIN_PAUSE_S, MAX_PAUSE_S = 0.001, 0.05  # after a round without progress
 MAX_QUEUED_S = 30.0  # without progress, while a member says that it is busy
 STALLED_S = 10.0  # after a disk was too slow, values stay entries for so long if they can
@@ -101,7 +102,8 @@ class UploadQueue:
     def in_turn(self, upload: Procedure[int], timeout: float) -> Procedure[int]:
         """Run the upload when its turn has come, or when the others have stopped making progress.
         Otherwise an outage would make the last one wait for the timeouts of all before it."""
-        line, since = self._lines.setdefault(process(), []), monotonic()
+        line = self._lines.setdefault(process(), [])
+        since = monotonic()
         try:
             line.append(upload)
             while (ahead := line.index(upload) + 1 - MAX_UPLOADS) > 0:
@@ -137,7 +139,8 @@ class PartOp(NodeOp):
         self.is_transfer = isinstance(fields, MovePart) or fields.use != Use.NONE
         kind = Kind.MOVE_PART if isinstance(fields, MovePart) else Kind.FIND_PARTS
         super().__init__(kind, node, fields)
-        self.body, self.map_version = body, 0
+        self.body = body
+        self.map_version = 0
 
     def total_size(self) -> int:
         return len(self.body)
@@ -146,7 +149,8 @@ class PartOp(NodeOp):
         return self.fields, self.body
 
     def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
-        self.body, self.map_version = reply.body, reply.map_version
+        self.body = reply.body
+        self.map_version = reply.map_version
         return super().read_reply(part, reply)
 
 
@@ -193,7 +197,8 @@ class Transfer:
 
     def note_progress(self) -> None:
         """Restart the timeout."""
-        self._progress_at, self._pause_s = monotonic(), 0.0
+        self._progress_at = monotonic()
+        self._pause_s = 0.0
         self._until = self._progress_at + self._access.timeout
 
     def _note_queued(self) -> None:
@@ -307,7 +312,8 @@ class Transfer:
         self, node: str, fields: MovePart, body: bytes = b""
     ) -> Procedure[tuple[PartMoved, bytes]]:
         """The member's answer and its body. Silence counts as FAILED."""
-        ask, began = PartOp(node, fields, body), monotonic()
+        ask = PartOp(node, fields, body)
+        began = monotonic()
         if not (yield from self._ask(ask)):
             return PartMoved(PartState.FAILED), b""
         answer = ask.result
@@ -387,7 +393,8 @@ class Transfer:
     ) -> Procedure[tuple[list[Part], set[Part]]]:
         """The parts that were not found, and those about which an answer was lacking."""
         orders = {part: self._search_order(part) for part in parts}
-        unsure, silent = set[Part](), set[str]()
+        unsure = set[Part]()
+        silent = set[str]()
         while any(orders.values()):
             asked = defaultdict[str, list[Part]](list)
             for part, order in orders.items():
@@ -420,7 +427,8 @@ class Transfer:
 def _run_together(jobs: Sequence[Job]) -> list[threading.Thread]:
     """Start the jobs, and `_wait_for` them. If the call fails or is interrupted, the threads finish
     their parts, and nobody looks at them."""
-    ours, threads = [], []
+    ours = []
+    threads = []
     for job in jobs:
         thread = threading.Thread(target=job.run, name="tiercluster-transfer", daemon=True)
         try:

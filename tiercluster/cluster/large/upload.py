@@ -174,10 +174,13 @@ class Upload:
     def __init__(
         self, access: Access, encoded_key: bytes, metadata: Metadata, pause_s: float = 0.0
     ) -> None:
-        self._access, self._key, self._metadata = access, encoded_key, metadata
+        self._access = access
+        self._key = encoded_key
+        self._metadata = metadata
         self._id = value_id(encoded_key, os.urandom(ID_BYTES))
         self._lease = lease_key(self._id, encoded_key)
-        self._lease_s, self._pause_s = LEASE_S + 3 * access.timeout, pause_s
+        self._lease_s = LEASE_S + 3 * access.timeout
+        self._pause_s = pause_s
         self._renewed_at = -inf
         self._disks: _Disks | None = None  # from the first message on
         self.size_bytes = self._part_bytes = 0
@@ -275,7 +278,8 @@ class Upload:
             is_enough = max_copies == 1 and bool(one.copies)
             return not is_enough and bool(self._lacking(one) or not one.copies)
 
-        waiting, going = filter(is_due, parts), list[_Outgoing]()
+        waiting = filter(is_due, parts)
+        going = list[_Outgoing]()
         self._transfer.note_progress()
         while going := list(islice(chain(filter(is_due, going), waiting), MAX_CHANNELS)):
             yield from self._transfer.next_round()
@@ -307,7 +311,8 @@ class Upload:
     def _choose_part_bytes(self, size_bytes: int, is_all: bool) -> int:
         """Return a size for which the parts of the value are about equal."""
         assert self._disks is not None
-        count, most = len(pieces(0, size_bytes)), self._disks.part_pieces
+        count = len(pieces(0, size_bytes))
+        most = self._disks.part_pieces
         if not is_all:
             return bytes_of(min(count, most))
         part_count = -(-count // most)
@@ -316,7 +321,9 @@ class Upload:
     def _lacking(self, outgoing: _Outgoing) -> list[str]:
         """The members to which the part is still to be sent. It needs as many copies as the map
         says, unless fewer members take it."""
-        part, have, placement = outgoing.part, outgoing.copies, self._transfer.placement
+        part = outgoing.part
+        have = outgoing.copies
+        placement = self._transfer.placement
         refused = [n for n, version in outgoing.refused.items() if version == placement.map.version]
         takers = [n for n in placement.takers(part) if n not in refused and n not in have]
         if not have and not takers and self._transfer.knows_all_members:
@@ -350,10 +357,13 @@ class Upload:
     def _step(self, node: str, outgoing: _Outgoing) -> Procedure[Job | None]:
         """Get the job that sends the part to this member, or else move its next bytes. The first
         request only reserves the room."""
-        part, via, body = outgoing.part, self._transfer.via(node), b""
+        part = outgoing.part
+        via = self._transfer.via(node)
+        body = b""
         start = end = outgoing.written.get(node, 0)
         if via is Via.CHANNEL:
-            start, end = 0, part.size_bytes
+            start = 0
+            end = part.size_bytes
         elif node in outgoing.written:
             end = min(start + self._transfer.relayed_bytes, part.size_bytes)
             body = b"".join(outgoing.views(start, end))
@@ -404,7 +414,8 @@ class _Disks:
         sizes = self._known.copy()
         up = [member.id for member in members if member.state is NodeState.UP]
         self._unasked = [node for node in reversed(up) if node not in sizes]
-        self._copies, self._count = first.router.tier_map.copies, len(members)
+        self._copies = first.router.tier_map.copies
+        self._count = len(members)
         self._sizes = list(sizes.values())
 
     @property

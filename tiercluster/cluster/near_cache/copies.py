@@ -58,7 +58,10 @@ class NodeLease:
     __slots__ = ("_forgotten", "_recent", "node", "seq", "subscription", "until")
 
     def __init__(self, node: str, subscription: int, seq: int, until: float) -> None:
-        self.node, self.subscription, self.seq, self.until = node, subscription, seq, until
+        self.node = node
+        self.subscription = subscription
+        self.seq = seq
+        self.until = until
         self._recent: OrderedDict[bytes, int] = OrderedDict()  # invalidated keys: last message
         self._forgotten = seq  # earlier reads are void; later invalidations are in `_recent`
 

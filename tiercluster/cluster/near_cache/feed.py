@@ -87,8 +87,10 @@ class NearFeed:
         self.may_watch = False
         self.audited = self.stale = 0  # copies compared; copies found stale (must be 0)
         self.reads = 0  # written by the calls: reads that missed the cache
-        self._seeds, self._keys = seeds, keys
-        self._copies, self._lock = copies, lock
+        self._seeds = seeds
+        self._keys = keys
+        self._copies = copies
+        self._lock = lock
         self._subscriptions: dict[str, _Subscription] = {}
         self._router: Router | None = None
         self._seen = (-1, -1)
@@ -192,7 +194,8 @@ class NearFeed:
 
     def _subscribe_to_map(self, members: Members) -> None:
         """A different ring means different owners: drop all copies."""
-        before, router = self._router, members.feed.router
+        before = self._router
+        router = members.feed.router
         if router is before or router is None:
             return
         self._router = router
@@ -229,7 +232,8 @@ class NearFeed:
     def _is_idle(self, now: float) -> bool:
         seen = (self._copies.hits, self.reads)
         if seen != self._seen:
-            self._seen, self._used_at = seen, now
+            self._seen = seen
+            self._used_at = now
         return now >= self._used_at + IDLE_S
 
     # --- leases ---------------------------------------------------------------------------------
@@ -295,7 +299,8 @@ class NearFeed:
             self._dispatch(members, link, reply, now)
 
     def _dispatch(self, members: Members, link: Link, reply: Reply, now: float) -> None:
-        node, fields = link.node, reply.fields
+        node = link.node
+        fields = reply.fields
         subscription = self._subscriptions.get(node)
         if isinstance(fields, Invalidated):
             with self._lock:
@@ -339,7 +344,8 @@ class NearFeed:
         if subscription is None or (reply.rid and reply.rid not in subscription.pending):
             return
         _log.info("near cache: %s: %s: %s", node, Status(reply.status).name, reply.fields)
-        subscription.has_granted, subscription.next_at = False, now + REFUSED_S
+        subscription.has_granted = False
+        subscription.next_at = now + REFUSED_S
         subscription.pending.clear()
         with self._lock:
             self._copies.lost(node)

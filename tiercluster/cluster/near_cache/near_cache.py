@@ -49,7 +49,9 @@ class NearState:
             return  # the state was replaced since the request
         ticket = operation.ticket
         for index, node, subscription, seq, version, ttl in operation.kept:
-            key, data, flags = operation.keys[index], operation.datas[index], operation.flags[index]
+            key = operation.keys[index]
+            data = operation.datas[index]
+            flags = operation.flags[index]
             expires = FOREVER if ttl is None else operation.began + ttl
             if data is not None:
                 read = Read(node, subscription, seq, key, data, flags, version, expires, ticket)
@@ -68,7 +70,10 @@ class NearCache:
     def __init__(
         self, limit: int, seeds: Iterable[str], keys: CurveKeys | None, decoder: Decoder
     ) -> None:
-        self._limit, self._seeds, self._keys, self._decoder = limit, seeds, keys, decoder
+        self._limit = limit
+        self._seeds = seeds
+        self._keys = keys
+        self._decoder = decoder
         self._inherited: list[NearState] = []  # a child must not touch or collect its parent's
         self._is_closed = False
         self.misses = 0
@@ -191,7 +196,8 @@ class NearCache:
     # --- inspection -----------------------------------------------------------------------------
 
     def figures(self) -> NearFigures:
-        copies, feed = self._own.copies, self._own.feed
+        copies = self._own.copies
+        feed = self._own.feed
         audited, stale = (feed.audited, feed.stale) if feed is not None else (0, 0)
         return NearFigures(
             copies.hits,
@@ -214,7 +220,8 @@ class _Around:
     __slots__ = ("_near", "_operation")
 
     def __init__(self, near: NearCache, operation: Operation) -> None:
-        self._near, self._operation = near, operation
+        self._near = near
+        self._operation = operation
 
     def __enter__(self) -> None:
         self._near.begin(self._operation)

@@ -39,7 +39,8 @@ from tiercluster.platforms.files import sync_file
 
 SERVER = "cluster"
 CLIENT = "client"
-NEXT, OLD = "next", "old"
+NEXT = "next"
+OLD = "old"
 GENERATIONS = ("", NEXT, OLD)  # subfolders of a key directory, the current one first
 MAX_FILE_BYTES = 64 * 1024
 KEY_CHARACTERS = 40

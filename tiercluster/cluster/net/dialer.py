@@ -51,9 +51,11 @@ class Dialer:
         opened: Callable[[Socket], None] = _nothing,
         closing: Callable[[Socket], None] = _nothing,
     ) -> None:
-        self._open, self._keys = open_, tuple(keys)
+        self._open = open_
+        self._keys = tuple(keys)
         self._addresses = deque([address])
-        self._opened, self._closing = opened, closing
+        self._opened = opened
+        self._closing = closing
         self._way: Way | None = None
         self._socket: Socket | None = None  # in use
         self._peer_key: bytes | None = None  # that the peer has presented on it

@@ -113,7 +113,8 @@ class Direct:
         self.greet(now)
 
     def _break(self) -> None:
-        self.is_ready, self.is_broken = False, True
+        self.is_ready = False
+        self.is_broken = True
         self._unsent.clear()
 
     # --- the greeting -----------------------------------------------------------------------------
@@ -184,7 +185,9 @@ class Direct:
     def proceed(self, now: float, slack_s: float = 0.0) -> None:
         """Send more of what waits, and notice a silence. ``slack_s``: see `RoundTrip`."""
         if self._unsent and self._flush():
-            self._is_expecting, self._is_in_doubt, self._silent_since = True, False, now
+            self._is_expecting = True
+            self._is_in_doubt = False
+            self._silent_since = now
         elif self._silent_since and now >= self._silent_since + SILENT_S + slack_s:
             self._break()
         elif (
@@ -202,7 +205,8 @@ class Direct:
 
     def _flush(self) -> bool:
         """True if the socket has taken something."""
-        unsent, before = self._unsent, self._unsent_bytes
+        unsent = self._unsent
+        before = self._unsent_bytes
         try:
             while unsent:
                 sent = self._stream.send(unsent[0])
@@ -227,7 +231,9 @@ class Direct:
     def frames(self, waits: bool = True) -> list[bytes] | None:
         """The next message; None if there is none, or none is complete after about QUICK_WAIT_MS.
         It does not wait while a request is only partly sent."""
-        arrived, reader, until = self._arrived, self._reader, 0.0
+        arrived = self._arrived
+        reader = self._reader
+        until = 0.0
         flags = 0 if waits and not self._unsent else AT_ONCE
         while not arrived:
             try:
@@ -239,7 +245,9 @@ class Direct:
             except (OSError, WireError):
                 self._break()
                 return None
-            self._is_expecting, self._is_in_doubt, self._silent_since = False, False, 0.0
+            self._is_expecting = False
+            self._is_in_doubt = False
+            self._silent_since = 0.0
             if len(messages) == 1:
                 return messages[0]
             arrived.extend(messages)

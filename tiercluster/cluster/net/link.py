@@ -227,8 +227,11 @@ class Link:
 
     def use_keys(self, keys: CurveKeys) -> None:
         """Reconnect with these keys. Pending requests are lost with the old connection."""
-        self._keys, self._server_key, self._wrong_keys = keys, 0, 0
-        self.refusal, self.failed_at = None, 0.0
+        self._keys = keys
+        self._server_key = 0
+        self._wrong_keys = 0
+        self.refusal = None
+        self.failed_at = 0.0
         self._reconnect()
 
     def _try_other_key(self) -> bool:
@@ -257,7 +260,8 @@ class Link:
     def reconnect_later(self, now: float) -> None:
         """The wrong node answers here: resolve the name again and reconnect after RETRY_S."""
         self._disconnect()
-        self.failed_at, self._retry_at = now, now + RETRY_S
+        self.failed_at = now
+        self._retry_at = now + RETRY_S
 
     def redial(self) -> None:
         """The member is known to be back: do not wait for the next attempt, up to RETRY_S away."""
@@ -340,7 +344,8 @@ class Link:
         """Reconnect every RETRY_S while the connection is down. ZeroMQ itself retries less and less
         often, because its monitor queues the events of every attempt until they are read, perhaps
         days later. Failures that old are ignored."""
-        is_old, self._monitor_read_at = now - self._monitor_read_at > RETRY_S, now
+        is_old = now - self._monitor_read_at > RETRY_S
+        self._monitor_read_at = now
         if self.is_up or not self.failed_at:
             return
         if is_old:
@@ -355,15 +360,21 @@ class Link:
 
     def _note(self, event: int, now: float) -> None:
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-            self.is_up, self.failed_at, self.greeted_at = True, 0.0, 0.0
-            self.refusal, self._wrong_keys, self._retry_at, self._direct_at = None, 0, 0.0, 0.0
+            self.is_up = True
+            self.failed_at = 0.0
+            self.greeted_at = 0.0
+            self.refusal = None
+            self._wrong_keys = 0
+            self._retry_at = 0.0
+            self._direct_at = 0.0
             self.epoch = next(_EPOCHS)
             self.pulse.opened(now)
         elif event == zmq.EVENT_CONNECT_RETRIED:
             self.pulse.closed()
             # Follows every failure. If no reason preceded it, nothing is listening there.
             if not self._has_reason:
-                self.failed_at, self._keys_in_doubt = now, False
+                self.failed_at = now
+                self._keys_in_doubt = False
             self._has_reason = False
             return
         elif event == zmq.EVENT_CLOSED:  # we may have given up this attempt ourselves
@@ -383,8 +394,11 @@ class Link:
         self._has_reason = event != zmq.EVENT_HANDSHAKE_SUCCEEDED
 
     def _lost(self) -> None:
-        self.is_up, self.offset_ms, self.greeted_at = False, None, 0.0
-        self.cluster, self.offer = None, None
+        self.is_up = False
+        self.offset_ms = None
+        self.greeted_at = 0.0
+        self.cluster = None
+        self.offer = None
         self.silent_since = 0.0
         self.pulse.closed()
 
@@ -554,7 +568,8 @@ def _events(monitor: Socket) -> Iterator[tuple[int, int]]:
 def wait_for(links: Iterable[Link], seconds: float, *others: int) -> None:
     """Wait until a link or one of ``others`` has something to read, a link can send more, or the
     time is up. May return early."""
-    watched, pid = list(links), os.getpid()
+    watched = list(links)
+    pid = os.getpid()
     descriptors = [fd for link in watched for fd in link.descriptors()]
     if not any(link.is_readable for link in watched):
         writers = [fd for link in watched for fd in link.writers()]

@@ -32,7 +32,8 @@ class Listener:
     again: connections are lost, and made again within tenths of a second."""
 
     def __init__(self, socket: Socket, address: str) -> None:
-        self._socket, self._address = socket, address
+        self._socket = socket
+        self._address = address
         self._resolved = ""  # the resolved address, once known
         self._endpoint: str | None = None  # while it is bound
         self._must_rebind = False
@@ -47,10 +48,12 @@ class Listener:
 
     def show(self, public: bytes, secret: bytes) -> None:
         """Use this key pair from now on. Clients must reconnect with the new public key."""
-        self._socket.curve_publickey, self._socket.curve_secretkey = public, secret
+        self._socket.curve_publickey = public
+        self._socket.curve_secretkey = secret
         if self._endpoint is not None:
             self._socket.unbind(self._endpoint)
-            self._endpoint, self._must_rebind = None, True
+            self._endpoint = None
+            self._must_rebind = True
         until = monotonic() + REBIND_S
         self.mend()
         while self._must_rebind and monotonic() < until:
@@ -82,7 +85,8 @@ class Places:
     has shown one in a message."""
 
     def __init__(self, limit: int, surplus: int = 0) -> None:
-        self._limit, self._surplus = limit, surplus
+        self._limit = limit
+        self._surplus = surplus
         self._open: dict[int, None] = {}
         self.keys: dict[int, bytes] = {}
 
@@ -127,7 +131,9 @@ class Connections:
 
     def __init__(self, socket: Socket, places: Places) -> None:
         """Call this before the socket is bound."""
-        self._socket, self._places, self.keys = socket, places, places.keys
+        self._socket = socket
+        self._places = places
+        self.keys = places.keys
         self.hung_up = 0
         self.without_room: frozenset[int] = frozenset()
         self.monitor: Socket = socket.context.socket(zmq.PAIR)

@@ -24,7 +24,8 @@ CONNECT_TIMEOUT_MS = 1000
 NOBLOCK = int(zmq.NOBLOCK)
 _MORE = int(zmq.SNDMORE) | NOBLOCK
 _RCVMORE = int(zmq.RCVMORE)
-_EVENTS, _POLLIN = int(zmq.EVENTS), int(zmq.POLLIN)
+_EVENTS = int(zmq.EVENTS)
+_POLLIN = int(zmq.POLLIN)
 _EVENT = struct.Struct("=Hi")
 
 # --- contexts -------------------------------------------------------------------------------------

@@ -92,7 +92,8 @@ class Forwarder:
             near.close()
             return
         self.error = ""
-        self._peers, self._unsent = {near: far, far: near}, {near: b"", far: b""}
+        self._peers = {near: far, far: near}
+        self._unsent = {near: b"", far: b""}
         for end in near, far:
             end.setblocking(False)
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -100,4 +101,5 @@ class Forwarder:
     def _hang_up(self) -> None:
         for end in self._peers:
             end.close()
-        self._peers, self._unsent = {}, {}
+        self._peers = {}
+        self._unsent = {}

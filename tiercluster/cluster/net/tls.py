@@ -47,7 +47,8 @@ class TlsStream(Stream):
 
     def __init__(self, connection: _socket.socket, context: ssl.SSLContext) -> None:
         super().__init__(connection)
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server)
         self._unsent: bytes | memoryview = b""  # encrypted
@@ -77,7 +78,9 @@ class TlsStream(Stream):
     def _decrypt(self, data: bytes | memoryview, body: Body | None, rest: list[bytes]) -> None:
         if self.is_over:
             return
-        incoming, tls, has_begun = self._incoming, self._tls, False
+        incoming = self._incoming
+        tls = self._tls
+        has_begun = False
         incoming.write(data)
         try:
             if body is not None and body.missing:
@@ -85,7 +88,8 @@ class TlsStream(Stream):
                 has_begun = bool(tls.pending())  # the body has ended within a record
             while (has_begun or incoming.pending) and not self.is_over:
                 rest.append(piece := tls.read(RECORD_BYTES))
-                self.is_over, has_begun = not piece, False
+                self.is_over = not piece
+                has_begun = False
         except ssl.SSLWantReadError:  # the last record is not complete
             pass
 
@@ -100,20 +104,23 @@ class TlsStream(Stream):
     def send(self, data: bytes | memoryview) -> int:
         """Bytes count as taken only when all of their records are: so nothing waits here unless the
         caller has more to send."""
-        taken, size = 0, len(data)
+        taken = 0
+        size = len(data)
         while taken < size:
             if not self._encrypted and not self._unsent:
                 self._encrypt(memoryview(data)[taken:] if taken else data)
             if self._unsent and not self._flush():
                 break
-            taken, self._encrypted = taken + self._encrypted, 0
+            taken = taken + self._encrypted
+            self._encrypted = 0
         return taken
 
     def _encrypt(self, data: bytes | memoryview) -> None:
         if len(data) <= RECORD_BYTES:
             self._encrypted, self._unsent = self._tls.write(data), self._outgoing.read()
             return
-        view, records = memoryview(data)[:SEND_BYTES], []
+        view = memoryview(data)[:SEND_BYTES]
+        records = []
         while self._encrypted < len(view):
             at = self._encrypted
             self._encrypted += self._tls.write(view[at : at + RECORD_BYTES])
@@ -180,7 +187,8 @@ def restrict(context: ssl.SSLContext) -> ssl.SSLContext:
 def client_context() -> ssl.SSLContext:
     """It accepts any certificate: the caller must use `check_pinned`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return restrict(context)
 
 

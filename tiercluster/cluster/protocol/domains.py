@@ -38,7 +38,8 @@ class Domains:
         self._zones = [zone for _, _, zone, _ in places]
         self._hosts = [host for _, _, _, host in places]
         self._zone_of = dict(zip(self._hosts, self._zones, strict=True))
-        self._zone_sizes, self._host_sizes = Counter(self._zones), Counter(self._hosts)
+        self._zone_sizes = Counter(self._zones)
+        self._host_sizes = Counter(self._hosts)
         self._hosts_in = Counter(self._zone_of.values())
         self._zone_weights = _sums(self._zones, self._weights)
         self._host_weights = _sums(self._hosts, self._weights)
@@ -64,7 +65,8 @@ class Domains:
         # 1. Slots of one small zone use up the room of the other, though the large one has plenty.
         # 2. The slots of the large zone must go to the small ones all the same, and overload them.
         # The others keep their order, or a slight change of the weights would move many slots.
-        left, total = Counter(crowded for crowded, _ in slots), fsum(self._weights)
+        left = Counter(crowded for crowded, _ in slots)
+        total = fsum(self._weights)
         barred = {crowded: max(TIGHT, self._weight_of(crowded) / total) for crowded in left}
         for crowded, order in sorted(slots, key=lambda slot: -barred[slot[0]]):
             at = self._best(order, rank, crowded, room)

@@ -74,7 +74,8 @@ class Body:
 
     def fill(self, data: bytes | memoryview) -> memoryview:
         """Copy in what is missing, and return the rest."""
-        count, view = min(len(data), self.missing), memoryview(data)
+        count = min(len(data), self.missing)
+        view = memoryview(data)
         self.free()[:count] = view[:count]
         self.missing -= count
         return view[count:]
@@ -128,12 +129,15 @@ class FrameReader:
 
     def _split(self, data: bytes | memoryview) -> list[list[bytes]]:
         messages: list[list[bytes]] = []
-        at, size, needed = 0, len(data), _PREFIX
+        at = 0
+        size = len(data)
+        needed = _PREFIX
         while size - at >= _PREFIX:
             header, body = _SIZES.unpack_from(data, at)
             if not 0 < header <= MAX_HEADER_BYTES or body > MAX_BODY_BYTES:
                 raise WireError("a frame exceeds the size limit")
-            start, needed = at + _PREFIX, _PREFIX + header + body
+            start = at + _PREFIX
+            needed = _PREFIX + header + body
             middle = start + header
             if size - at < needed:
                 if body >= LARGE_BYTES:

@@ -619,7 +619,8 @@ class Store(Fields):
     attached_ttls: Ttls = ()
 
     def check(self, body_bytes: int) -> None:
-        count, ttls = len(self.keys), len(self.ttls)
+        count = len(self.keys)
+        ttls = len(self.ttls)
         if not count == len(self.sizes) == len(self.flags) or not ttls or ttls not in (1, count):
             raise WireError("a store whose lists differ in length")
         if not _add_up(self.sizes, body_bytes):
@@ -1024,7 +1025,8 @@ class Replicate(Fields):
         if len(self.idempotency_keys) not in (0, count * IDEMPOTENCY_KEY_BYTES):
             raise WireError("a replicate whose idempotency keys do not match")
         if self.kept or self.kept_spans or self.kept_ttls:
-            counts, is_whole = self.kept_spans[3::4], len(self.kept_spans) % 4 == 0
+            counts = self.kept_spans[3::4]
+            is_whole = len(self.kept_spans) % 4 == 0
             if not (is_whole and _add_up(counts, len(self.kept))):
                 raise WireError("a replicate whose kept versions do not match their spans")
             if len(self.kept) != len(self.kept_ttls):
@@ -1239,7 +1241,8 @@ class Kind(IntEnum):
 
     def __new__(cls, number: int, request: Any = None, reply: Any = None, *access: Any) -> Kind:
         kind = int.__new__(cls, number)
-        kind._value_, kind.reply = number, reply
+        kind._value_ = number
+        kind.reply = reply
         kind.spec = Spec(request, reply, *access) if request else None
         return kind
 

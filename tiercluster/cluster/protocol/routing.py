@@ -121,10 +121,12 @@ def _choices(nodes: Places) -> Choices:
     bound each node's load and to alternate failure domains."""
     if not nodes:
         return ((),) * SLOTS
-    names, weights = [n[0] for n in nodes], [n[1] for n in nodes]
+    names = [n[0] for n in nodes]
+    weights = [n[1] for n in nodes]
     scores = zip(*_columns(nodes), strict=True)
     ranked = [sorted(range(len(nodes)), key=row.__getitem__, reverse=True) for row in scores]
-    total, domains = sum(weights), _domains(nodes)
+    total = sum(weights)
+    domains = _domains(nodes)
     fair = [ceil(SLOTS * SPARE * weight / total) for weight in weights]
     for rank in range(min(SPREAD if domains else LEVELLED, len(nodes))):
         if domains and rank:
@@ -254,9 +256,12 @@ def holders(tier_map: TierMap) -> Choices:
     A member that is out of sync with the owner is left out, and the next member on the list becomes
     a temporary replica. The temporary replica stays while a member ahead of it is catching up with
     the slot's current owner or an earlier owner."""
-    ring, serving, copies = ring_of(tier_map), serving_nodes(tier_map), tier_map.copies
+    ring = ring_of(tier_map)
+    serving = serving_nodes(tier_map)
+    copies = tier_map.copies
     leaving = frozenset(m.id for m in tier_map.members if copies == 1 and m.is_leaving)
-    backfilling, upcoming = backfilling_nodes(tier_map), Ring(tier_map.new_ring)
+    backfilling = backfilling_nodes(tier_map)
+    upcoming = Ring(tier_map.new_ring)
     out_of_sync = tuple((m.id, m.out_of_sync) for m in tier_map.members if m.out_of_sync)
     catching_up = tuple((m.id, m.catching_up) for m in tier_map.members if m.catching_up)
     if not out_of_sync and not catching_up and not backfilling and not leaving and upcoming == ring:
@@ -303,8 +308,10 @@ def _holders(
         return tuple(map(merged.__getitem__, rows))
     # Each owner reports an unreachable member in a separate map: recompute only affected slots.
     found = list(_holders(ring, upcoming, serving, backfilling, leaving, unplaced, (), (), copies))
-    unreached, lacking = _by_owner(out_of_sync), _by_owner(out_of_sync + catching_up)
-    domains, most = _domains(ring.nodes), copies + EXTRA_HOLDERS
+    unreached = _by_owner(out_of_sync)
+    lacking = _by_owner(out_of_sync + catching_up)
+    domains = _domains(ring.nodes)
+    most = copies + EXTRA_HOLDERS
     for slot, (nodes, order) in enumerate(zip(found, _choices(ring.nodes), strict=True)):
         # Earlier owners count, too:
         # 1. A is cut off from B and C, the next on the list. D, a temporary replica, has the copy.
@@ -435,7 +442,8 @@ class Router:
 
     def by_owner(self, keys: Sequence[bytes], subset: Sequence[int]) -> dict[str | None, list[int]]:
         """Group the ascending indices in ``subset`` by the owner of their key."""
-        owners, found = self._owners, defaultdict[str | None, list[int]](list)
+        owners = self._owners
+        found = defaultdict[str | None, list[int]](list)
         some = keys if len(subset) == len(keys) else [keys[index] for index in subset]
         for index, slot in zip(subset, slots_of(some), strict=True):
             found[owners[slot]].append(index)
@@ -447,7 +455,9 @@ class Router:
 
     def route(self, slot: int) -> SlotRoute:
         """The complete routing of one slot, with the reasons."""
-        tier_map, node, preference = self.tier_map, self.owner(slot), self.ring.preference(slot)
+        tier_map = self.tier_map
+        node = self.owner(slot)
+        preference = self.ring.preference(slot)
         member = tier_map.member(node) if node else None
         if member is None:
             skipped = {other: _why_not_owner(tier_map, other) for other in preference}

@@ -151,7 +151,8 @@ class Attempt:
 
     def allow(self, pace: Pace, now: float) -> None:
         """Postpone the deadline, and the repetition of requests, for a slow link."""
-        self._slack_s, self._quiet_at = pace.slack_s, pace.quiet_at
+        self._slack_s = pace.slack_s
+        self._quiet_at = pace.quiet_at
         if self.operation.is_punctual:
             return
         self._progress_at = max(self._progress_at, pace.progress_at)
@@ -342,7 +343,8 @@ class Attempt:
         """Handle a subcall's reply. For STALE_MAP the shell has already applied the new map."""
         if subcall not in self.subcalls:
             return
-        status, node = reply.status, subcall.node
+        status = reply.status
+        node = subcall.node
         text = reply.fields.text if isinstance(reply.fields, Refusal) else ""
         # The node forgets a write at its horizon: the first of several may have been in time.
         is_remembered = reply.clock_ms <= subcall.stamp + subcall.kept_ms
@@ -581,7 +583,8 @@ class Subcall:
         other.horizon = self.horizon
         other.restarts = self.restarts
         if subset == self.subset:
-            other.body_at, other.large_bytes = self.body_at, self.large_bytes
+            other.body_at = self.body_at
+            other.large_bytes = self.large_bytes
         other.tries = self.tries
         other.shed = self.shed
         other.unknown_at = self.unknown_at
@@ -632,8 +635,11 @@ class Subcall:
 
     def reset(self, reason: str, not_before: float) -> None:
         """Give the request up; the next one gets a new id."""
-        self.node, self.rid, self.stamp = None, 0, 0
-        self.reason, self.not_before = reason, not_before
+        self.node = None
+        self.rid = 0
+        self.stamp = 0
+        self.reason = reason
+        self.not_before = not_before
 
     def is_gone(self, member: Member | None) -> bool:
         """Whether the process that was asked has ended; ``member``: its node's record in the map. A
@@ -652,7 +658,9 @@ class Subcall:
 
     def follow_up(self, node: str, member: Member | None, rid: int, sent_at: float) -> None:
         self.note_incarnation(member)
-        self._doubt, self.prior, self.began = (node, self._incarnation, self._cold), rid, sent_at
+        self._doubt = (node, self._incarnation, self._cold)
+        self.prior = rid
+        self.began = sent_at
 
     def may_be_copied(self, operation: Operation, router: Router | None) -> bool:
         """Whether another node may know of the request. Without replicas none could vouch for a
@@ -715,7 +723,8 @@ class RetryBudget:
             passed_s = max(0.0, now - self._at) if self._at > float("-inf") else 0.0
             self._saved = min(RESERVE, self._saved + RESERVE_PER_S * passed_s)
         self._saved = min(MAX_SAVED, self._saved + RETRY_SHARE * (calls - self._calls))
-        self._calls, self._at = calls, now
+        self._calls = calls
+        self._at = now
 
     def may_poll(self, node: str, now: float) -> bool:
         """Whether a call may poll a node that was not ready; at most one does per POLL_S."""

@@ -50,7 +50,8 @@ class _Call:
     def __init__(
         self, operation: Operation, timeout: float, loop: asyncio.AbstractEventLoop
     ) -> None:
-        self.operation, self.timeout = operation, timeout
+        self.operation = operation
+        self.timeout = timeout
         self.done: asyncio.Future[TierclusterError | None] = loop.create_future()
         self.attempt: Attempt | None = None
 
@@ -158,7 +159,8 @@ class LoopSession:
     def _pump(self) -> None:
         only_directly = not self._is_all_due
         self._is_pump_due = self._is_all_due = False
-        session, now = self.session, monotonic()
+        session = self.session
+        now = monotonic()
         if session.is_closed:
             return
         self._begin_all(now)
@@ -219,7 +221,8 @@ class LoopSession:
                 self._finish(attempt)
 
     def _finish(self, attempt: Attempt) -> None:
-        calls, operation = self._end(attempt), attempt.operation
+        calls = self._end(attempt)
+        operation = attempt.operation
         if isinstance(operation, MergedRead):
             self._finish_reads(calls, operation, attempt.error)
         else:
@@ -290,7 +293,8 @@ class Loops:
         """Carry out the operation in the running loop. Unavailable once closed."""
         if self.is_closed:
             raise ClientClosed("the client is closed")
-        current, loop = self._current, asyncio.get_running_loop()
+        current = self._current
+        loop = asyncio.get_running_loop()
         if current is None or current.loop is not loop or current.pid != os.getpid():
             current = self._current = self._session_of(loop, MAX_SESSIONS)
         return (current or SharedLoopSession(self._overflow.shared())).call(operation, timeout)
@@ -429,7 +433,8 @@ class MergedRead(ClusterOp):
         for i, data, flags, size in zip(subset, datas, fields.flags, fields.sizes, strict=True):
             read = self.reads[i]
             if size != LEFT_OUT:
-                read.datas[0], read.flags[0] = data, flags
+                read.datas[0] = data
+                read.flags[0] = flags
                 read.note_answer_of(self)
                 self.answered[i] = True
                 self.calls += 1

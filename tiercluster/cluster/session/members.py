@@ -104,7 +104,8 @@ class Members:
         self._keys_at = 0.0  # when they were read last
         self._trusted_at = 0.0  # calls that began earlier do not give up before their deadline
         self._client = client
-        self._opened, self._closing = opened or _ignore, closing or _ignore
+        self._opened = opened or _ignore
+        self._closing = closing or _ignore
         self._connect_direct = connect
         self.feed = MapFeed(router)
         self.has_changed = True
@@ -123,7 +124,8 @@ class Members:
         self._subscribed: Link | None = None
         self._without_quorum: Link | None = None  # if the last member to speak of it has none
         self.renew_at = 0.0
-        self._elsewhere_at, self._elsewhere_turn = 0.0, 0
+        self._elsewhere_at = 0.0
+        self._elsewhere_turn = 0
 
     def __iter__(self) -> Iterator[Link]:
         return iter(tuple(self.links.values()))
@@ -235,7 +237,8 @@ class Members:
         members is left, which means that the whole cluster, not just this member, was recreated or
         put back from a copy."""
         tier_map = _read_map(welcome.map)
-        link.node, link.cluster = welcome.node, tier_map.identity
+        link.node = welcome.node
+        link.cluster = tier_map.identity
         self.has_changed = True
         self._reroute_if_alias(link)
         if self.feed.router is None:
@@ -273,7 +276,8 @@ class Members:
         self._needed_by = min(earlier, (now + deadline) / 2)
 
     def _offer(self, link: Link, tier_map: TierMap) -> None:
-        link.cluster, self._offers[link] = tier_map.identity, tier_map
+        link.cluster = tier_map.identity
+        self._offers[link] = tier_map
 
     def _choose_cluster(self, now: float) -> None:
         """Take the first map once every seed has answered or failed, or the time for that is over.
@@ -294,7 +298,8 @@ class Members:
         if is_open and now < self._choose_by:
             return
         offers, self._offers, self.has_changed = self._offers, {}, True
-        self._choose_by, self.renew_at = math.inf, now
+        self._choose_by = math.inf
+        self.renew_at = now
         self.feed.use(max(offers.values(), key=attrgetter("version")))
         for link in offers:
             self._check_node(link)
@@ -405,7 +410,8 @@ class Members:
             return
         self.routed = router
         members = router.members
-        known, self._dialled_in = self._dialled_in or router.version, router.version
+        known = self._dialled_in or router.version
+        self._dialled_in = router.version
         for member in self._up():
             if member.since_version > known and member.address in self.links:
                 self.links[member.address].redial()
@@ -418,7 +424,8 @@ class Members:
             node: k for node, k in advertised.items() if k.is_ready and self.by_node.get(node) is k
         }
         self.by_node = advertised | {m.id: aliases[m.id] for m in members if m.id in aliases} | kept
-        used, seeds = set(self.by_node.values()), list(self._seeds)
+        used = set(self.by_node.values())
+        seeds = list(self._seeds)
         if any(link.is_ready for link in used):
             for link in self:
                 if link not in used and (link.is_ready or link.address not in seeds):
@@ -529,7 +536,8 @@ class Members:
     def pace(self, attempt: Attempt) -> Pace:
         """What the links of a call have shown. One that waits for a connection may be served by any
         handshake, because it is not known beforehand who answers at a seed."""
-        router, subcalls = self.feed.router, attempt.subcalls
+        router = self.feed.router
+        subcalls = attempt.subcalls
         if router is None or isinstance(attempt.operation, MapOp) or not subcalls:
             needed: list[Link | None] = [None, *self]
         else:
@@ -583,7 +591,8 @@ class Members:
     def _no_quorum(self) -> TierclusterError | None:
         """The error for a member that does not answer, if a lost quorum keeps the others from
         taking over its keys."""
-        link, router = self._without_quorum, self.feed.router
+        link = self._without_quorum
+        router = self.feed.router
         if link is None or router is None or not link.is_ready:
             return None
         return lost_quorum_error(link.node, router.tier_map)
@@ -685,7 +694,8 @@ def _is_other_history(welcome: Welcome, theirs: TierMap, ours: TierMap) -> bool:
         return bool(theirs.cluster)
     # A lower version alone only means that the member lags, or is still reading its log. But a
     # process that our map does not know can have joined only in a later version than ours.
-    joined, known = theirs.member(welcome.node), ours.member(welcome.node)
+    joined = theirs.member(welcome.node)
+    known = ours.member(welcome.node)
     has_joined = joined is not None and joined.incarnation == welcome.incarnation
     is_new = known is None or known.process != process_of(welcome.incarnation)
     return has_joined and is_new and theirs.version <= ours.version
@@ -767,7 +777,8 @@ class MapFeed:
                 return False
             if tier_map.version <= known.version:
                 return True
-        self.router, self.version = Router(tier_map), tier_map.version
+        self.router = Router(tier_map)
+        self.version = tier_map.version
         self.cluster = tier_map.identity
         return True
 
@@ -797,7 +808,8 @@ class Outages:
     def note(self, who: str, now: float) -> None:
         """Record that a call has waited for ``who`` in vain."""
         outage = self.current.setdefault(who, _Outage(now))
-        outage.probe_at, outage.prober = now + PROBE_EVERY_S, 0
+        outage.probe_at = now + PROBE_EVERY_S
+        outage.prober = 0
 
     def end(self, who: str) -> None:
         self.current.pop(who, None)
@@ -812,5 +824,6 @@ class Outages:
             return now >= began + PROBE_S
         if now < outage.probe_at:
             return True
-        outage.prober, outage.probe_at = call, now + PROBE_S + PROBE_EVERY_S
+        outage.prober = call
+        outage.probe_at = now + PROBE_S + PROBE_EVERY_S
         return False

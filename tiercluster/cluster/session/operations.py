@@ -116,7 +116,8 @@ def split(operation: Operation, subset: KeyIndices) -> Iterator[KeyIndices]:
     for at, size in enumerate(map(operation.size, subset)):
         if at - start >= MAX_REQUEST_KEYS or (body + size > MAX_VALUE_BYTES and at > start):
             yield subset[start:at]
-            start, body = at, 0
+            start = at
+            body = 0
         body += size
     yield subset[start:]
 
@@ -144,14 +145,16 @@ def _read_get(operation: GetOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
     metas = n if operation.meta else 0
     lengths = [*map(len, (fields.sizes, fields.flags, fields.versions, fields.ttls))]
     check(lengths == [n, n, metas, metas] and len(fields.places) == metas, "sizes of values")
-    datas, is_whole = cut(reply.body, fields.sizes), LEFT_OUT not in fields.sizes
+    datas = cut(reply.body, fields.sizes)
+    is_whole = LEFT_OUT not in fields.sizes
     if not is_whole:
         check(max(fields.sizes) > LEFT_OUT, "nothing")
     if n == len(operation.keys):
         operation.datas, operation.flags = datas, bytearray(fields.flags)
     else:
         for i, data, flag in zip(subset, datas, fields.flags, strict=True):
-            operation.datas[i], operation.flags[i] = data, flag
+            operation.datas[i] = data
+            operation.flags[i] = flag
     if operation.meta:
         columns = datas, fields.flags, fields.versions, fields.ttls, fields.places
         for i, data, flags, version, ttl, place in zip(subset, *columns, strict=True):
@@ -166,7 +169,9 @@ def _read_get(operation: GetOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
 
 
 def _build_store(operation: StoreOp, subset: KeyIndices) -> tuple[Fields, bytes]:
-    keys, datas, flags = tuple(operation.keys), operation.datas, operation.flags
+    keys = tuple(operation.keys)
+    datas = operation.datas
+    flags = operation.flags
     if len(subset) != len(keys):
         keys = picked(keys, subset)
         datas = picked(datas, subset)
@@ -177,7 +182,8 @@ def _build_store(operation: StoreOp, subset: KeyIndices) -> tuple[Fields, bytes]
         else ()
     )
     ttls = picked(operation.ttls, subset) if operation.ttls else (operation.ttl,)
-    sizes, is_at = tuple(map(len, datas)), type(operation.ttl) is UnixTime
+    sizes = tuple(map(len, datas))
+    is_at = type(operation.ttl) is UnixTime
     attached = (
         zip(*picked(operation.attachments, subset), strict=True) if operation.attachments else ()
     )
@@ -236,7 +242,9 @@ def _read_peek(operation: PeekOp, subset: KeyIndices, reply: Reply) -> KeyIndice
     columns = fields.versions, fields.ttls, fields.flags
     check({*map(len, columns)} == {len(subset)}, "versions, TTLs and flags")
     for i, version, ttl, flags in zip(subset, *columns, strict=True):
-        operation.versions[i], operation.ttls[i], operation.flags[i] = version, ttl, flags
+        operation.versions[i] = version
+        operation.ttls[i] = ttl
+        operation.flags[i] = flags
     if operation.with_heads:
         check(len(fields.heads) == len(subset), "heads")
         for i, head in zip(subset, fields.heads, strict=True):
@@ -342,8 +350,10 @@ class WatchOp(ClusterOp, GetOp):
         columns = zip(subset, fields.versions, fields.ttls, strict=False)
         check(len(fields.versions) == len(fields.ttls) == len(subset), "meta")
         left = _read_get(self, subset, replace(reply, fields=Values(fields.sizes, fields.flags)))
-        node, datas = self.answered_by, self.datas
-        subscription, seq = fields.subscription, fields.seq
+        node = self.answered_by
+        datas = self.datas
+        subscription = fields.subscription
+        seq = fields.seq
         if subscription:
             self.kept += [
                 Kept(index, node, subscription, seq, version, ttl)

@@ -74,7 +74,8 @@ _MIN_TIME_S = 2 * QUICK_WAIT_MS / 1000
 WINDOW_BYTES = 16 * 2**20
 # The nodes remember a write over a slow link for longer than its deadline: for a failover, and for
 # as long as its body takes at this rate.
-KEPT_S, SLOWEST_BYTES_PER_S = 10.0, 64_000
+KEPT_S = 10.0
+SLOWEST_BYTES_PER_S = 64_000
 _ONE: KeyIndices = (0,)
 
 
@@ -308,7 +309,8 @@ class Session:
         the path. The attempt that is returned then is continued with `pump`."""
         if now >= self._chores_at and not self._attempts:
             self.pump(now)
-        members, router = self.members, self.feed.router
+        members = self.members
+        router = self.feed.router
         if router is None or router is not members.routed or self._attempts:
             return self.begin(operation, now, deadline)
         subsets = _subsets_by_link(operation, router, members.by_node)
@@ -317,7 +319,8 @@ class Session:
         waiting: list[_InFlight] = []
         for link, subset in subsets:
             members.last_rid = rid = members.last_rid + 1
-            epoch, stamp = link.epoch, link.stamp(deadline)
+            epoch = link.epoch
+            stamp = link.stamp(deadline)
             way = link.send_request(self._encode(operation, subset, rid, stamp))
             if way is None:
                 break
@@ -332,7 +335,8 @@ class Session:
         left = [subset for _, subset in unsent]
         detour = detour or _Detour()
         if detour.left:
-            left, waiting = [detour.left, *left], waiting[1:]
+            left = [detour.left, *left]
+            waiting = waiting[1:]
         attempt = self._new_attempt(operation, now, deadline, left)
         self._leave_fast_path(attempt, router, waiting, detour, clock())
         return attempt
@@ -350,7 +354,8 @@ class Session:
         self, request: _InFlight, operation: Operation, clock: Callable[[], float]
     ) -> _Detour | None:
         """None if the reply was OK, and has been read."""
-        frames, link = request.way.frames(), request.link
+        frames = request.way.frames()
+        link = request.link
         if frames is None:  # timed out
             return _Detour()
         try:
@@ -402,7 +407,8 @@ class Session:
         self._pending[subcall.rid] = (attempt, subcall)
 
     def _note_answer(self, link: Link, operation: Operation) -> None:
-        operation.answered_by, operation.router = link.node, self.feed.router
+        operation.answered_by = link.node
+        operation.router = self.feed.router
         operation.path = link.path
         operation.store_id = self.feed.cluster
         if self._outages.current:
@@ -410,7 +416,8 @@ class Session:
             self._outages.end(link.node)
 
     def _count(self, operation: Operation) -> None:
-        counts, (hits, misses) = self.counts, operation.hits_and_misses()
+        counts = self.counts
+        (hits, misses) = operation.hits_and_misses()
         counts.calls += operation.calls
         counts.hits += hits
         counts.misses += misses
@@ -580,7 +587,8 @@ class Session:
     def _note_slow_answer(
         self, link: Link, reply: Reply, attempt: Attempt, subcall: Subcall, now: float
     ) -> None:
-        took_s, round_trip_s = monotonic() - subcall.sent_at, link.round_trip.smoothed_s
+        took_s = monotonic() - subcall.sent_at
+        round_trip_s = link.round_trip.smoothed_s
         if not subcall.repeats and 0 < took_s < round_trip_s / 2:
             link.measure(took_s)  # a pause of this process has made the member seem far
         if size_bytes := _small_bytes(attempt.operation, subcall.subset):
@@ -608,7 +616,8 @@ class Session:
         for attempt in self._attempts.values():
             operation = attempt.operation
             if isinstance(operation, MapOp) and rid > operation.asked_after:
-                operation.answered_by, operation.router = link.node, self.feed.router
+                operation.answered_by = link.node
+                operation.router = self.feed.router
                 attempt.succeed()
         self.members.has_changed = True
 
@@ -677,7 +686,8 @@ class Session:
     def _outage_error(self, attempt: Attempt, now: float) -> TierclusterError | None:
         """The error to fail with at once, if earlier calls have waited in vain for all members that
         this one needs."""
-        absent, call = self.members.absent(attempt), attempt.number
+        absent = self.members.absent(attempt)
+        call = attempt.number
         self._step_at = min(self._step_at, now + PROBE_S)
         should_fail = self._outages.should_fail_fast
         if not absent or not all(should_fail(who, call, attempt.began, now) for who in absent):
@@ -686,11 +696,14 @@ class Session:
 
     def _send(self, attempt: Attempt, subcall: Subcall, now: float) -> bool:
         """False if the link has no room for it."""
-        router, members, operation = self.feed.router, self.members, attempt.operation
+        router = self.feed.router
+        members = self.members
+        operation = attempt.operation
         assert router is not None
         node = attempt.target(subcall, router)
         assert node is not None
-        link, is_repeated = members.by_node[node], subcall.rid != 0
+        link = members.by_node[node]
+        is_repeated = subcall.rid != 0
         size_bytes = _large_bytes(operation, subcall.subset)
         if size_bytes and not subcall.large_bytes and not self._enter_window(node, size_bytes):
             return False
@@ -744,7 +757,8 @@ class Session:
         slow = Slow(sent.kept_ms) if sent.kept_ms else None
         kept_by, body_of = subcall.body_at
         if kept_by == sent.node and not subcall.rid:
-            slow, body = Slow(sent.kept_ms, body_of, len(body)), b""
+            slow = Slow(sent.kept_ms, body_of, len(body))
+            body = b""
         is_retry = bool(subcall.rid or subcall.prior)
         began_ms = link.stamp(subcall.began) if subcall.prior else 0
         head = kind_of(operation), sent.rid, self.feed.version, sent.stamp, self.client, is_retry
@@ -803,7 +817,8 @@ def _repetition(attempt: Attempt, subcall: Subcall, link: Link, size_bytes: int)
     # 3. The node applies it, and forgets its id at that deadline. The reply is lost.
     # 4. We repeat it. With the true deadline it would be in time, and be counted again.
     later_ms = min(max(link.stamp(attempt.deadline) - subcall.stamp, 0), subcall.kept_ms)
-    stamp, kept_ms = subcall.stamp + later_ms, subcall.kept_ms - later_ms
+    stamp = subcall.stamp + later_ms
+    kept_ms = subcall.kept_ms - later_ms
     return Sent(link.node, subcall.rid, link.epoch, stamp, kept_ms, size_bytes)
 
 
@@ -819,7 +834,8 @@ def _subsets_by_link(
 ) -> Sequence[tuple[Link, KeyIndices]]:
     """The subset of each owner with the connection to it. Empty if the fast path cannot be tried: a
     connection is missing or slow, or the keys do not fit in one message."""
-    keys, size_bytes = operation.keys, operation.total_size()
+    keys = operation.keys
+    size_bytes = operation.total_size()
     if len(keys) == 1:
         link = links.get(operation.node or router.owner_of(keys[0]) or "")
         if link is None or link.offset_ms is None or type(operation) is MapOp:
@@ -829,7 +845,8 @@ def _subsets_by_link(
         return ((link, _ONE),)
     if not keys or not fits_one_message(operation):
         return ()
-    node, every = operation.node or router.sole_owner(keys), range(len(keys))
+    node = operation.node or router.sole_owner(keys)
+    every = range(len(keys))
     subsets = {node: every} if node else router.by_owner(keys, every)
     linked = []
     for owner, subset in subsets.items():
@@ -1014,7 +1031,8 @@ class SharedCall:
     def __init__(
         self, operation: Operation, finish: Callable[[TierclusterError | None], object]
     ) -> None:
-        self.operation, self.finish = operation, finish
+        self.operation = operation
+        self.finish = finish
         self.attempt: Attempt | None = None
         self.is_withdrawn = False
 

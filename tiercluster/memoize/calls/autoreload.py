@@ -32,7 +32,8 @@ def _unbound(one: Any) -> Any:
 
 
 def _are_alike(old: object, new: object) -> bool:
-    old, new = _unbound(old), _unbound(new)
+    old = _unbound(old)
+    new = _unbound(new)
     return type(old) is type(new) and issubclass(type(old), Tracked)
 
 

@@ -306,9 +306,14 @@ class BatchedCalls(CachedCalls):
         return found
 
     def _read(self, keys: list[Key], called_at: float) -> Procedure[dict[Key, Row]]:
-        api, found, at, count = self._api, dict[Key, Any](), 0, FIRST_READ
+        api = self._api
+        found = dict[Key, Any]()
+        at = 0
+        count = FIRST_READ
         while some := keys[at : at + count]:
-            began, before, at = monotonic(), len(found), at + count
+            began = monotonic()
+            before = len(found)
+            at = at + count
             yield from api.or_recompute(api.get_many(some, found))
             if monotonic() - began > QUICK_SHARE * api.options.timeout:
                 count = max(count // 2, FIRST_READ)
@@ -383,7 +388,8 @@ class BatchedCalls(CachedCalls):
         prepared: Sequence[Metadata | None],
     ) -> Procedure[list[Computed | Outcome]]:
         """Call the function, and split its result among the ``calls``."""
-        api, name = self._api, self._keys.name
+        api = self._api
+        name = self._keys.name
         # Another thread or task may have mutated an argument while the keys were being claimed.
         # For default keys, `Run.after` finds that.
         is_unchanged = bool(whole.group) or all(map(self._keys.scheme.is_unchanged, calls))

@@ -199,7 +199,8 @@ class CachedCalls:
     ) -> None:
         """Check the options, so that a mistake raises at decoration and not in the first call."""
         api = api if caching.serializer is None else api.with_serializer(caching.serializer)
-        self._function, self._caching = function, caching
+        self._function = function
+        self._caching = caching
         self._ttl_s = api.ttl_of(caching.ttl)
         self._lock = single_flight_lock(caching.lock)
         checked_persist(caching.persist)
@@ -329,7 +330,8 @@ class CachedCalls:
         return (yield from completed(self._keys, self._keys.scheme.call(args, kwargs)))
 
     def _cached(self, call: Call, began: float) -> Procedure[Any]:
-        api, fresh = self._api, self._caching.fresh
+        api = self._api
+        fresh = self._caching.fresh
         deadline = first_read_deadline(api)
         claim = Claim(api, call.key)
         encoded_key = claim.encoded_key
@@ -523,7 +525,8 @@ class CachedCalls:
     def _clear_results(self) -> Procedure[int]:
         """Invalidate the results and claims for all arguments, and no other keys. They are found by
         a shared tag, by the pattern of the key template, or by the prefix of the default keys."""
-        api, keys = self._api, self._keys
+        api = self._api
+        keys = self._keys
         if keys.own_tag is not None:
             return api.tags.invalidate(keys.own_tag)
         if keys.template is not None:
@@ -605,7 +608,8 @@ class CallLoader:
     def _follow_key(self) -> Procedure[bool]:
         """After a wait for the lock, look at the files again: if its holder has written any, or has
         imported a module, the result is under another key. True if so."""
-        keys, old = self._decorated.keys, self.call
+        keys = self._decorated.keys
+        old = self.call
         if not (old.looks_outside or old.awaited_modules):
             return False
         try:
@@ -620,7 +624,8 @@ class CallLoader:
         return True
 
     def _compute(self, turn: Turn, metadata: Metadata | None) -> Procedure[Computed | Outcome]:
-        decorated, call = self._decorated, self.call
+        decorated = self._decorated
+        call = self.call
         # Another thread or task may have mutated an argument since the key was derived. For a
         # default key, `Run.after` finds that; but a wait for the lock leaves time to undo it, too.
         is_checked_later = bool(call.group) and turn.hold is None

@@ -66,7 +66,8 @@ class Explainer:
 
     def __init__(self, api: Api, keys: FunctionKeys, trust: Trust) -> None:
         self._trust = trust
-        self._api, self._keys = api, keys
+        self._api = api
+        self._keys = keys
         self.catalog = Catalog(api, keys.prefix)
         self._recent: deque[Record] = deque(maxlen=MAX_COMPARED)  # saves a scan at each miss
         self._unstored = Recent[Key, str](MAX_COMPARED)  # why, by key
@@ -140,7 +141,8 @@ class Explainer:
 
     def miss(self, call: Call) -> Procedure[Explanation]:
         """Explain a call that has no result."""
-        values, encoded_key = self._api.values, self._api.space.encode_key(call.key)
+        values = self._api.values
+        encoded_key = self._api.space.encode_key(call.key)
         if isinstance(values, ResultCodec) and (failure := values.take_failure(encoded_key)):
             return self.said("unreadable", failure)
         if why := self._unstored.get(call.key):
@@ -178,7 +180,8 @@ class Explainer:
         Code cannot be compared across versions of Python, so records of this one come first."""
         own = python_of(call.version)
         records = sorted(records, key=lambda one: (python_of(one.version) != own, -one.stored_at))
-        inputs, symbols = shortened(call.inputs), shortened(self._keys.scheme.symbols(call))
+        inputs = shortened(call.inputs)
+        symbols = shortened(self._keys.scheme.symbols(call))
         in_code: dict[str, list[str]] = {call.version: []}
         for version in (one.version for one in records):
             if version in in_code:
@@ -202,7 +205,8 @@ def _changed_inputs(record: Record, now: Digests, python: str) -> list[str]:
 
 def _changed(then: Digests, now: Digests) -> list[str]:
     """Labels that only one side has mostly follow from a change in one that both have."""
-    old, new = dict(then), dict(now)
+    old = dict(then)
+    new = dict(now)
     differing = [label for label in new if old.get(label, new[label]) != new[label]]
     return differing or sorted(old.keys() ^ new.keys())
 

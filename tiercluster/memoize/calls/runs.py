@@ -132,7 +132,8 @@ class Run:
         default = self._default
         if not self._modules:
             raise late
-        call, older = self._call, self._modules.values()
+        call = self._call
+        older = self._modules.values()
         fuller = yield from completed(self._keys, default.after_imports(call, late, older))
         # Last, so that this also finds what has changed before the line above.
         after = yield from completed(self._keys, default.probed_again(call))
@@ -238,7 +239,8 @@ def _state_in_random(known: dict[str, Any]) -> object:
 def _state_in_numpy(known: dict[str, Any]) -> bytes:
     """`get_state` would take a sixth of a small miss. The usual generator has all of its state
     within two objects, so it is asked again only if a byte of those has changed."""
-    get_state, bits = known["get_state"], known["get_bit_generator"]()
+    get_state = known["get_state"]
+    bits = known["get_bit_generator"]()
     owner = getattr(get_state, "__self__", None)
     if type(owner) is not known["RandomState"] or type(bits) is not known["MT19937"]:
         return pickle.dumps(get_state(legacy=False))

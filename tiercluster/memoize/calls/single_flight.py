@@ -328,8 +328,11 @@ class SingleFlight:
     lock. Setting that time to ``-inf`` ends the wait early."""
 
     def __init__(self, loader: Loader, lock: SingleFlightLock, deadline: float) -> None:
-        self._loader, self._api, self._encoded_key = loader, loader.api, loader.encoded_key
-        self._lock, self._wait_until = lock, deadline
+        self._loader = loader
+        self._api = loader.api
+        self._encoded_key = loader.encoded_key
+        self._lock = lock
+        self._wait_until = deadline
         self._lock_version = 0  # at the last poll; 0: the lock was free
         self._began = monotonic()
         self._patience_s = 0.0  # see `_tolerating_outage`
@@ -382,7 +385,8 @@ class SingleFlight:
         function that has called us, directly or not, because waiting for it would be a deadlock."""
         if (found := (yield from self._loader.read())) is not None:
             return found
-        api, encoded_key = self._api, self._encoded_key
+        api = self._api
+        encoded_key = self._encoded_key
         peek = PeekOp(
             (
                 name := lock_name(api, encoded_key),

@@ -147,7 +147,9 @@ class Catalog:
     """
 
     def __init__(self, api: Api, prefix: str) -> None:
-        self._api, self._own, self._prefix = api, api_for(api, CATALOG), prefix
+        self._api = api
+        self._own = api_for(api, CATALOG)
+        self._prefix = prefix
         self.start = _start(api.space.name, prefix)
         self._added = "", 0.0  # the last version, and until when not to add it again
         self._uncached = "", 0.0  # the same for `note_uncached`
@@ -166,7 +168,8 @@ class Catalog:
         if not symbols or (self._added[0] == record.version and now <= self._added[1]):
             return
         self._added = record.version, now + REWRITE_S
-        key, data = self._version_key(record.version), packed(Symbols(shortened(symbols)))
+        key = self._version_key(record.version)
+        data = packed(Symbols(shortened(symbols)))
         kind = bytes((RAW | flags & ~ENCODING,))
         ttl_s = _extended(record.ttl_s, record.kept_s + REWRITE_S)
         write = OnceStoreOp(Mode.ADD, (key,), (data,), kind, ttl_s)
@@ -347,7 +350,8 @@ def add_hits(start: str, hits: Mapping[Key, int], more: int, spent_s: float) -> 
     entries = yield from read_entries(keys, _record)
     records = zip(hits.values(), map(entries.get, keys), strict=True)
     known = [(count, record.cost_s) for count, record in records if record]
-    total, priced = sum(hits.values()) + more, sum(count for count, _ in known)
+    total = sum(hits.values()) + more
+    priced = sum(count for count, _ in known)
     saved_s = sum(count * cost_s for count, cost_s in known) * total / max(priced, 1) - spent_s
     for key, delta in zip(_counter_keys(start), (total, round(saved_s * 1e6)), strict=True):
         yield IncrOp(Incr(key, min(delta, 2**62), 0, None))
@@ -497,7 +501,8 @@ def read_entries(
 
     Each reply has a timeout of its own, and is dropped once it is parsed. Otherwise a batch of the
     largest values would take gigabytes, and fail."""
-    found, left = dict[bytes, T](), deque(encoded_keys)
+    found = dict[bytes, T]()
+    left = deque(encoded_keys)
     while left:
         yield (read := ShortGetOp([left.popleft() for _ in range(min(BATCH, len(left)))]))
         for key, data in zip(read.keys, read.datas, strict=True):

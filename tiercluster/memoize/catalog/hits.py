@@ -32,7 +32,8 @@ class Hits:
         """Count a hit on each key, and the time that the cache has taken."""
         with fork_lock():
             self._spent_s[start] += spent_s
-            is_first, counts = not self.pending, self.pending[start]
+            is_first = not self.pending
+            counts = self.pending[start]
             for key in keys:
                 counts[key if len(counts) < MAX_PRICED or key in counts else _OTHERS] += 1
         if is_first:

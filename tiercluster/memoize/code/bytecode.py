@@ -245,7 +245,9 @@ def shifts_arguments(code: CodeType, name: str, leading: int, wrapped: Collectio
             if shifts_arguments(step.argument, name, leading, wrapped):
                 return True
         elif step.name in (*_LOADS, *_STORES) and step.argument == name:
-            last, before, after = steps[at - 2], steps[at - 1], steps[at + 1]
+            last = steps[at - 2]
+            before = steps[at - 1]
+            after = steps[at + 1]
             is_spread = (before.name, after.name) == ("BUILD_LIST", "LIST_EXTEND")
             is_handed_over = last.name != "LOAD_CONST" and last.argument in wrapped
             if is_spread and before.argument != leading and not is_handed_over:
@@ -259,7 +261,8 @@ def _steps(code: CodeType) -> Iterator[_Step]:
     """The instructions, with values in place of indexes: a docstring shifts those."""
     extra = 0  # the effect of the fillers since the last step
     for one in dis.get_instructions(code):
-        effect, extra = dis.stack_effect(one.opcode, one.arg) + extra, 0
+        effect = dis.stack_effect(one.opcode, one.arg) + extra
+        extra = 0
         name = _SYNONYMS.get(one.opname, one.opname)
         if name in _FILLERS:
             extra = effect
@@ -343,7 +346,8 @@ def _spans(steps: Sequence[_Step], at: int) -> Iterator[tuple[int, int]]:
     """Where each piece of the f-string that is built ``at`` begins and ends, from the last one on.
     Each has added one value to the stack."""
     for _ in range(steps[at].argument):
-        end, added = at, 0
+        end = at
+        added = 0
         while added < 1 and at:
             at -= 1
             added += steps[at].effect or 0
@@ -372,7 +376,8 @@ def _is_target(before: _Step, step: _Step) -> bool:
 def _use(steps: Sequence[_Step], start: int) -> Use:
     """Follow the value that is loaded at ``start`` to the instruction that consumes it. Whatever is
     not recognized is a read."""
-    load, access = steps[start], Access.READ
+    load = steps[start]
+    access = Access.READ
     path: list[str] = []
     joined: list[str] = []
     target = ""
@@ -388,11 +393,13 @@ def _use(steps: Sequence[_Step], start: int) -> Use:
                 access = Access.LOG
                 break
             case 1, "BINARY_OP", "[]":
-                path, above = [*path, ITEM], 0
+                path = [*path, ITEM]
+                above = 0
             case 1, "BINARY_OP", "/" if (
                 before.name == "LOAD_CONST" and type(before.argument) is str
             ):
-                joined, above = [*joined, before.argument], 0
+                joined = [*joined, before.argument]
+                above = 0
             case _ if _is_write(load, above, step, after):
                 access = Access.WRITE
                 target = _target(above, step, after)

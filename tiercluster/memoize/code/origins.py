@@ -115,7 +115,8 @@ def is_users_package(name: str) -> bool:
         return _is_users_module(globals_in(module) or {"__name__": name})
     if (spec := find_spec(name)) is None:
         return False
-    file, path = spec.has_location and spec.origin, spec.submodule_search_locations or ()
+    file = spec.has_location and spec.origin
+    path = spec.submodule_search_locations or ()
     return _is_users_module({"__name__": name, "__file__": file, "__path__": path})
 
 
@@ -135,7 +136,8 @@ def _globals_of(function: Any) -> Mapping[str, Any]:
 def adopt_package(function: Any) -> None:
     """Count an installed package as the user's if it is decorating its own function right now. An
     application is often installed on its workers, and must have the same keys as its checkout."""
-    known, frame = _globals_of(function), inspect.currentframe()
+    known = _globals_of(function)
+    frame = inspect.currentframe()
     while frame is not None and frame.f_globals is not known:
         frame = frame.f_back
     is_standard = _package_of(known) in (*sys.stdlib_module_names, "tiercluster")
@@ -166,7 +168,8 @@ def checkout_of(function: Any) -> str:
     """The directory of the project whose module defines this function, with a final slash. Empty
     for a script, whose `Home` has it."""
     known = _globals_of(function)
-    name, file = module_name(known), known.get("__file__")
+    name = module_name(known)
+    file = known.get("__file__")
     return _checkout(name, str(file)) if file and name != SCRIPT else ""
 
 

@@ -160,7 +160,8 @@ class MergingLabels(Labels):
 
     def __init__(self, distinct: Collection[str]) -> None:
         super().__init__()
-        self._distinct, self._names = distinct, dict[str, str]()
+        self._distinct = distinct
+        self._names = dict[str, str]()
 
     def of(self, thing: object, name: str) -> str:
         label = super().of(thing, name)

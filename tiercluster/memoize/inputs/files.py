@@ -59,7 +59,8 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
     device, and as in `hashes`."""
     found: dict[str, bytes] = {}
     regular: dict[str, os.stat_result] = {}
-    waiting, entered = [path], set[tuple[int, int]]()
+    waiting = [path]
+    entered = set[tuple[int, int]]()
     waiting += [side for side in side_files(path) if (held := status_of(side)) and held.st_size]
     while waiting:
         one = waiting.pop()

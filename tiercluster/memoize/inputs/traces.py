@@ -154,7 +154,8 @@ class Surroundings(NamedTuple):
 
         Keys and inputs have such paths in a relative form, but a colleague who got that result
         would go on to use the files of this checkout."""
-        trace, state = unpacked(data) or Trace(), digest_of(self.project)[:STATE_BYTES]
+        trace = unpacked(data) or Trace()
+        state = digest_of(self.project)[:STATE_BYTES]
         inputs = (*trace.inputs, Input(Kind.CHECKOUT, Root.NONE, b"", states=(state,)))
         return replace(trace, inputs=inputs, place=self.place()).packed()
 

@@ -89,7 +89,8 @@ class Parameters:
         """ValueError if the function cannot take one of the ``ignored`` arguments."""
         self._outer = signature_of(function, follow_wrapped=False)
         self._inner = signature_of(function, follow_wrapped=True)
-        self._listed, self._ignored = list(self._outer.parameters.values()), ignored
+        self._listed = list(self._outer.parameters.values())
+        self._ignored = ignored
         self._slots = [_slot_of(parameter, at) for at, parameter in enumerate(self._listed)]
         self._names = list(self._outer.parameters)
         self._defaults = [parameter.default for parameter in self._listed]
@@ -115,7 +116,9 @@ class Parameters:
             return list(map(Argument, self._slots, self._names, args, self._defaults))
         found: list[Argument] = []
         for at, (one, value) in enumerate(zip(self._listed, values, strict=True)):
-            name, kind, default = one.name, one.kind, one.default
+            name = one.name
+            kind = one.kind
+            default = one.default
             if kind is not one.VAR_POSITIONAL and kind is not one.VAR_KEYWORD:
                 found.append(Argument(self._slots[at], name, value, default))
             elif name in self._ignored and self._outer == self._inner:
@@ -182,7 +185,8 @@ def _shifts(wrapper: Any) -> bool:
     function = type(wrapper).__call__ if is_object else getattr(wrapper, "__func__", wrapper)
     if type(function) is not FunctionType or isinstance(wrapper, StandsFor):
         return False
-    code, held = function.__code__, dict(getattr(wrapper, "__dict__", {}))
+    code = function.__code__
+    held = dict(getattr(wrapper, "__dict__", {}))
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # not assigned yet
             held[name] = cell.cell_contents

@@ -147,7 +147,9 @@ class Call:
     files: Mapping[str, bytes] = MappingProxyType({})
 
     def __init__(self, args: Sequence[Any], kwargs: Mapping[str, Any], key: Key = "") -> None:
-        self.args, self.kwargs, self.key = args, kwargs, key
+        self.args = args
+        self.kwargs = kwargs
+        self.key = key
 
     @property
     def own_reaches(self) -> list[Reach]:
@@ -166,7 +168,8 @@ class Call:
 
     def including(self, items: Sequence[Call]) -> Call:
         """A copy that also has the arguments, code and files of these items of a batch."""
-        whole, calls = copy(self), [self, *items]
+        whole = copy(self)
+        calls = [self, *items]
         whole.arguments = [*self.arguments, *(one for call in items for one in call.arguments[:1])]
         whole.reaches = list(dict.fromkeys(one for call in calls for one in call.reaches))
         whole.hashed = [one for call in calls for one in call.hashed]
@@ -232,10 +235,14 @@ class DefaultKeys:
         caveats: Caveats,
         checkout: str = "",
     ) -> None:
-        self.function, self._name, self._prefix = function, name, prefix
-        self._tracking, self.options = tracking, options
+        self.function = function
+        self._name = name
+        self._prefix = prefix
+        self._tracking = tracking
+        self.options = options
         self._parameters = Parameters(function, tracking.ignored)
-        self._checkout, inner = checkout or checkout_of(function), innermost(function)
+        self._checkout = checkout or checkout_of(function)
+        inner = innermost(function)
         self._logs = log_parameters(inner)
         self._seeds = seed_parameters(inner) - tracking.untracked
         self.surroundings = Surroundings(self._checkout, tracking.untracked, dict)
@@ -350,7 +357,9 @@ class DefaultKeys:
         """Add the files and URLs to the key. This blocks. `NoValidator` if one cannot be
         checked."""
         began = cpu_time()
-        inputs, found, labels = dict(call.inputs), dict[str, bytes](), Labels()
+        inputs = dict(call.inputs)
+        found = dict[str, bytes]()
+        labels = Labels()
         # A directory in a global is mostly a project's root, or the place of its output.
         paths = {path: type(path) is DataPath for reach in call.reaches for path in reach.paths}
         paths |= dict.fromkeys(call.paths, True)
@@ -366,7 +375,8 @@ class DefaultKeys:
             below = sorted((name[len(path) :], digest) for name, digest in held.items())
             inputs[self._file_label(path)] = digest_of(below)
             found |= held
-        call.inputs, call.files = inputs, found
+        call.inputs = inputs
+        call.files = found
         call.absent = [path for path in paths if path not in found and not os.path.isdir(path)]
         call.add_file_time(cpu_time() - began)
         return self._with_key(call)
@@ -425,7 +435,8 @@ class DefaultKeys:
     def after_imports(self, call: Call, late: ImportedLate, older: Iterable[object]) -> Call:
         """The call with the modules that it has just imported. Raises ``late`` unless that is
         certain to describe what the function has read. ``older``: the modules from before it."""
-        now, ids = self.call(call.args, call.kwargs), {id(globals_in(one)) for one in older}
+        now = self.call(call.args, call.kwargs)
+        ids = {id(globals_in(one)) for one in older}
         importers = {label for reach in call.reaches for label in reach.importers}
         differing = (label for label, _ in now.inputs.items() - call.inputs.items())
         if (
@@ -454,7 +465,8 @@ class DefaultKeys:
         items, so that a model is hashed once and not for each item. ``mode``: the caller's
         `torch_mode`. Blocks, like `complete`."""
         shared = shared if shared.key else self.complete(shared)
-        ending, walked = str(shared.key).removeprefix(shared.group), dict[int, Reach]()
+        ending = str(shared.key).removeprefix(shared.group)
+        walked = dict[int, Reach]()
         others = [one for one in shared.arguments if one.name != name]
         label = f"argument {name}"
         # Describing a string or a number leaves nothing behind, so all of them share a description.
@@ -525,7 +537,8 @@ class DefaultKeys:
                 given.append((one.slot, found.settled))
         call.hashed = [hashed]
         call.group = self._group_of(given)
-        call.inputs, call.paths = inputs, description.paths
+        call.inputs = inputs
+        call.paths = description.paths
         call.has_tensors = description.has_tensors
         return inputs, description.definitions
 
@@ -538,7 +551,8 @@ class DefaultKeys:
     def _fingerprint(
         self, argument: Argument, description: Description, reach: Reach | None
     ) -> Fingerprint:
-        value, known = argument.value, len(description.paths)
+        value = argument.value
+        known = len(description.paths)
         if type(value) is ClassOf:
             digest = digest_of(description.any_class(value.kind))
             return Fingerprint(digest, digest)
@@ -558,7 +572,8 @@ class DefaultKeys:
                 del description.paths[known:]
 
     def _is_default(self, argument: Argument, found: Fingerprint) -> bool:
-        value, default = argument.value, argument.default
+        value = argument.value
+        default = argument.default
         if value is default or type(value) is not type(default):
             return value is default
         with suppress(TypeError):
@@ -619,7 +634,8 @@ class DefaultKeys:
     ) -> dict[str, bytes]:
         """Append the reach of each definition, and return their ``inputs``. ``walked``: those that
         this call has checked already, by the definition's id."""
-        inputs, ordered = {}, sorted(definitions.items())
+        inputs = {}
+        ordered = sorted(definitions.items())
         for _, one in ordered:
             if id(one) not in walked:
                 walked[id(one)] = self._reach_in_argument(one, reaches)
@@ -646,7 +662,8 @@ class DefaultKeys:
 
     def _probed(self, call: Call) -> dict[str, bytes]:
         """The fingerprints of the variables, packages and functions in ``depends_on``."""
-        found, labels = {}, Labels()
+        found = {}
+        labels = Labels()
         for outside in _outsides(call):
             arguments = None
             if outside.arguments and outside is self._tracking.outside:
@@ -674,7 +691,8 @@ class DefaultKeys:
         rules = self._tracking.untracked, *self._tracking.hash_by  # the hash depends on these
         shared = [one for one in call.inputs.items() if one[0].startswith(("environment ", "URL "))]
         for memo, digest in (one for reach in call.reaches for one in reach.memos.items()):
-            known, is_filled = _memo_inputs.get(memo), memo.cache_info().currsize
+            known = _memo_inputs.get(memo)
+            is_filled = memo.cache_info().currsize
             since = "its first call" if known is None and is_filled else ""
             if known is None or not is_filled:
                 known = _memo_inputs[memo] = Recent(files.MAX_FILES)
@@ -768,7 +786,8 @@ class DefaultKeys:
         for home, path in sorted(unpickled):
             if (module := sys.modules.get(home)) is None or not is_users(module):
                 continue
-            start, name = module_name(vars(module)), path.rpartition(".")[2]
+            start = module_name(vars(module))
+            name = path.rpartition(".")[2]
             labels = f"class {start}.{name}", f"function {start}.{path}"
             is_reached = any(label in reach.symbols for reach in call.reaches for label in labels)
             if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):

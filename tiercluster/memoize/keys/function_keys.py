@@ -248,7 +248,8 @@ class _TemplateArguments:
     The defaults of outer wrappers take precedence."""
 
     def __init__(self, function: Any, inner: inspect.Signature, names: set[str]) -> None:
-        self._signature, self._defaults = inner, dict[str, Any]()
+        self._signature = inner
+        self._defaults = dict[str, Any]()
         while isinstance(function, FunctionType) and hasattr(function, "__wrapped__"):
             own = signature_of(function, follow_wrapped=False)
             listed = own.parameters.values()

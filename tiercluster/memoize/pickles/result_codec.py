@@ -45,7 +45,8 @@ class _NotStored(CannotWrite, Unlogged):
 def api_for_results(api: Api, caveats: Caveats) -> Api:
     """``api`` with a `ResultCodec`, if its serializer is the default one. A function that asks for
     pickle gets one as well, if there is a secret to sign with."""
-    values, secret = api.values, api.options.secret
+    values = api.values
+    secret = api.options.secret
     name = values.name if values.is_built_in else ""
     if name == "cbor":
         return api.with_codec(ResultCodec(secret, caveats, is_guarded=True), api.near)
@@ -93,7 +94,8 @@ class ResultCodec(ValueCodec):
         return encoded
 
     def _pickled(self, value: Any, encoded_key: bytes) -> tuple[bytes | Large, int]:
-        secret, scope = self._usable_secret(), current_scope.get()
+        secret = self._usable_secret()
+        scope = current_scope.get()
         try:
             dump = pickling.dump(value, is_guarded=self._is_guarded)
             notes = pickle_notes.notes_of(dump, scope.began_at if scope else time.time())

@@ -95,7 +95,8 @@ def import_ahead(function: Any, leaves_out: Callable[..., bool]) -> list[Caveat]
 
 def may_prepare(function: FunctionType) -> bool:
     """Whether any of its instructions may change the surroundings of an import."""
-    code, variables = analyze(function.__code__), closure_of(function)
+    code = analyze(function.__code__)
+    variables = closure_of(function)
     for one in code.imports:
         module = sys.modules.get(one.module if one.is_from else one.module.partition(".")[0])
         variables[one.variable] = globals_in(module).get("".join(one.path), _SOME_MODULE)

@@ -822,7 +822,8 @@ class _Walk:
         return _Variable(place, id(value), digest, *found, is_mutable, whole)
 
     def _before_own_change(self, label: str, variable: _Variable, context: _Context) -> _Variable:
-        change, name = _own_changes.get(variable.place), variable.place[1]
+        change = _own_changes.get(variable.place)
+        name = variable.place[1]
         if change is None or change.digest != variable.digest:
             return variable
         self._found.changes.append(change)
@@ -973,7 +974,8 @@ class _Walk:
     # --- functions ------------------------------------------------------------------------------
 
     def _function(self, label: str, function: FunctionType, context: _Context) -> Any:
-        code, known = analyze(self._guards.attribute(function, "__code__")), function.__globals__
+        code = analyze(self._guards.attribute(function, "__code__"))
+        known = function.__globals__
         if function.__closure__:  # read-only, but ``%autoreload`` replaces it all the same
             self._guards.attribute(function, "__closure__")
         if not is_users(function):
@@ -1066,7 +1068,8 @@ class _Walk:
                     yield self._used(cell, f"variable {name} of {label}", getter, use, context)
 
     def _defaults(self, label: str, function: FunctionType, context: _Context) -> None:
-        code, left_out = function.__code__, context.tracking.untracked
+        code = function.__code__
+        left_out = context.tracking.untracked
         values = self._guards.attribute(function, "__defaults__") or () if code.co_argcount else ()
         names = code.co_varnames[: code.co_argcount]
         defaults = dict(zip(reversed(names), reversed(values), strict=False))
@@ -1079,7 +1082,8 @@ class _Walk:
         if is_shared and context.unknown is Unknown.REFUSE:
             context = context.but(Unknown.WARN)
         for name in sorted(defaults.keys() - left_out):
-            getter, is_log = partial(defaults.get, name), name in log_parameters(function)
+            getter = partial(defaults.get, name)
+            is_log = name in log_parameters(function)
             self._variable(
                 function, name, f"default {name} of {label}", getter, context, is_log=is_log
             )
@@ -1131,8 +1135,11 @@ class _Walk:
 
     def _cached(self, label: str, function: Tracked, context: _Context) -> Any:
         self._guards.attribute(function, "__wrapped__")
-        own, outer, held = function._tracking(), context.tracking, function._stands_for()
-        untracked, hash_by = own.untracked | outer.untracked, {**own.hash_by, **outer.hash_by}
+        own = function._tracking()
+        outer = context.tracking
+        held = function._stands_for()
+        untracked = own.untracked | outer.untracked
+        hash_by = {**own.hash_by, **outer.hash_by}
         context = _Context(context.unknown, own._replace(untracked=untracked, hash_by=hash_by))
         if function._has_custom_key():
             name = getattr(function, "__name__", label)
@@ -1145,7 +1152,8 @@ class _Walk:
     def _options(self, owner: object, label: str, context: _Context) -> None:
         """Add the code in ``hash_by`` and ``depends_on``. Of a function that is called for each
         key, only its own instructions count: its result stands for whatever it reads."""
-        outside, called = context.tracking.outside, list(context.tracking.hash_by.values())
+        outside = context.tracking.outside
+        called = list(context.tracking.hash_by.values())
         if outside is not None and outside not in self._found.outsides:
             self._found.outsides.append(outside)
         held = [getattr(one, "__code__", one) for one in called], outside and outside.code
@@ -1270,7 +1278,8 @@ class _Walk:
 def _differing(symbols: Sequence[tuple[str, bytes]]) -> set[str]:
     """The names that several unequal things have. A function's defaults and attributes are parts of
     their own, named after it, so equal functions must all have them, and equal ones."""
-    last, counts = dict(symbols), Counter(name for name, _ in symbols)
+    last = dict(symbols)
+    counts = Counter(name for name, _ in symbols)
     unequal = {name for name, symbol in symbols if last[name] != symbol}
     return unequal | {
         owner

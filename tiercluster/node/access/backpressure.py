@@ -75,7 +75,9 @@ class Output:
         """The oldest bytes: at most MAX_OUTPUT_BYTES."""
         if self.is_full:
             return b"".join(self._take_some(MAX_OUTPUT_BYTES))
-        taken, self._pieces, self.size_bytes = b"".join(self._pieces), [], 0
+        taken = b"".join(self._pieces)
+        self._pieces = []
+        self.size_bytes = 0
         return taken
 
     def take_view(self) -> bytes | memoryview:
@@ -87,12 +89,15 @@ class Output:
 
     def _take_some(self, size: int) -> list[bytes | memoryview]:
         """The oldest ``size`` bytes, which must be there."""
-        pieces, room, count = self._pieces, size, 0
+        pieces = self._pieces
+        room = size
+        count = 0
         while len(pieces[count]) < room:
             room -= len(pieces[count])
             count += 1
         cut = memoryview(pieces[count])
-        some, pieces[: count + 1] = pieces[:count], [cut[room:]] if len(cut) > room else []
+        some = pieces[:count]
+        pieces[: count + 1] = [cut[room:]] if len(cut) > room else []
         self.size_bytes -= size
         self.is_full = self.size_bytes > MAX_OUTPUT_BYTES
         return [*some, cut[:room]]
@@ -180,7 +185,8 @@ class Connection:
         if count < len(output):
             self.unsent = memoryview(output)[count:]
         else:
-            self.unsent, self.is_stuck = b"", False
+            self.unsent = b""
+            self.is_stuck = False
         if count and self.protocol.is_identified:
             self.progress_at = now
 
@@ -427,7 +433,8 @@ class UnreadAnswers:
             slow_s = CROWDED_SLOW_S if queue.application in crowded else SLOW_S
             while queue.receipts and queue.receipts[0][0].done:
                 _, size = queue.receipts.popleft()
-                queue.size_bytes, queue.progress_at = queue.size_bytes - size, now
+                queue.size_bytes = queue.size_bytes - size
+                queue.progress_at = now
                 self.size_bytes -= size
                 self._held[queue.application] -= size
             if not queue.receipts:
@@ -489,7 +496,8 @@ class UnreadRequests:
         if not self._round:
             self._round = list(self._open)
             self._queues = {fd: self._queues.get(fd) or _Requests(now) for fd in self._round}
-        queues, due = self._queues, self._round[-COUNTED_AT_ONCE:]
+        queues = self._queues
+        due = self._round[-COUNTED_AT_ONCE:]
         del self._round[-COUNTED_AT_ONCE:]
         counted = queues.keys() & {*due, *self._growing[:COUNTED_AT_ONCE]}
         self._growing = [fd for fd in counted if self._count(fd, now)]
@@ -500,12 +508,14 @@ class UnreadRequests:
 
     def _count(self, descriptor: int, now: float) -> bool:
         """True if more has arrived than small requests and heartbeats explain, and is unread."""
-        queue, received = self._queues[descriptor], self._received(descriptor)
+        queue = self._queues[descriptor]
+        received = self._received(descriptor)
         if received < queue.received:  # another connection has the descriptor now
             queue = self._queues[descriptor] = _Requests(now)
         fresh = received - queue.received - int(HEARTBEAT_BYTES_PER_S * (now - queue.counted_at))
         queue.size_bytes = max(0, queue.size_bytes + fresh - self._read.pop(descriptor, 0))
-        queue.received, queue.counted_at = received, now
+        queue.received = received
+        queue.counted_at = now
         return fresh > 0 and queue.size_bytes >= SMALL_BYTES
 
     def _drop(self, descriptor: int) -> None:

@@ -50,7 +50,8 @@ MAX_LOGGED_CHARS = 500  # of a command
 Need = tuple[Right, Sequence[bytes]]  # a right, to each of these encoded keys or prefixes
 Verdict = tuple[Status, Refusal] | None  # None: the request may go on
 
-_READ, _WRITE = Right.READ, Right.WRITE
+_READ = Right.READ
+_WRITE = Right.WRITE
 _MOVE = Kind.MOVE_PART
 
 
@@ -140,7 +141,8 @@ class AccessCheck:
     """Decides, and records what the operator must be able to trace."""
 
     def __init__(self, audit: AuditLog | None = None, denials: Denials | None = None) -> None:
-        self._audit, self._denials = audit or AuditLog(), denials or Denials()
+        self._audit = audit or AuditLog()
+        self._denials = denials or Denials()
 
     def refusal(self, sender: Credential, kind: Kind, fields: Fields) -> Verdict:
         """A request passes as a whole or not at all."""
@@ -159,13 +161,15 @@ class AccessCheck:
         return None
 
     def _forbid(self, sender: Credential, kind: Kind) -> Verdict:
-        needed, given = KINDS[kind].role.name.lower(), sender.role.name.lower()
+        needed = KINDS[kind].role.name.lower()
+        given = sender.role.name.lower()
         self._audit.note("access_denied", sender.name, request=kind.name, needs=needed)
         text = f"this requires {needed} credentials, not {given} credentials"
         return Status.FORBIDDEN, Refusal(text)
 
     def _deny(self, sender: Credential, kind: Kind, needed: Right, scope: bytes | None) -> Verdict:
-        verb, label = needed.name.lower(), _label(scope)
+        verb = needed.name.lower()
+        label = _label(scope)
         self._denials.note(scope)
         self._audit.note(
             "access_denied", sender.name, request=kind.name, needs=verb, namespace=label

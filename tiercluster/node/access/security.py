@@ -52,8 +52,10 @@ from tiercluster.values.labels import printable
 from .check import ANYBODY, Credential
 from .rights import UNRESTRICTED, Rights, format_rights, parse_rights
 
-NODES, CLIENTS = "nodes", "clients"
-PUBLIC, SECRET = ".key", ".key_secret"
+NODES = "nodes"
+CLIENTS = "clients"
+PUBLIC = ".key"
+SECRET = ".key_secret"
 MAX_KEYS = 10_000  # per folder
 OPERATOR = Credential("(operator)", Role.ADMIN)
 # The last section of an application's public file. In a file of their own, rights could be left
@@ -212,7 +214,10 @@ class Tokens:
 
 # --- the Redis port -------------------------------------------------------------------------------
 
-PASSWORD, CERTIFICATE, KEY, RIGHTS = "password", "tls.crt", "tls.key", "rights"
+PASSWORD = "password"
+CERTIFICATE = "tls.crt"
+KEY = "tls.key"
+RIGHTS = "rights"
 MAX_PASSWORD_BYTES = 4096
 
 Stamp = tuple[tuple[int, int], ...]  # of each file: when it changed, and its size
@@ -229,8 +234,10 @@ class RedisSecrets:
 
 def load_redis_secrets(directory: Path, *, needs_tls: bool) -> RedisSecrets:
     """ValueError names a missing or unusable file, but never quotes its content."""
-    password, credential = _password(directory / PASSWORD), _redis_credential(directory / RIGHTS)
-    certificate, key = directory / CERTIFICATE, directory / KEY
+    password = _password(directory / PASSWORD)
+    credential = _redis_credential(directory / RIGHTS)
+    certificate = directory / CERTIFICATE
+    key = directory / KEY
     if not needs_tls and not certificate.exists():
         return RedisSecrets(password, None, credential)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -84,7 +84,8 @@ class ColdDirectory:
             raise gone(f"{self._directory} is not the directory that was opened")
 
     def _inodes_now(self) -> tuple[Inode, Inode]:
-        directory, file = os.stat(self._directory), os.stat(os.path.join(self._directory, NAME))
+        directory = os.stat(self._directory)
+        file = os.stat(os.path.join(self._directory, NAME))
         return (directory.st_dev, directory.st_ino), (file.st_dev, file.st_ino)
 
     def read_identity(self) -> tuple[int, int]:

@@ -30,7 +30,8 @@ Message = ColdCommand | ColdAnswer | ColdNote
 
 _CLASSES: tuple[type, ...] = get_args(Message)
 _NUMBERS = {cls: number for number, cls in enumerate(_CLASSES)}
-_STRINGS, _ARRAYS = {bytes, memoryview, str}, {list, tuple}
+_STRINGS = {bytes, memoryview, str}
+_ARRAYS = {list, tuple}
 
 
 def encode(message: Message) -> list[Buffer]:
@@ -61,7 +62,8 @@ def send(to: socket, unsent: deque[Buffer]) -> None:
 def decode(frame: bytes | bytearray) -> Any:
     """The message in a frame, given without its first length. Both ends are the same program, so
     the frame is trusted."""
-    view, at = memoryview(frame), LENGTH.size + LENGTH.unpack_from(frame)[0]
+    view = memoryview(frame)
+    at = LENGTH.size + LENGTH.unpack_from(frame)[0]
 
     def from_header(string: str | bytes) -> str | memoryview:
         nonlocal at
@@ -94,7 +96,9 @@ class ColdFrameReader:
         self._expect(LENGTH.size, is_length=True)
 
     def _expect(self, size: int, *, is_length: bool) -> None:
-        self._buffer, self._have, self._is_length = bytearray(size), 0, is_length
+        self._buffer = bytearray(size)
+        self._have = 0
+        self._is_length = is_length
 
     def next(self) -> bytearray | None:
         """The next frame, None if it has not arrived yet. EOFError if the other end is closed."""

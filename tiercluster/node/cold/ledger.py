@@ -83,7 +83,8 @@ class LedgerTables:
     """The ledger's operations on one connection in autocommit mode. They raise `sqlite3.Error`."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
-        self._connection, self._run = connection, connection.execute
+        self._connection = connection
+        self._run = connection.execute
         self._packer = Packer()
         self._rows_left = self._bytes_left = 0  # that the current commit may still remove
 
@@ -162,7 +163,8 @@ class LedgerTables:
         of_worths = f"""
             SELECT ((id & {ROW_MASK}) << {WORTH_BITS}) | (worth & 65535)
             FROM entries WHERE {_IN_SLOT} ORDER BY id"""
-        loaded, total = [], 0
+        loaded = []
+        total = 0
         for slot in slots:
             found = self._run(query, {"slot": slot}).fetchall()
             # A key may have two rows, of which a change would end only one:
@@ -204,7 +206,8 @@ class LedgerTables:
             self._advance(commit, puts, clock)
         gaps = [slot for (slot,) in self._run("SELECT slot FROM gaps")]
         ((first,),) = self._run("SELECT min(expires) FROM entries WHERE expires < 9e999")
-        evicted, swept = self._removed(is_evicted=True), self._removed(is_evicted=False)
+        evicted = self._removed(is_evicted=True)
+        swept = self._removed(is_evicted=False)
         earliest = inf if first is None else first
         return Committed(evicted, swept, gaps, earliest, self.size_bytes, self._lowest, clock)
 
@@ -235,7 +238,8 @@ class LedgerTables:
         return self._run(query, (is_evicted,)).fetchall()
 
     def _change(self, commit: Commit) -> None:
-        number, expiries = commit.number, commit.expiries
+        number = commit.number
+        expiries = commit.expiries
         self._insert("gaps", [(slot, number) for slot in commit.gaps])
         self._delete([id for id, expires in expiries.items() if expires is None])
         self._connection.executemany(
@@ -328,7 +332,8 @@ class LedgerTables:
         is_eviction = most < inf
         key = f"(SELECT key FROM blocks WHERE number = id & {ROW_MASK})" if is_eviction else "x''"
         query = f"SELECT id, word, {key}, bytes, stamp, priority FROM entries {which}"
-        removed, ranks = [], []
+        removed = []
+        ranks = []
         with closing(self._run(query, values)) as rows:
             while most > 0 and self._may_remove and (row := rows.fetchone()):
                 id, word, its_key, size_bytes, *rank = row
@@ -370,7 +375,8 @@ class LedgerFile:
     """
 
     def __init__(self, directory: str, *, is_new: bool = False) -> None:
-        self._directory, self._path = directory, os.path.join(directory, LEDGER)
+        self._directory = directory
+        self._path = os.path.join(directory, LEDGER)
         if is_new:
             remove_ledger(directory)
             os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
@@ -426,7 +432,8 @@ class LedgerFile:
     def _is_complete(self, packed: bytes) -> bool:
         """Verify a part's file, and sync it. True after an I/O error: it may pass, and otherwise
         the first read removes the part. Raised here, a bad sector would fail every start."""
-        part, buffer = read_part(packed), memoryview(bytearray(bytes_of(1)))
+        part = read_part(packed)
+        buffer = memoryview(bytearray(bytes_of(1)))
         try:
             with open(os.path.join(self._directory, part.name), "rb", 0) as file:
                 for start in pieces(0, part.size_bytes):

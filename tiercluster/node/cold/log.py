@@ -129,7 +129,9 @@ class Segment:
 
     def find(self, number: int) -> tuple[int, int] | None:
         """Offset and size of a block as it is stored; None if it is not here."""
-        deltas, offsets, delta = self._deltas, self._offsets, number - self.first
+        deltas = self._deltas
+        offsets = self._offsets
+        delta = number - self.first
         at = bisect_left(deltas, delta)
         if at == len(deltas) or deltas[at] != delta:
             return None
@@ -260,7 +262,8 @@ class BlockLog:
 
     def _segment_for(self, blocks: Sequence[Block], size: int, capacity_bytes: int) -> Segment:
         """The newest segment, or a new one if it is full, or has higher numbers."""
-        first, last = blocks[0][0], blocks[-1][0]
+        first = blocks[0][0]
+        last = blocks[-1][0]
         full = min(max(capacity_bytes // SEGMENTS, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)
         if self.segments:
             newest = self.segments[-1]

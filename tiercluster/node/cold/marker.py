@@ -59,7 +59,8 @@ def read_marker(directory: str) -> CleanClose | None:
         magic, total, table_bytes, index_bytes = HEAD.unpack(head)
         if magic != MARKER_MAGIC or HEAD.size + table_bytes + index_bytes != size:
             raise Damaged("the marker is malformed")
-        table, index = _read(file.fileno(), table_bytes), _read(file.fileno(), index_bytes)
+        table = _read(file.fileno(), table_bytes)
+        index = _read(file.fileno(), index_bytes)
     if checksum(table, index) != total:
         raise Damaged("the marker is corrupt: its checksum does not match")
     try:
@@ -106,6 +107,7 @@ def _segments(table: bytes, at: int, count: int) -> Iterator[Segment]:
     for _ in range(count):
         serial, first, end, blocks = SEGMENT.unpack_from(table, at)
         at += SEGMENT.size
-        middle, after = at + COLUMN_BYTES * blocks, at + 2 * COLUMN_BYTES * blocks
+        middle = at + COLUMN_BYTES * blocks
+        after = at + 2 * COLUMN_BYTES * blocks
         yield Segment(serial, first, end, table[at:middle], table[middle:after])
         at = after

@@ -72,8 +72,10 @@ class PartWorkers:
     For the main thread. ``send`` takes the answers, from any thread."""
 
     def __init__(self, directory: str, send: Callable[[ColdAnswer], None]) -> None:
-        self.directory, self.send = directory, send
-        self.faults, self.flusher = Faults(self._delay), Flusher()
+        self.directory = directory
+        self.send = send
+        self.faults = Faults(self._delay)
+        self.flusher = Flusher()
         self._in_order = ThreadPoolExecutor(1, "parts")
         self._syncing = ThreadPoolExecutor(1, "syncs")
         self._transfers: list[_Transfer] = []  # replaced, never changed: the watchdog reads it
@@ -212,7 +214,9 @@ class _Transfer:
     def __init__(
         self, workers: PartWorkers, order: ColdMovePart, connection: socket | None
     ) -> None:
-        self._workers, self._order, self._part = workers, order, read_part(order.part)
+        self._workers = workers
+        self._order = order
+        self._part = read_part(order.part)
         self._channel = None if connection is None else Channel(connection)
         self._lock = threading.Lock()  # so that a channel is not closed while it is interrupted
         self._is_answered = self._is_at_disk = self._is_flushing = self._is_interrupted = False
@@ -296,7 +300,8 @@ class _Transfer:
         return PartFile(self._part, descriptor)
 
     def _move(self, file: PartFile) -> None:
-        order, channel = self._order, self._channel
+        order = self._order
+        channel = self._channel
         size_bytes = min(order.end - order.start, bytes_of(1 if channel else RELAYED_PIECES))
         buffer = memoryview(order.data or bytearray(size_bytes))
         for start in pieces(order.start, order.end):
@@ -331,12 +336,14 @@ class _Transfer:
                 raise DamagedFile(f"{self._part.name} is corrupt (injected)")
 
     def _write(self, file: PartFile, start: int, piece: memoryview) -> None:
-        flusher, end = self._workers.flusher, start + len(piece)
+        flusher = self._workers.flusher
+        end = start + len(piece)
         with self._at_disk():
             self._workers.faults.before_io(writes=True)
             flusher.check()
             file.write(start, (piece,))
-        first, is_last = start - start % bytes_of(FLUSHED_PIECES), end == self._part.size_bytes
+        first = start - start % bytes_of(FLUSHED_PIECES)
+        is_last = end == self._part.size_bytes
         if is_last or not end % bytes_of(FLUSHED_PIECES):
             self._is_flushing = True
             with self._at_disk():
@@ -347,13 +354,15 @@ class _Transfer:
     def _at_disk(self) -> Iterator[None]:
         if self._is_interrupted and self._channel is not None:
             raise ConnectionAbortedError
-        self._waited_s, self._is_at_disk = 0.0, True
+        self._waited_s = 0.0
+        self._is_at_disk = True
         try:
             yield
         except OSError as error:
             raise _DiskError(self._workers.failure_of(error, self._order.is_write)) from error
         finally:
-            self._is_at_disk, self._waited_s = False, 0.0
+            self._is_at_disk = False
+            self._waited_s = 0.0
 
 
 @lru_cache(1)

@@ -78,7 +78,8 @@ class ColdWorker:
         connections: socket | None = None,
         node: str = "",
     ) -> None:
-        self._directory, self._connections = directory, connections
+        self._directory = directory
+        self._connections = connections
         self._parts: PartWorkers | None = None  # from the first command about a part on
         self._ledger_thread = ThreadPoolExecutor(1, "ledger")
         self._ledger_work: Future[ColdAnswer] | None = None
@@ -161,7 +162,8 @@ class ColdWorker:
 
     def _delay(self, seconds: float) -> None:
         """An injected delay. It ends early when its plan is over or replaced."""
-        plan, until = self._faults.plan, monotonic() + seconds
+        plan = self._faults.plan
+        until = monotonic() + seconds
         while self._faults.plan is plan and (left := until - monotonic()) > 0:
             if self._wait(self._fault_socket, min(left, NAP_S)):
                 self._receive_faults()
@@ -199,7 +201,8 @@ class ColdWorker:
                 assert_never(command)
 
     def _pass_on(self, command: ColdPartCommand, started: float) -> None:
-        connection, failure = None, self._gone or self._store.check_open()
+        connection = None
+        failure = self._gone or self._store.check_open()
         if isinstance(command, ColdMovePart) and command.descriptor >= 0:
             assert self._connections is not None
             if descriptors := recv_fds(self._connections, 1, 1)[1]:
@@ -257,7 +260,8 @@ class ColdWorker:
         if failure is not None:
             self._send(ColdFailed(command.token, failure, took_s))
             return
-        oldest, size_bytes = self._store.oldest, self._store.size_bytes
+        oldest = self._store.oldest
+        size_bytes = self._store.size_bytes
         self._send(ColdWritten(command.token, oldest, size_bytes, took_s))
 
     def _read(self, command: ColdRead, started: float) -> None:
@@ -276,7 +280,8 @@ class ColdWorker:
     def _probe(self, token: int, commits: range, started: float) -> None:
         self._await_ledger()
         store = self._store
-        failure, self._next_check = store.probe(commits), 0.0
+        failure = store.probe(commits)
+        self._next_check = 0.0
         if failure is not None:
             self._finish(token, failure, started)
         else:
@@ -299,7 +304,8 @@ class ColdWorker:
 
     def _close(self, command: ColdClose, started: float) -> None:
         self._await_ledger()
-        store, had_bytes = self._store, self._store.size_bytes
+        store = self._store
+        had_bytes = self._store.size_bytes
         failure = store.close(command.marker, command.index)
         if failure is not None or store.size_bytes == had_bytes:
             self._finish(command.token, failure, started)

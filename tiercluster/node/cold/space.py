@@ -31,7 +31,8 @@ class SpaceGauge:
         if self._thread is not None and self._thread.is_alive():
             return
         with suppress(OSError, RuntimeError):  # the disk is sick, or the system has no more threads
-            free_bytes, before = self._free(), self._free_bytes
+            free_bytes = self._free()
+            before = self._free_bytes
             if before is None or abs(free_bytes - before) > before // CHANGE_SHARE:
                 self._thread = threading.Thread(target=self._measure, name="gauge", daemon=True)
                 self._thread.start()

@@ -63,7 +63,8 @@ class ColdStore:
 
     def __init__(self, directory: str, faults: Faults, data: str = "", node: str = "") -> None:
         self._node = node
-        self._path, self._data = directory, data
+        self._path = directory
+        self._data = data
         self._faults = faults
         self._directory: ColdDirectory | None = None
         self._identity = (0, 0)

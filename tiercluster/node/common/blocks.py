@@ -34,7 +34,9 @@ _HEAD = Struct("<QBH")
 _HEAD_BYTES = _HEAD.size
 _COUNT = Struct("<B")
 _ENDS = tuple(Struct(f"<{count}I") for count in range(MAX_ENTRIES + 1))
-_STORED, _PACKED, _FRONT = b"\0", b"\1", b"\2"
+_STORED = b"\0"
+_PACKED = b"\1"
+_FRONT = b"\2"
 _CHECK_BYTES = 8
 _PLAIN_AT = _CHECK_BYTES + 1
 _FRONT_START = Struct(f"<{_CHECK_BYTES}xcBI")  # method, number of entries, size of the entry
@@ -106,7 +108,8 @@ class Packer:
                 excerpts.append(block)
                 continue
             if block is not unpacked:  # neighbours are often read together
-                unpacked, plain = block, self.unpack(memoryview(block), heads)
+                unpacked = block
+                plain = self.unpack(memoryview(block), heads)
             entry = None if isinstance(plain, Failure) else _entry_at(plain, ordinal)
             excerpts.append(_without_value(entry) if heads and entry else entry)
         return tuple(excerpts)
@@ -134,7 +137,8 @@ def read_bytes(size_bytes: int, heads: bool) -> int:
 
 def is_intact(block: Buffer, heads: bool = False) -> bool:
     """Whether the block matches its checksums. ``heads``: if it has a front, only that counts."""
-    view, front = memoryview(block), front_bytes(block)
+    view = memoryview(block)
+    front = front_bytes(block)
     if not front:
         return _matches(view)
     return _matches(view[:front]) and (heads or _matches(view[front:]))
@@ -183,7 +187,8 @@ def record_of(entry: Buffer | None) -> Record | None:
         return None
     version, flags, key_size = _HEAD.unpack_from(entry)
     value_at = _HEAD_BYTES + key_size
-    key, value = bytes(entry[_HEAD_BYTES:value_at]), bytes(entry[value_at:])
+    key = bytes(entry[_HEAD_BYTES:value_at])
+    value = bytes(entry[value_at:])
     return _new(Record, (key, version, flags, value))
 
 

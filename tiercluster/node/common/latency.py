@@ -50,7 +50,8 @@ class LatencyMeter:
         self._turn(now)
         counts = [a + b for a, b in zip(self._last, self._here, strict=True)]
         total = sum(counts)
-        wanted, seen = total * PERCENTILE, 0
+        wanted = total * PERCENTILE
+        seen = 0
         for slot, count in enumerate(counts):
             seen += count
             if count and seen >= wanted:

@@ -29,7 +29,10 @@ class MapView:
     def advance(self, state: MapState, now: float) -> None:
         new = state.map
         self.previous = self.map
-        self.state, self.map, self.version, self.applied_at = state, new, new.version, now
+        self.state = state
+        self.map = new
+        self.version = new.version
+        self.applied_at = now
         self.members = {m.id: m for m in new.members}
         self.me = me = self.members.get(self.node)
         is_up = me is not None and me.state is NodeState.UP and me.process == self._token

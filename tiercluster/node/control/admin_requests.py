@@ -129,7 +129,8 @@ class AdminRequests:
     def denied(self, report: ProbeDenied, now: float) -> list[AdminAnswer]:
         """Reschedule a probe that the open breaker denied, and answer the requests that would time
         out before the breaker is half-open."""
-        tier, at = report.tier, now + report.wait_s
+        tier = report.tier
+        at = now + report.wait_s
         text = f"its breaker is open: the next probe is allowed in {report.wait_s:.1f} s"
         answers = self._give_up_probes(tier, at, _report(tier, False, "not_now", text, 0.0))
         if self._probes[tier]:

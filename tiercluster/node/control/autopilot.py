@@ -35,7 +35,8 @@ class _Timer:
 
     def age_s(self, value: Hashable, now: float) -> float:
         if value != self._value:
-            self._value, self._since = value, now
+            self._value = value
+            self._since = now
         return now - self._since
 
 
@@ -48,7 +49,8 @@ class Autopilot:
 
     def __init__(self, settings: NodeSettings) -> None:
         self._settings = settings
-        self._stable, self._step = _Timer(), _Timer()
+        self._stable = _Timer()
+        self._step = _Timer()
         self._pause = 1
         self._is_learning = False
         self._failed_at = -inf
@@ -77,7 +79,8 @@ class Autopilot:
         elif me not in growth.candidates(tier_map) or me == growth.standby(tier_map):
             self.obstacle = ""
         elif was_learning:
-            self._pause, self._failed_at = min(2 * self._pause, MAX_PAUSE), now
+            self._pause = min(2 * self._pause, MAX_PAUSE)
+            self._failed_at = now
 
     def _is_stable(self, tier_map: TierMap, me: Member, now: float) -> bool:
         """Whether this node has been a sound candidate for `stable_s`, under the same voters. So

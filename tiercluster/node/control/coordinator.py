@@ -194,7 +194,8 @@ class Coordinator:
         note = (
             self._next_voters.obstacle(self._state.map) or self._autopilot.obstacle or report.note
         )
-        latched, strangers = self._tiers.prober.latched, self._identity.strangers
+        latched = self._tiers.prober.latched
+        strangers = self._identity.strangers
         if note == report.note and not (latched or strangers):  # `replace` is slow
             return report
         return replace(report, note=note, latched=latched, strangers=strangers)
@@ -300,7 +301,8 @@ class Coordinator:
         map. For ``is_ours``, see `UseVoters`."""
         if state.map.version < self._state.map.version:
             return  # a recovering Raft worker replays maps that the feed has delivered
-        before, self._state = self._state.map, state
+        before = self._state.map
+        self._state = state
         for one in self._proposer.applied(state, now):
             self._tiers.decided(one.command, one.outcome)
             self._losses.decided(one.command, now)
@@ -320,7 +322,8 @@ class Coordinator:
             return
         self._identity.use_map(state.map)
         self._use_voters(before, state, is_ours)
-        lifecycle, quorum = self._lifecycle, self._quorum
+        lifecycle = self._lifecycle
+        quorum = self._quorum
         was_joined = lifecycle.stage is JoinStage.JOINED
         has_lost_split_brain = bool(quorum.lost_split_brain_in)
         self._actions += lifecycle.use_map(
@@ -457,7 +460,8 @@ class Coordinator:
             return self._take_actions()
         self._quorum.compare_voters(self._state.map, now)
         jitter = self._jitter()
-        map_, takes_part = self._state.map, self._lifecycle.takes_part
+        map_ = self._state.map
+        takes_part = self._lifecycle.takes_part
         self._find_slow(now)
         me = map_.member(self._settings.id) if takes_part else None
         self._tiers.use_member(me, now, jitter)
@@ -470,7 +474,8 @@ class Coordinator:
             ]
         probes += self._admin.probes_due(now)
         self._actions += [TellShard(RunProbe(tier)) for tier in dict.fromkeys(probes)]
-        is_caught_up, incarnation = self._quorum.is_caught_up, self._lifecycle.incarnation
+        is_caught_up = self._quorum.is_caught_up
+        incarnation = self._lifecycle.incarnation
         if is_caught_up:
             proposals += self._resumption_proposals(now)
             self._actions += self._room.begin(map_)
@@ -515,7 +520,8 @@ class Coordinator:
         The machine may have been suspended. Then the shard, the disk and other members on the
         machine could not work either, and giving up on them would lose entries needlessly.
         """
-        paused_s, self._ran_at = now - self._ran_at - LONG_TURN_S, now
+        paused_s = now - self._ran_at - LONG_TURN_S
+        self._ran_at = now
         if paused_s > 0:
             self._lifecycle.held_up(paused_s)
             self._resumption.held_up(paused_s)

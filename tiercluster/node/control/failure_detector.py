@@ -112,12 +112,14 @@ class FailureDetector:
         ``is_behind`` says that the member's map is older than this node's; the timer of a member
         that is stuck there keeps running. Pings from incarnations not in the map are ignored.
         """
-        peer, at = self._peers.get(ping.node), ping.at
+        peer = self._peers.get(ping.node)
+        at = ping.at
         if peer is None or peer.incarnation != ping.incarnation:
             return
         peer.is_leaving |= ping.leaving
         if not is_behind or ping.map_version != peer.version:
-            peer.version, peer.behind_since = ping.map_version, math.inf
+            peer.version = ping.map_version
+            peer.behind_since = math.inf
         if is_behind:
             peer.behind_since = min(peer.behind_since, at)
         if at - peer.behind_since > STUCK_S * self._timeout_multiplier.factor(at):
@@ -148,7 +150,8 @@ class FailureDetector:
             return 0.0
         self._timeout_multiplier.stalled(late_s, now)
         for peer in self._peers.values():
-            peer.heard_at, peer.behind_since = max(peer.heard_at, now), math.inf
+            peer.heard_at = max(peer.heard_at, now)
+            peer.behind_since = math.inf
         return late_s
 
     # --- decisions ------------------------------------------------------------------------------
@@ -183,7 +186,8 @@ class FailureDetector:
         me = tier_map.member(self._node)
         incarnation = me.incarnation if me is not None and me.state is NodeState.UP else ""
         if incarnation != self._incarnation:
-            self._incarnation, self._peers = incarnation, {}
+            self._incarnation = incarnation
+            self._peers = {}
         members = tier_map.members if self._node in tier_map.grantors else ()
         self._map, known = tier_map, self._peers
         self._others = [m for m in members if m.state is NodeState.UP and m is not me]
@@ -209,7 +213,8 @@ class FailureDetector:
         first = [c.node for c in commands if isinstance(c, ReportUnreachable) and not c.lost]
         if not first:
             return False
-        since, span_s = min(self._peers[n].heard_at for n in first), TOGETHER * self._timeout_s
+        since = min(self._peers[n].heard_at for n in first)
+        span_s = TOGETHER * self._timeout_s
         return now < since + self._timeout_s + span_s and any(
             since <= peer.heard_at < since + span_s and not peer.is_silent
             for peer in self._peers.values()
@@ -241,8 +246,11 @@ class FailureDetector:
     def _command(self, member: Member, now: float) -> _Command | None:
         """The command that the map needs about a withheld member: its stop, a report, the
         withdrawal of a report, or None."""
-        peer, node, incarnation = self._peers[member.id], member.id, member.incarnation
-        is_overdue, is_reported = self._is_overdue(member, now), self._node in member.unreachable_by
+        peer = self._peers[member.id]
+        node = member.id
+        incarnation = member.incarnation
+        is_overdue = self._is_overdue(member, now)
+        is_reported = self._node in member.unreachable_by
         if is_overdue and peer.is_leaving:  # proposed by every grantor that got the last ping
             return NodeStopped(id="", by=node, node=node, incarnation=incarnation)
         silent_s = now - peer.heard_at

@@ -146,7 +146,8 @@ def _own_map(settings: NodeSettings, found: DataFound) -> MapState:
     Raises:
         ValueError: The directory belongs to another node, or to a cluster of another name.
     """
-    saved, data = found.saved.map, settings.data
+    saved = found.saved.map
+    data = settings.data
     if (
         not saved.members
         or saved.is_on_etcd
@@ -221,7 +222,9 @@ class Identity:
     """
 
     def __init__(self, settings: NodeSettings, token: str, saved: TierMap, now: float) -> None:
-        self._settings, self._token, self._started_at = settings, token, now
+        self._settings = settings
+        self._token = token
+        self._started_at = now
         # A cluster that expects a member at this address; not judged yet.
         self._sender: ClusterInfo | None = None
         self._check: _Check | None = None
@@ -316,7 +319,8 @@ class Identity:
         check = self._check
         if check is None or not done.ok or check.token not in ("", done.token):
             return []
-        self._check, committed = None, check.committed
+        self._check = None
+        committed = check.committed
         # If the voters changed during the test, the old log has ended, and is rightly behind.
         is_same_log = check.voters_since == tier_map.voters_since
         if done.version is None or not is_same_log or committed.recovery != tier_map.recovery:
@@ -354,7 +358,8 @@ class Identity:
         If this node's cluster has several members, the sender must also expect this node's id and
         have a quorum. Without a quorum it may be the remnant of an abandoned cluster.
         """
-        is_alone, is_namesake = len(tier_map.present) == 1, sender.expects == self._settings.id
+        is_alone = len(tier_map.present) == 1
+        is_namesake = sender.expects == self._settings.id
         is_outranked = sender.is_member and sender.cluster == tier_map.cluster
         is_outranked &= is_alone or (sender.has_quorum and is_namesake)
         # This process founded the sender's cluster, and the sender applied that map first.

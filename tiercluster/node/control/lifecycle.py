@@ -113,8 +113,10 @@ class Lifecycle:
         now: float,
         hash_secret: bytes = b"",
     ) -> None:
-        self._settings, self._hash_secret = settings, hash_secret
-        self._token, self._joins = token, 1
+        self._settings = settings
+        self._hash_secret = hash_secret
+        self._token = token
+        self._joins = 1
         self.stage = JoinStage.OUTSIDE
         self.weight = settings.weight
         self._rejoin_at = self._held_down_until = 0.0
@@ -217,7 +219,8 @@ class Lifecycle:
 
     def _use_stage(self, tier_map: TierMap, now: float) -> list[Action]:
         """Derive the join stage from the map. If the incarnation has ended, prepare the next."""
-        before, me = self.stage, tier_map.member(self._settings.id)
+        before = self.stage
+        me = tier_map.member(self._settings.id)
         is_ours = me is not None and me.incarnation == self.incarnation
         if me is not None and me.state is NodeState.LEFT:
             self.stage = JoinStage.REMOVED
@@ -240,14 +243,18 @@ class Lifecycle:
 
     def _stage_changed(self, tier_map: TierMap, now: float) -> list[Action]:
         """Reset the state that belongs to the previous join stage, and log the new stage."""
-        stage, self._is_joining = self.stage, False
-        self._joined_at, self._needed_at = now if stage is JoinStage.JOINED else None, now
+        stage = self.stage
+        self._is_joining = False
+        self._joined_at = now if stage is JoinStage.JOINED else None
+        self._needed_at = now
         if stage is JoinStage.JOINED:
-            self._is_abandoned, self._rejoin_at = False, now + REJOIN_PAUSE_S
+            self._is_abandoned = False
+            self._rejoin_at = now + REJOIN_PAUSE_S
         level = "info" if stage is JoinStage.JOINED else "warning"
         me = tier_map.member(self._settings.id)
         why = me.reason if me else ""
-        self._stays, self._refusal = me is not None and me.votes, ""
+        self._stays = me is not None and me.votes
+        self._refusal = ""
         return [
             log(
                 level,
@@ -266,7 +273,8 @@ class Lifecycle:
         A node that was removed or replaced also begins its exit here. ``may_join`` is False while
         `Identity` or `Resumption` holds the join back.
         """
-        proposal, actions = None, list[Action]()
+        proposal = None
+        actions = list[Action]()
         if not is_caught_up:
             self._behind_at = now
         elif self.stage is JoinStage.REMOVED and not self._refusal:
@@ -321,7 +329,8 @@ class Lifecycle:
         if not losses or losses[-1] == self._last_loss:
             return []
         wait_s = hold_down_s(losses, wall, self._settings.detector.rejoin_max_s)
-        self._last_loss, self._held_down_until = losses[-1], now + wait_s
+        self._last_loss = losses[-1]
+        self._held_down_until = now + wait_s
         if not wait_s:
             return []
         because = "it failed several times recently"
@@ -355,7 +364,8 @@ class Lifecycle:
     def _join_proposal(self, tier_map: TierMap) -> Proposal:
         """Build `NodeJoined`. It names the incarnation that it replaces, so that a delayed join
         cannot displace a later one."""
-        me, settings = tier_map.member(self._settings.id), self._settings
+        me = tier_map.member(self._settings.id)
+        settings = self._settings
         expected = me.incarnation if me is not None else ""
         self._is_joining = bool(self.disk_of or self._ledger_of)
         command = NodeJoined(
@@ -392,7 +402,8 @@ class Lifecycle:
         generation. It may also be one of this process that was declared stopped, whose entries the
         shard kept.
         """
-        cold, me = self.cold, self._map.member(self._settings.id)
+        cold = self.cold
+        me = self._map.member(self._settings.id)
         if me is not None and self._runs_through_stop:
             return me.disk_of
         if me is None or cold is None or not cold.keepable:
@@ -402,7 +413,8 @@ class Lifecycle:
     @property
     def _ledger_of(self) -> str:
         """The incarnation that a stopped cluster awaits, if this node has its ledger."""
-        cold, me = self.cold, self._map.member(self._settings.id)
+        cold = self.cold
+        me = self._map.member(self._settings.id)
         if me is None or cold is None or cold.ledger_map is None or not self._map.is_stopped:
             return ""
         is_void = self._map.voids_ledger(me.id, cold.ledger_map)
@@ -435,7 +447,8 @@ class Lifecycle:
     def _end_if_replaced(self, tier_map: TierMap, now: float) -> list[Action]:
         """Exit if a process at another address is UP under this node's id. Otherwise the two would
         keep taking each other's place in the map."""
-        settings, me = self._settings, tier_map.member(self._settings.id)
+        settings = self._settings
+        me = tier_map.member(self._settings.id)
         if me is None or me.state is not NodeState.UP or me.address == settings.address:
             return []
         return self.end(REPLACED.format(node=me.id, address=me.address, data=settings.data), now)
@@ -531,7 +544,9 @@ class Lifecycle:
     def _stop_proposal(self, me: Member) -> Proposal | None:
         """The next command of a clean stop: `NodeStopping` first, and in a cluster stop `NodeSaved`
         once the store is closed."""
-        node, mine, closed = me.id, me.incarnation, self._closed
+        node = me.id
+        mine = me.incarnation
+        closed = self._closed
         if not me.stopping and self._stop_by is None:
             stopping = NodeStopping(id="", by=node, node=node, incarnation=mine)
             return Proposal(SUBJECT, ("stop", mine), stopping)
@@ -555,9 +570,12 @@ class Lifecycle:
         After a handover nothing counts as lost. If the cluster goes on without a handover, the
         saved entries count as lost too, because other nodes take over their keys.
         """
-        self._closed, self._needed_at = closed, now
-        me, tier_map = self._map.member(self._settings.id), self._map
-        lost, is_ours = closed.lost, me is not None and me.process == self._token
+        self._closed = closed
+        self._needed_at = now
+        me = self._map.member(self._settings.id)
+        tier_map = self._map
+        lost = closed.lost
+        is_ours = me is not None and me.process == self._token
         if me is None or me.handed_over or not is_ours:
             lost = 0
         elif not me.disk_of if tier_map.is_stopped else (has_quorum or not me.serves):
@@ -579,7 +597,8 @@ class Lifecycle:
         are ``silent`` or reported get only ELECTION_S, since it may be impossible to mark them
         DOWN.
         """
-        tier_map, me = self._map, self._me
+        tier_map = self._map
+        me = self._me
         if self._closed is None or not tier_map.is_stopped or Dismiss() in self.stop_orders:
             return []
         if self._settings.stay_after_stop and tier_map.stop.ordered and not self.is_signalled:
@@ -633,7 +652,8 @@ class Lifecycle:
         for the failure detector. Call this once the shard has stopped."""
         if self.stage is not JoinStage.JOINED:
             return None
-        node, mine = self._settings.id, self.incarnation
+        node = self._settings.id
+        mine = self.incarnation
         command = NodeStopped(id="", by=node, node=node, incarnation=mine)
         return Proposal(SUBJECT, ("leave", mine), command)
 

@@ -147,7 +147,8 @@ class Consensus:
 
     def _change_worker(self, state: MapState, is_ours: bool) -> None:
         """Replace the Raft worker with one for the new voters, or with a feed if there is none."""
-        last, had_vote = self._worker, self._worker is not None and self._worker.has_vote
+        last = self._worker
+        had_vote = self._worker is not None and self._worker.has_vote
         if last is not None:
             last.stop(0.0)
         self._worker = worker = self._workers.next(state, had_vote or is_ours)

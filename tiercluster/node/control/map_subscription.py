@@ -123,7 +123,8 @@ class MapSubscriber:
         link: MemberLink,
         deliver: Callable[[ConsensusEvent[Any]], object],
     ) -> None:
-        self._seed, self._first = seed, (first,) if first and first != seed else ()
+        self._seed = seed
+        self._first = (first,) if first and first != seed else ()
         self._link = link
         self._deliver = deliver
         self._subscribed = SubscribedMap(state, deliver)
@@ -226,7 +227,8 @@ class MapSubscriber:
         if proposal.barrier or reply.status not in _OUTCOMES:
             self._failed(proposal)
             return
-        code, text = _OUTCOMES[reply.status], getattr(reply.fields, "text", "")
+        code = _OUTCOMES[reply.status]
+        text = getattr(reply.fields, "text", "")
         outcome = Outcome(proposal.command_id, code, text, reply.map_version)
         self._subscribed.remember(outcomes=(outcome,))
 
@@ -254,7 +256,8 @@ class MapSubscriber:
     def _map_received(self, update: MapUpdate) -> None:
         """Apply a full map or a delta, if it is newer and from this cluster's current voters."""
         assert self._address is not None
-        known, was_ours = self._subscribed.map, self._is_ours
+        known = self._subscribed.map
+        was_ours = self._is_ours
         sent = _decoded(update.data) if update.base == 0 else decode_delta(update.data)
         if are_strangers(sent.founded, known.founded):
             self._found_foreign(self._address, has_our_name=sent.cluster == known.cluster)
@@ -416,7 +419,8 @@ class Upstream:
         address = next(one for one in addresses if one not in self._tried)
         self._tried.add(address)
         ids = {member.address: member.id for member in others}
-        self._member, self._is_confirmed = ids.get(address, ""), False
+        self._member = ids.get(address, "")
+        self._is_confirmed = False
         self.leave_at = now + SILENCE_S
         return address
 
@@ -442,4 +446,5 @@ class Upstream:
         """Switch at once if the silent member is the upstream, but at most once in SILENCE_S. A
         node that suspects all members must still stay with one for long enough to get an answer."""
         if member == self._member and now - self._suspected_at > SILENCE_S:
-            self._suspected_at, self.leave_at = now, -math.inf
+            self._suspected_at = now
+            self.leave_at = -math.inf

@@ -56,7 +56,8 @@ class QuorumStatus:
     def __init__(self, token: str, join: str, now: float, seed: str = "") -> None:
         self._token = token
         self._started_at = now
-        self._join, self._seed = join, seed
+        self._join = join
+        self._seed = seed
         self._leader_status = self._worker_status = LeaderStatus(None, False, False, 0)
         self._quorum_lost_at: float | None = now
         self._barriers = 0
@@ -64,7 +65,8 @@ class QuorumStatus:
         self.sick = ""
         self.counted: RaftCounters | None = None  # None until a Raft worker has reported
         self.is_caught_up = False
-        self._newest_heard, self._newest_from = 0, ""
+        self._newest_heard = 0
+        self._newest_from = ""
         self._behind_since: float | None = None
         self.is_left_behind = self._is_alone = False
         self._is_stalled = False  # whether the Raft worker's loop hangs
@@ -115,17 +117,21 @@ class QuorumStatus:
         of this node's Raft worker no longer counts, because its log was abandoned."""
         if now - self._resubscribed_at < ALONE_S:
             return []
-        self.lost_split_brain_in, self._resubscribed_at, self._barrier_due = version, now, now
+        self.lost_split_brain_in = version
+        self._resubscribed_at = now
+        self._barrier_due = now
         line = log("warning", "voters_were_recovered", map_version=version, at=address)
         return [line, SubscribeToFeed(state, address, anew=True)]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
         """Let `status` warn the operator if the Raft worker has failed to follow a change of the
         voters: its voters have differed from the map's for over MEND_S."""
-        counted, voters = self.counted or RaftCounters(), tuple(dict(tier_map.raft_voters))
+        counted = self.counted or RaftCounters()
+        voters = tuple(dict(tier_map.raft_voters))
         fits = (counted.group, counted.voters) == (tier_map.voters_since, voters)
         if fits or not (self.is_voter and voters and counted.voters):
-            self._differs_since, self._other_voters = None, ""
+            self._differs_since = None
+            self._other_voters = ""
         elif self._differs_since is None:
             self._differs_since = now
         elif now - self._differs_since > MEND_S:
@@ -171,7 +177,9 @@ class QuorumStatus:
         """Become a voter or a non-voter, and clear the failure state of the replaced Raft
         worker."""
         self._join = "" if has_vote else self._join or "the voters"
-        self.sick, self.is_left_behind, self._behind_since = "", False, None
+        self.sick = ""
+        self.is_left_behind = False
+        self._behind_since = None
 
     def _healed(self, now: float) -> None:
         """Go back to the recovered Raft worker's last status, since it reports only changes."""
@@ -191,7 +199,8 @@ class QuorumStatus:
     def peer_has(self, version: int, node: str) -> None:
         """Remember which member's ping showed the newest map, as the first place to subscribe."""
         if version >= self._newest_heard:
-            self._newest_heard, self._newest_from = version, node
+            self._newest_heard = version
+            self._newest_from = node
 
     def subscribe_if_behind(self, state: MapState, now: float) -> list[Action]:
         """Start a feed when the Raft worker is left behind, and end it when the worker has a
@@ -203,7 +212,8 @@ class QuorumStatus:
         if self.lost_split_brain_in:
             if version < self.lost_split_brain_in:
                 return []
-            self.lost_split_brain_in, self._resubscribed_at = 0, -math.inf
+            self.lost_split_brain_in = 0
+            self._resubscribed_at = -math.inf
             return [] if self.sick or self.is_left_behind else [LeaveFeed()]
         if not self._update_left_behind(version, now) or self.sick:
             return []
@@ -308,7 +318,8 @@ class QuorumStatus:
             note = "no contact with the leader, getting the map from another member"
         is_voting = not note
         mismatches = map_mismatches + (self.counted.digest_mismatches if self.counted else 0)
-        leader, quorum = self._leader_status.leader, self._leader_status.quorum
+        leader = self._leader_status.leader
+        quorum = self._leader_status.quorum
         return ConsensusReport(
             leader,
             quorum,
@@ -327,7 +338,8 @@ def split_brain_proposals(
     """Propose `ResolveSplitBrain` until the map's version has jumped past a conflicting history."""
     if split_brain is None or split_brain.since != tier_map.recovered_in:
         return []
-    since, known = split_brain.since, min(split_brain.version, MAX_COUNT)
+    since = split_brain.since
+    known = min(split_brain.version, MAX_COUNT)
     return [
         Proposal("split_brain", since, ResolveSplitBrain(id="", by=node, since=since, known=known))
     ]
@@ -351,7 +363,8 @@ class NextVoters:
 
     def proposals(self, tier_map: TierMap, is_voting: bool) -> list[Proposal]:
         """Propose `VoterReady` if this node's readiness differs from what the map shows."""
-        change, me = tier_map.voter_change, tier_map.member(self._node)
+        change = tier_map.voter_change
+        me = tier_map.member(self._node)
         if not change.since or me is None or me not in tier_map.next_voters:
             return []
         if change.learner == me.id:

@@ -60,7 +60,8 @@ class Rebalancer:
         serving = tier_map.serving
         if not tier_map.old_ring or not serving or serving[0].id != self._node:
             return []
-        names, version = {m.id for m in serving}, tier_map.version
+        names = {m.id for m in serving}
+        version = tier_map.version
         members = [m for m in tier_map.members if m.serves or is_newcomer(tier_map, m)]
         are_reached = all(names.isdisjoint(m.out_of_sync) and not m.unreachable_by for m in members)
         if not (are_reached and self._have_all(members, version)):
@@ -119,7 +120,8 @@ class Rebalancer:
     def _others_have_all(self, going: list[Member], tier_map: TierMap) -> bool:
         """Whether serving members remain besides ``going``, and all of them are fully synced, and
         in sync with the members that go."""
-        names, version = {m.id for m in going}, tier_map.version
+        names = {m.id for m in going}
+        version = tier_map.version
         others = [m for m in tier_map.serving if m.id not in names]
         are_in_sync = all(names.isdisjoint(m.out_of_sync) for m in others)
         return bool(others) and are_in_sync and self._have_all(others, version)

@@ -60,8 +60,10 @@ class ReplicaHealth:
         """Record which peers the shard cannot reach, and whether this node is fully synced."""
         self._shard_version = turn.version
         self._visits = turn.visits
-        self._unreachable, self._is_fully_synced = turn.unreachable, turn.fully_synced
-        self._is_full, self._timeout_multiplier = turn.is_full, turn.timeout_multiplier
+        self._unreachable = turn.unreachable
+        self._is_fully_synced = turn.fully_synced
+        self._is_full = turn.is_full
+        self._timeout_multiplier = turn.timeout_multiplier
         self._silent_since = {n: self._silent_since.get(n, turn.at) for n in turn.unreachable}
         self._unreachable_at.update(dict.fromkeys(turn.unreachable, turn.at))
 
@@ -101,7 +103,8 @@ class ReplicaHealth:
         if self._shard_version < self._phase_version:
             return []
         self._note_out_of_sync(tier_map, now)
-        found, changes = [], self._changes(tier_map, me, now)
+        found = []
+        changes = self._changes(tier_map, me, now)
         # A newcomer's backfill is ended by `Rebalanced` instead.
         ends_own_backfill = me.backfilling and not is_newcomer(tier_map, me)
         # Never give up without replicas: the present owners would drop the only copies of the rest.
@@ -142,11 +145,14 @@ class ReplicaHealth:
 
     def _changes(self, tier_map: TierMap, me: Member, now: float) -> list[Proposal]:
         """Propose silent replicas as out of sync, and those that answer again as in sync."""
-        found, incarnation, is_cut_off = [], me.incarnation, self._is_cut_off(tier_map, me, now)
+        found = []
+        incarnation = me.incarnation
+        is_cut_off = self._is_cut_off(tier_map, me, now)
         for member in tier_map.members:
             if member.state is not NodeState.UP or member.id == self._node:
                 continue
-            is_out_of_sync, is_out = self._node in member.out_of_sync, self._is_unreachable(member)
+            is_out_of_sync = self._node in member.out_of_sync
+            is_out = self._is_unreachable(member)
             wanted = is_out and not (
                 is_out_of_sync or is_cut_off or self._is_spared(member.id, now)
             )
@@ -247,7 +253,8 @@ class ReplicaDamper:
     """Delays replica changes in a large cluster until the map is stable, as explained above."""
 
     def __init__(self) -> None:
-        self._version, self._version_at = 0, 0.0
+        self._version = 0
+        self._version_at = 0.0
         self._wanted_at: dict[tuple[str, Hashable], float] = {}
 
     def without_quorum(self) -> None:
@@ -260,7 +267,8 @@ class ReplicaDamper:
     ) -> list[Proposal]:
         """The wanted replica changes that may be proposed now."""
         if tier_map.version != self._version:
-            self._version, self._version_at = tier_map.version, now
+            self._version = tier_map.version
+            self._version_at = now
         wishes = [(proposal.subject, proposal.key) for proposal in proposals]
         self._wanted_at = {wish: self._wanted_at.get(wish, now) for wish in wishes}
         if len(tier_map.present) - 1 <= MANY:

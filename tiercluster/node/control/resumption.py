@@ -168,7 +168,8 @@ class Resumption:
     def _by_map(self, tier_map: TierMap, incarnation: str, disk_of: str | None) -> Belief:
         """The belief that the maps and this node's disk give, before any ping is considered."""
         node = self._settings.id
-        me, others = tier_map.member(node), _others_serving(tier_map, node)
+        me = tier_map.member(node)
+        others = _others_serving(tier_map, node)
         is_grantor = node in tier_map.grantors
         self._follows_stop |= is_grantor and any(map(_has_stopped, tier_map.voters))
         has_disk = me is not None and me.serves and me.incarnation == disk_of
@@ -206,7 +207,8 @@ class Resumption:
 
     def _is_running(self, tier_map: TierMap, incarnation: str) -> bool:
         """Whether the pings show that the cluster has gone on, or can do so without a loss."""
-        node, grantors = self._settings.id, tier_map.grantors
+        node = self._settings.id
+        grantors = tier_map.grantors
         others = _others_serving(tier_map, node)
         heard = {m.id: ping for m in others if (ping := self._last_ping(m))}
         # Only grantors hear all members. Another node must not declare a stop for lack of pings.
@@ -234,7 +236,8 @@ class Resumption:
         if not tier_map.is_stopped:
             self._waits_since = None
             return [], []
-        late, back = tier_map.awaited, [m for m in tier_map.up if tier_map.is_back(m)]
+        late = tier_map.awaited
+        back = [m for m in tier_map.up if tier_map.is_back(m)]
         # The timeout does not run while fewer members are back than are missing; new members do not
         # count. Otherwise one node that was started by mistake would end the stop, and invalidate
         # all other disks. Nor does the timeout run while members are still saving.

@@ -129,7 +129,8 @@ class Breaker:
         return True
 
     def _is_failing(self) -> bool:
-        enough, rate = self._settings.trip_failures, self._settings.trip_rate
+        enough = self._settings.trip_failures
+        rate = self._settings.trip_rate
         failures, calls = self._tally()
         shares = [*zip(failures, calls, strict=True), (sum(failures), sum(calls))]
         by_rate = any(failed >= max(enough, rate * of) for failed, of in shares)

@@ -137,8 +137,10 @@ class Prober:
         random number from 0 to 1.
         """
         probing = self._probings[record.tier]
-        was, is_new = probing.health, record.since_version != probing.since_version
-        probing.health, probing.since_version = record.health, record.since_version
+        was = probing.health
+        is_new = record.since_version != probing.since_version
+        probing.health = record.health
+        probing.since_version = record.since_version
         if record.admin is AdminState.OUT:
             probing.phase = Phase.IN_USE
             self._forget_probes(probing)
@@ -162,7 +164,9 @@ class Prober:
         """
         probing = self._probings[tier]
         if probing.phase in (Phase.HOLDING, Phase.PROBING):
-            probing.phase, probing.asked_at, probing.streak = Phase.HOLDING, None, 0
+            probing.phase = Phase.HOLDING
+            probing.asked_at = None
+            probing.streak = 0
             probing.due = max(probing.due, now + self.hold_down_s(tier))
 
     def probed(self, tier: Tier, failure: str, now: float, jitter: float) -> None:
@@ -193,7 +197,8 @@ class Prober:
         """Halve the hold-down of a recovered tier that has been answering reads for a while.
         ``hits`` is the tier's total since the start."""
         probing = self._probings[tier]
-        grew, probing.hits = hits > probing.hits, hits
+        grew = hits > probing.hits
+        probing.hits = hits
         if probing.phase is not Phase.IN_USE or not probing.has_recovered or not grew:
             return
         if now - probing.calm_since >= max(CALM_S, self.hold_down_s(tier)):

@@ -86,7 +86,8 @@ class Recovery:
 
     def watch(self, sized: tuple[Sized, ...], evict: Callable[[int, float], None]) -> None:
         """Set the tiers, in the order of TIERS, and the function that evicts from them."""
-        self._sized, self._evict = sized, evict
+        self._sized = sized
+        self._evict = evict
 
     # --- results of operations ------------------------------------------------------------------
 
@@ -110,7 +111,8 @@ class Recovery:
         self, place: int, failure: Failure, now: float, operation: FailedOperation
     ) -> Strategy:
         """Apply a strategy and return it. After REALLOCATE there may be room for the write."""
-        local, tier = self._tier_health.tiers[place], TIERS[place]
+        local = self._tier_health.tiers[place]
+        tier = TIERS[place]
         is_of_now = (
             operation.breaker_epoch is None or operation.breaker_epoch == local.breaker.epoch
         )
@@ -137,7 +139,8 @@ class Recovery:
         return None
 
     def _context(self, place: int, operation: FailedOperation, now: float) -> Context:
-        local, remedies = self._tier_health.tiers[place], self._remedies[place]
+        local = self._tier_health.tiers[place]
+        remedies = self._remedies[place]
         used = self._sized[place].size_bytes
         while remedies.shrunk_at and remedies.shrunk_at[0] <= now - self._windows_s[place]:
             remedies.shrunk_at.popleft()
@@ -181,11 +184,13 @@ class Recovery:
     # --- REALLOCATE -----------------------------------------------------------------------------
 
     def _shrink(self, place: int, now: float) -> None:
-        remedies, sized = self._remedies[place], self._sized[place]
+        remedies = self._remedies[place]
+        sized = self._sized[place]
         remedies.shrunk_at.append(now)
         remedies.shrinks += 1
         remedies.is_shrunk = True
-        remedies.last_shrink, remedies.unproven = now, True
+        remedies.last_shrink = now
+        remedies.unproven = True
         self.shrinks += 1
         self._remember(place)
         sized.capacity = min(sized.capacity, shrunk_capacity(sized.size_bytes))

@@ -67,7 +67,8 @@ class Slow:
 
     @property
     def text(self) -> str:
-        mine, theirs = self.mine.p95_s * 1000, self.peers_s * 1000
+        mine = self.mine.p95_s * 1000
+        theirs = self.peers_s * 1000
         return f"p95 of {self.work} {mine:.1f} ms, compared with {theirs:.1f} ms on its peers"
 
     @property
@@ -222,7 +223,8 @@ class SlowTiers:
     def _judge_work(self, tier_map: TierMap, tier: Tier, at: int, now: float) -> Slow | None:
         """Return a finding if a tier's reads or writes have exceeded the threshold for `sustain_s`.
         ``at`` selects which, as an index into WORK."""
-        work, mine = WORK[at], self._pace(tier_map, self._node, tier, at, now)
+        work = WORK[at]
+        mine = self._pace(tier_map, self._node, tier, at, now)
         may_be_slow = mine is not None and mine.p95_s > self._settings.floor_s
         theirs = self._peer_latencies(tier_map, tier, at, now) if may_be_slow else []
         bar_s = self._bar(median(theirs)) if theirs else float("inf")
@@ -247,7 +249,8 @@ class SlowTiers:
     def _pace(self, tier_map: TierMap, node: str, tier: Tier, at: int, now: float) -> Pace | None:
         """A member's latency for one tier and kind of work, if it is fit for comparison. None if
         the tier is out of service or nearly idle, or the measurement is outdated."""
-        measured, member = self._measurements.get((node, tier)), tier_map.member(node)
+        measured = self._measurements.get((node, tier))
+        member = tier_map.member(node)
         if measured is None or member is None or member.state is not NodeState.UP:
             return None
         if measured.incarnation != member.incarnation or now - measured.at > FRESH_S:

@@ -149,7 +149,8 @@ class TierFailover:
         incarnation = self._member.incarnation if self._member is not None else ""
         is_out = record.health is not Health.UP
         self._trips[tier] = _Trip(report, record, incarnation, is_out)
-        ref, until = TierRef(self._node, tier), now + self._timeout_s
+        ref = TierRef(self._node, tier)
+        until = now + self._timeout_s
         self._attempts[tier] = FailoverAttempt(ref, record.generation, now, until)
         self._codes.pop(tier, None)
         self.prober.tripped(tier, now)
@@ -236,7 +237,9 @@ class TierFailover:
 
     def _proposal(self, record: TierRecord, step: Step) -> Proposal | None:
         """Translate a step of the prober into a proposal; None if the step is a probe."""
-        node, ref, generation = self._node, TierRef(self._node, record.tier), record.generation
+        node = self._node
+        ref = TierRef(self._node, record.tier)
+        generation = record.generation
         command: Command
         match step:
             case ProbeNow():
@@ -261,7 +264,8 @@ class TierFailover:
     def _may_keep_entries(self, tier: Tier) -> bool:
         """Whether a recovered tier may keep its entries. They must be intact, and the outage must
         have begun in this incarnation, which then knows every change to their keys since."""
-        trip, member = self._trips.get(tier), self._member
+        trip = self._trips.get(tier)
+        member = self._member
         if member is None:
             return False
         if self._is_adopted(tier):  # the shard knows every change since then, too
@@ -274,7 +278,8 @@ class TierFailover:
 
     def ledger_proposals(self, turn: ShardTurn, tier_map: TierMap) -> list[Proposal]:
         """What the shard's ledger needs from the map (`ledger/writer.py`)."""
-        node, known = self._node, turn.ledger_to_void
+        node = self._node
+        known = turn.ledger_to_void
         if known:
             return [Proposal("ledger", known, VoidLedger(id="", by=node, node=node, known=known))]
         is_first = turn.has_ledger and not tier_map.has_ledgers

@@ -213,7 +213,8 @@ class TierHealth:
 
     def is_called_off(self, place: int) -> bool:
         """Whether the drain has ended here, but the map shows the tier in service and unchanged."""
-        record, closed = self.tiers[place].record, self.tiers[place].closed_generation
+        record = self.tiers[place].record
+        closed = self.tiers[place].closed_generation
         if record is None or closed is None:
             return False
         return record.admin is AdminState.IN and record.generation == closed

@@ -147,7 +147,8 @@ class Drains:
         """The number of entries and parts lost to failures so far, without those of drained tiers.
         Values that other members have evicted for our copies count, too. Any increase during a
         drain is reported to the operator as left behind."""
-        left, counts = self._store.left, self._store.parts.counts
+        left = self._store.left
+        counts = self._store.parts.counts
         parts = counts["parts_lost"] + counts["large_values_displaced"]
         entries = left["unreadable"] + left["tier_lost"]
         rows = self._store.ledger.counts["lost_in_handover"]
@@ -244,7 +245,8 @@ class Drains:
 
     def _has_turn(self, drain: _Drain) -> bool:
         """Whether this drain is next: no other serving member is leaving or began one earlier."""
-        me, leaving = self._view.me, self._replicas.contact.handing_over
+        me = self._view.me
+        leaving = self._replicas.contact.handing_over
         assert me is not None
         # 1. A and B have the only two copies of x, on their disks. Both disks are drained.
         # 2. Each node hears from the other that it lacks nothing.
@@ -264,7 +266,8 @@ class Drains:
     def _others_have_all(self, drain: _Drain) -> bool:
         """Whether the tier's entries are safe elsewhere: replication is running, all other serving
         members are fully synced and in sync with this node, and it is this drain's turn."""
-        me, fully_synced_in = self._view.me, self._replicas.contact.fully_synced_in
+        me = self._view.me
+        fully_synced_in = self._replicas.contact.fully_synced_in
         others = [member for member in self._view.map.serving if member is not me]
         are_in_sync = all(self._view.node not in member.out_of_sync for member in others)
         versions = {fully_synced_in.get(member.id) for member in relied_on(others)}
@@ -297,16 +300,20 @@ class Drains:
         is_handed_over = self._view.me is not None and self._view.me.handed_over and not is_given_up
         if is_handed_over and now < drain.began + AFTER_HAND_OVER_S:
             return
-        moved, left = drain.work.moved if drain.work else 0, self._store.count(drain.place)
+        moved = drain.work.moved if drain.work else 0
+        left = self._store.count(drain.place)
         are_copied = is_safe and not self._store.completeness.passed_over
         if is_handed_over or (drain.place == COLD and self._replicas.is_on and are_copied):
-            moved, left = moved + left, 0
+            moved = moved + left
+            left = 0
         if drain.place == COLD:
             sole = self._parts.sole_parts
-            moved, left = moved + len(self._store.parts) - sole, left + sole
+            moved = moved + len(self._store.parts) - sole
+            left = left + sole
         cold = self._drains.get(COLD, drain)  # an unfinished drain of cold reports the losses
         if self._lost_reported is not None and (cold is drain or cold.done):
-            left, self._lost_reported = left + self._lost - self._lost_reported, self._lost
+            left = left + self._lost - self._lost_reported
+            self._lost_reported = self._lost
         drain.done = DrainDone((TIERS[drain.place],), moved, left)
         self._close_tier(drain.place, partial(self._report, drain), now)
 

@@ -151,7 +151,8 @@ class Shutdown:
         self._token = token
         self._locks = locks
         self._wall = wall
-        self._startup, self._ledger = startup, ledger
+        self._startup = startup
+        self._ledger = ledger
         self._outbox = outbox
         self._phase = _Phase.SERVING
         self._deadline = self._grace_s = 0.0
@@ -186,7 +187,8 @@ class Shutdown:
         ``unreplicated`` has the changes that other holders may lack, to be resent after the
         start, and ``unsettled`` their keys."""
         self._unsettled = unsettled
-        store, directory = self._store, self._store.directory
+        store = self._store
+        directory = self._store.directory
         slots = frozenset(
             slot for slot, min_epoch in enumerate(directory.min_epochs) if min_epoch != NOBODYS
         )
@@ -207,7 +209,8 @@ class Shutdown:
     def begin(self, now: float, grace_s: float) -> None:
         """Start saving; call `seal` first. Saving ends after ``grace_s`` without progress."""
         if self._phase is _Phase.SERVING:
-            self._deadline, self._grace_s = now + grace_s, grace_s
+            self._deadline = now + grace_s
+            self._grace_s = grace_s
             self._phase = _Phase.SWEEPING
 
     def held_up(self, seconds: float) -> None:
@@ -329,8 +332,10 @@ class Shutdown:
         The index leaves out blocks that are still being written. If any entry has not reached the
         disk, all slots are saved as incomplete.
         """
-        store, holding = self._store, self.holding
-        cold, locks = store.tier_health.tiers[COLD], self._locks.saved(now, self._wall)
+        store = self._store
+        holding = self.holding
+        cold = store.tier_health.tiers[COLD]
+        locks = self._locks.saved(now, self._wall)
         found = self._startup.undecided
         # A store that is still opening would get an empty index, which disowns its ledger.
         if self._startup.is_opening or self._startup.has_crashed or self._ledger.has_stale_rows:
@@ -633,7 +638,8 @@ class Startup:
         The decision waits until the store is open and this incarnation is in a map that is not
         stopped. Call this before the shard takes over the slots of that map.
         """
-        opened, me = self.undecided, self._view.me
+        opened = self.undecided
+        me = self._view.me
         kept, self.in_memory = self.in_memory, None
         if kept and me and me.disk_of == kept[0].incarnation != "" and self._is_seal_valid(kept[0]):
             self._resume_replication(*kept, self._store.directory.min_epochs)
@@ -724,14 +730,16 @@ class Startup:
         is_backfilling = self._view.me is not None and self._view.me.is_backfilling
         if not (opened.index and (is_backfilling or self._found)):
             return False
-        then, now = holding_in(opened.index).map, self._view.map
+        then = holding_in(opened.index).map
+        now = self._view.map
         is_same_history = (then.founded, then.recovery) == (now.founded, now.recovery)
         return is_same_history and then.version < now.version
 
     def _resume(self, opened: ColdOpened, now: float) -> None:
         """Adopt a disk that the map names as valid. Entries outside `_valid_slots` become
         unchecked."""
-        holding, store = holding_in(opened.index), self._store
+        holding = holding_in(opened.index)
+        store = self._store
         slots = self._valid_slots(holding)
         lacks_ledger = commits_in(opened.index) and not self._is_ledger_current(opened)
         left_before = store.left.total()
@@ -770,7 +778,8 @@ class Startup:
 
     def _has_held_on(self, holding: Holding) -> bool:
         """Whether this node held those slots up to the cluster stop that has just ended."""
-        stopped, then = self._view.previous, holding.map
+        stopped = self._view.previous
+        then = holding.map
         is_last = stopped.stop.since == then.version + 1
         has_held = is_last or stopped.leaves_slots_with(self._view.node, then)
         is_next = stopped.is_stopped and self._view.map.follows(stopped)
@@ -783,7 +792,8 @@ class Startup:
 
     def _valid_slots(self, holding: Holding) -> frozenset[int]:
         """The slots whose saved entries may be served without a check."""
-        tier_map, node = self._view.map, self._view.node
+        tier_map = self._view.map
+        node = self._view.node
         were = holders_and_guests(holding.map)
         are = holders_and_guests(tier_map)
         whole = {m.id for m in tier_map.members if m.whole_in}
@@ -819,7 +829,9 @@ class Startup:
         Members that are back with their disks get their new incarnations in the sealed map.
         Otherwise their restarts would look like gaps, and hide the saved entries.
         """
-        store, state, new = self._store, self._replica_state, self._view.map
+        store = self._store
+        state = self._replica_state
+        new = self._view.map
         names = {m.disk_of: m.incarnation for m in new.members if m.disk_of}
         names[holding.incarnation] = self._view.incarnation  # starts in between may have crashed
         members = tuple(

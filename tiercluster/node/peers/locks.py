@@ -104,7 +104,8 @@ class LockRequests:
 
     def handle(self, request: Request, slots: Sequence[int], origin: Origin, now: float) -> Answer:
         """As `Verbs.handle`, for a request that `is_about_locks`."""
-        args, body = request.fields, request.body
+        args = request.fields
+        body = request.body
         application = request.sender.application
         assert is_about_locks(args)
         if not all(map(is_lock, args.keys)):
@@ -124,7 +125,8 @@ class LockRequests:
                 return self._peek(args, slots, now)
 
     def _grant(self, args: Store, slot: int, body: bytes, application: int, now: float) -> Answer:
-        key, ttl = args.keys[0], args.ttls[0] or 0.0
+        key = args.keys[0]
+        ttl = args.ttls[0] or 0.0
         if args.mode == Mode.CAS:
             version: int | None = self.table.extend(
                 key, slot, args.versions[0], ttl, now, application
@@ -185,7 +187,8 @@ class LockRequests:
 
     def restore(self, saved: bytes, now: float, wall: WallClock) -> None:
         plain_stamp, *plain_report = cbor2.loads(saved)
-        stamp, report = Stamp(*plain_stamp), Locks(*plain_report)
+        stamp = Stamp(*plain_stamp)
+        report = Locks(*plain_report)
         if not wall.is_same_boot(stamp, now):
             report = _with_doubt(report)
         self.table.succeed(report, stamp.monotonic + wall.shift_s(stamp, now), now)
@@ -221,7 +224,9 @@ class LockTable:
         next_version: Callable[[], int],
         query: Callable[[str, int, float], object],
     ) -> None:
-        self._view, self._next_version, self._query = view, next_version, query
+        self._view = view
+        self._next_version = next_version
+        self._query = query
         self._me = Member(node, "")  # with the incarnation of this process, once it has one
         self._shown = ""  # this node's incarnation in the map, of whichever process
         self._records = Records()
@@ -240,7 +245,8 @@ class LockTable:
         self._inherited: tuple[Locks, float] | None = None  # from an earlier process, and its time
         self._is_stopped = False
         self._last_reports: dict[str, Locks] = {}  # of the members that are stopping
-        self._sweep_at, self._swept = -inf, 0
+        self._sweep_at = -inf
+        self._swept = 0
         self.refused = 0  # locks that an unknown client may have held
 
     @property
@@ -304,7 +310,8 @@ class LockTable:
         # 2. The holder releases its lock here, where it is not known.
         # 3. The last owner wakes up and reports. Opened from that record, the slot would have the
         #    lock again, for its whole TTL.
-        locks, held = self._open.setdefault(slot, {}), self._find(key, slot, now)
+        locks = self._open.setdefault(slot, {})
+        held = self._find(key, slot, now)
         if held is None or not matches(held):
             return REFUSED
         self._count(slot, locks.pop(key), -1)
@@ -400,7 +407,8 @@ class LockTable:
         if slot in self._open:
             return True
         self._served[slot] = min(self._served[slot], self._serving_time(now))
-        record, needed = self._records.of[slot], self._needed(slot, now)
+        record = self._records.of[slot]
+        needed = self._needed(slot, now)
         if needed is None:
             return False
         clear_s = record.clear_s if record.through >= needed else 0.0
@@ -412,7 +420,8 @@ class LockTable:
     def _needed(self, slot: int, now: float) -> int | None:
         """The map version up to which a record must reach to have all locks of the slot. Asks the
         members that have not reported, and returns None while waiting for them."""
-        gained, records = self._gained.get(slot, EVER), self._records
+        gained = self._gained.get(slot, EVER)
+        records = self._records
         if records.of[slot].exact >= gained:
             return gained
         others = [member for member in self._view.map.members if member.id != self._me.id]
@@ -498,7 +507,9 @@ class LockTable:
         """Take a map in which slots may have moved. True if the other members need a `report`: a
         slot was lost, or this node has rejoined and may have reached nobody when it lost its
         slots."""
-        me, before, shown = self._view.me, self._gained, self._shown
+        me = self._view.me
+        before = self._gained
+        shown = self._shown
         self._shown = me.incarnation if me is not None else ""
         if me is not None and me.incarnation == ownership.incarnation != "":
             self._joined(me)
@@ -514,10 +525,12 @@ class LockTable:
         return bool(before.keys() - self._gained.keys()) or shown not in ("", self._shown)
 
     def _joined(self, me: Member) -> None:
-        is_first, self._me = not self._me.incarnation, me
+        is_first = not self._me.incarnation
+        self._me = me
         if not is_first:
             return
-        old, new = self._view.previous, self._view.map
+        old = self._view.previous
+        new = self._view.map
         is_newcomer = new.follows(old) and old.member(me.id) is None
         self._records.forgot = 0 if is_newcomer else me.since_version
         if new.founded == me.incarnation:
@@ -527,8 +540,10 @@ class LockTable:
     def _close(self, slot: int, gained: int, version: int, now: float) -> None:
         """Make the record of a slot that this node gives up, for the next owner. From map version
         ``gained`` up to ``version``, only this node can have changed the slot's locks."""
-        record, at = self._records.of[slot], self._serving_time(now)
-        served_s, self._served[slot] = max(at - self._served[slot], 0.0), inf
+        record = self._records.of[slot]
+        at = self._serving_time(now)
+        served_s = max(at - self._served[slot], 0.0)
+        self._served[slot] = inf
         if slot in self._open:
             record = SlotRecord(version, self._open.pop(slot), version, at - self._since[slot])
             self._counts -= self._slot_counts.pop(slot, Counter())
@@ -645,7 +660,8 @@ class Records:
         kept = sum([len(record.locks) for record in self.of])
         if kept + len(report.keys) <= MAX_KEPT and _is_consistent(report):
             self.merge(report, now)
-            process, slots = process_of(report.incarnation), frozenset(report.slots)
+            process = process_of(report.incarnation)
+            slots = frozenset(report.slots)
             known = self._reports.get(report.node)
             if known is not None and (known.process, known.version) == (process, report.version):
                 slots |= known.slots  # another page: one request may need several at once

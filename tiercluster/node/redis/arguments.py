@@ -85,7 +85,8 @@ def options(given: Sequence[bytes], known: Sequence[bytes], lasting: bytes) -> S
         elif word == lasting:
             expiry = word
         elif word in TIMES and (after := next(rest, None)) is not None:
-            expiry, time = word, after
+            expiry = word
+            time = after
         else:
             raise CommandError(SYNTAX)
     return SetOptions(expiry, time, words)

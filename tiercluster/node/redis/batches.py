@@ -72,7 +72,9 @@ T = TypeVar("T")
 def multi(client: ClientState, args: list[bytes]) -> Answer:
     if client.queued is not None:
         return CommandError("ERR MULTI calls can not be nested")
-    client.queued, client.queued_bytes, client.is_batch_aborted = [], 0, False
+    client.queued = []
+    client.queued_bytes = 0
+    client.is_batch_aborted = False
     client.queued_count = 0
     return OK
 
@@ -97,7 +99,8 @@ def queue(client: ClientState, command: Command, request: Request) -> Answer:
             f"ERR a batch has at most {MAX_QUEUED} commands or keys, and {MAX_QUEUED_BYTES} bytes"
         )
     client.queued.append((command, request))
-    client.queued_bytes, client.queued_count = size_bytes, count
+    client.queued_bytes = size_bytes
+    client.queued_count = count
     return QUEUED
 
 
@@ -124,7 +127,8 @@ def _check_watchable(client: ClientState, keys: list[bytes]) -> None:
 
 
 def unwatch(client: ClientState, args: list[bytes]) -> Answer:
-    client.watched, client.has_failed_watch = {}, False
+    client.watched = {}
+    client.has_failed_watch = False
     return OK
 
 
@@ -156,7 +160,9 @@ _Group = tuple[Transaction, list[_Fragment]]
 
 
 def exec_(client: ClientState, args: list[bytes]) -> CommandSteps:
-    queued, watched, has_failed_watch = client.queued, client.watched, client.has_failed_watch
+    queued = client.queued
+    watched = client.watched
+    has_failed_watch = client.has_failed_watch
     if queued is None:
         raise CommandError("ERR EXEC without MULTI")
     client.end_batch()
@@ -209,7 +215,8 @@ class _Batch:
                 if not (yield from self._transact(*groups[0])):
                     return Encoded((b"*-1\r\n",)) if self._client.protocol == 2 else None
             elif groups:
-                rest, most = iter(groups), self._max_under_way
+                rest = iter(groups)
+                most = self._max_under_way
                 yield Together([self._transact_each(rest) for _ in groups[:most]])
             for fragment in stage.keyless:
                 yield from self._run_here(fragment)
@@ -374,7 +381,8 @@ class _Batch:
         self._client.held_bytes += len(answer)
 
     def _answer(self, count: int) -> CommandSteps:
-        pieces, at = [b"*%d\r\n" % count], 0
+        pieces = [b"*%d\r\n" % count]
+        at = 0
         while at < len(self._fragments):
             some: list[bytes] = []
             while at < len(self._fragments) and len(some) < SLICE_KEYS:
@@ -467,7 +475,8 @@ def _answers_of_terms(
 
 def _fragments_of(command: Command, request: Request, prefix: bytes) -> Iterator[_Fragment]:
     """A command whose keys no owner would take has none: run at this node, it says why."""
-    keys, step = command.keys(request), command.step
+    keys = command.keys(request)
+    step = command.step
     sizes = set(map(len, keys))
     if not keys or not 0 < min(sizes) <= max(sizes) <= MAX_KEY_BYTES:
         yield _Fragment(command, request)

@@ -140,8 +140,11 @@ class TransactOp(ClusterOp):
     def __init__(
         self, fields: Transact, words: Sequence[bytes], read_keys: Sequence[bytes]
     ) -> None:
-        self.keys, self.read_keys = fields.keys[:1], read_keys
-        self._fields, self.words, self._body = fields, words, pack_words(words)
+        self.keys = fields.keys[:1]
+        self.read_keys = read_keys
+        self._fields = fields
+        self.words = words
+        self._body = pack_words(words)
 
     def total_size(self) -> int:
         return len(self._body)

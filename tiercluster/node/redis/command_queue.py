@@ -183,7 +183,8 @@ class CommandQueue:
             self._unread_bytes -= size_of([data])
             self._unparsed, self._input_bytes = self._reader.feed(data), len(data)
         while not self.client.is_closing and (request := self._blocked or self._parse_next()):
-            command, self._blocked = find(request), request
+            command = find(request)
+            self._blocked = request
             if self._running and not self._may_join(command, request):
                 return
             if self._started >= MAX_STARTED or self.output.is_full or not self._executor.has_time():
@@ -200,7 +201,8 @@ class CommandQueue:
             request = next(self._unparsed, None)
         except MalformedRequest as error:
             self._answer(CommandError(f"ERR {error}"))
-            request, self.client.is_closing = None, True
+            request = None
+            self.client.is_closing = True
         if request is None:
             self._input_bytes = 0
         return request
@@ -227,7 +229,8 @@ class CommandQueue:
         try:
             outcome = start(self.client, command, request)
         except CommandError as error:
-            outcome, self.client.is_batch_aborted = _bare(error), True
+            outcome = _bare(error)
+            self.client.is_batch_aborted = True
         if type(outcome) is not GeneratorType:
             self._answer(cast(Answer, outcome))
             return
@@ -256,7 +259,8 @@ class CommandQueue:
 
     def _advance(self, run: Run) -> None:
         """Run a command's procedure until it ends or has to wait."""
-        script, executor = run.script, self._executor
+        script = run.script
+        executor = self._executor
         assert script is not None
         operation, run.deferred = run.deferred, None
         try:

@@ -30,7 +30,8 @@ Figures = Mapping[str, object]
 
 
 def info(client: ClientState, args: list[bytes]) -> CommandSteps:
-    names, server = {word.lower() for word in args}, client.server
+    names = {word.lower() for word in args}
+    server = client.server
     is_all = not names or not names.isdisjoint((b"all", b"default", b"everything"))
     wanted = [name for name in SECTIONS if is_all or name.lower().encode() in names]
     if "Census" in wanted or "Keyspace" in wanted:
@@ -148,7 +149,8 @@ def _ask_for_usage(server: ServerState) -> Steps[None]:
 
 def _counted(server: ServerState) -> list[NodeUsage]:
     """Under another ring a member has counted slots that others have counted, too."""
-    ring, usages = server.router.tier_map.ring_version, server.usages.values()
+    ring = server.router.tier_map.ring_version
+    usages = server.usages.values()
     return [one for one in usages if one.ring_version == ring and one.age_s is not None]
 
 
@@ -157,7 +159,8 @@ def _cluster(server: ServerState, status: NodeStatus) -> Figures:
 
 
 def _keyspace(server: ServerState, status: NodeStatus) -> Figures:
-    keys, expiring = Counter[int](), Counter[int]()
+    keys = Counter[int]()
+    expiring = Counter[int]()
     may_read = server.credential.rights.allows_reading
     for one in (one for usage in _counted(server) for one in usage.only(may_read).held):
         keys[_NUMBERS[one.namespace or b""]] += one.entries

@@ -147,7 +147,8 @@ def _conditions(given: list[bytes]) -> frozenset[bytes]:
 
 
 def _expire_if(words: frozenset[bytes], ttl: float, view: View, key: bytes) -> int:
-    found, expires = view.entry(key), view.expiry(ttl)
+    found = view.entry(key)
+    expires = view.expiry(ttl)
     if found is None:
         return 0
     checks = {
@@ -170,7 +171,8 @@ def persist(client: ClientState, args: list[bytes]) -> CommandSteps:
 # --- all keys -------------------------------------------------------------------------------------
 
 # 53 together: JavaScript clients keep a cursor in a float.
-RING_BITS, CURSOR_BITS = 19, 34
+RING_BITS = 19
+CURSOR_BITS = 34
 MAX_CHANGES = 100  # ring changes during one command
 USUAL_COUNT = 10
 NO_OWNER = "no member is known to serve keys"
@@ -189,7 +191,9 @@ def scan(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 def _scan_options(given: list[bytes]) -> tuple[int, bytes, bool]:
     """COUNT, MATCH, and whether TYPE allows strings, the only type here."""
-    count, pattern, has_type = USUAL_COUNT, b"*", True
+    count = USUAL_COUNT
+    pattern = b"*"
+    has_type = True
     for word, value in zip(map(bytes.upper, given[::2]), given[1::2], strict=False):
         match word:
             case b"COUNT" if integer(value) > 0:
@@ -227,7 +231,8 @@ def _all_pages(
 ) -> Steps[bool]:
     """False if keys changed owner meanwhile, so that some may have been seen twice."""
     server = client.server
-    ring, at = server.router.tier_map.ring_version, 0
+    ring = server.router.tier_map.ring_version
+    at = 0
     while True:
         page, after = yield from _page(client, pattern, at, MAX_SCAN_PAGE)
         on_page(page)
@@ -285,7 +290,8 @@ def _page(
     """The matching keys from a cursor on, and the next cursor; 0: the end."""
     if len(pattern) > MAX_PATTERN_BYTES:
         raise CommandError(f"ERR a pattern has at most {MAX_PATTERN_BYTES} bytes")
-    router, prefix = client.server.router, client.prefix
+    router = client.server.router
+    prefix = client.prefix
     ring = router.tier_map.ring_version
     mark = 1 + ring % ((1 << RING_BITS) - 1) << CURSOR_BITS  # above 0, which ends a scan
     # A cursor of another ring version begins the scan again, or a key could be missed:
@@ -328,7 +334,8 @@ def _next_cursor(router: Router, node: str, reached: int) -> int | None:
 
 def _matching(pattern: bytes, keys: Sequence[bytes]) -> Steps[list[bytes]]:
     """A match may take as many steps as the pattern's length times the key's."""
-    found, count = list[bytes](), MAX_PATTERN_BYTES // max(len(pattern), 1)
+    found = list[bytes]()
+    count = MAX_PATTERN_BYTES // max(len(pattern), 1)
     yield None
     is_match = matcher(pattern).fullmatch
     for at in range(0, len(keys), count):

@@ -18,12 +18,14 @@ PIECE_BYTES = 4096  # smaller pieces of an answer are joined: each costs memory,
 
 def slices(sizes: Iterable[int]) -> Iterator[slice]:
     """Cut items of these sizes into runs within both limits; a larger item goes alone."""
-    later, start = iter(sizes), 0
+    later = iter(sizes)
+    start = 0
     some = list(islice(later, SLICE_KEYS))
     while some:
         count = max(bisect_right(list(accumulate(some)), SLICE_BYTES), 1)
         yield slice(start, start + count)
-        some, start = [*some[count:], *islice(later, count)], start + count
+        some = [*some[count:], *islice(later, count)]
+        start = start + count
 
 
 def check_all(check: Callable[[list[bytes]], object], words: list[bytes]) -> Steps[None]:

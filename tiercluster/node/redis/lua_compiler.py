@@ -37,7 +37,8 @@ MAX_PARAMETERS_BEFORE_DOTS = 2
 MAX_CACHED_BYTES = 16 * 2**20  # of sources and bytecode
 SHA_BYTES = 40
 _ENTRY_BYTES = 500
-_START_US, _BYTE_US = 200, 1.5
+_START_US = 200
+_BYTE_US = 1.5
 
 _FLAGS = {b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
 # The collector may free what the parser still uses (CVE-2025-49844).
@@ -221,10 +222,29 @@ def _function(dump: _Dump, out: bytearray) -> None:
 # --- instructions ---------------------------------------------------------------------------------
 # From the lowest bit: the operation (6 bits), A (8), C (9), B (9); or Bx (18) in place of C and B.
 
-_LOADK, _LOADNIL, _GETTABLE, _SETGLOBAL, _SETTABLE, _NEWTABLE = 1, 3, 6, 7, 9, 10
-_SELF, _ADD = 11, 12
-_UNM, _LEN, _CONCAT, _JMP, _LT, _LE, _CALL, _TAILCALL, _RETURN = 18, 20, 21, 22, 24, 25, 28, 29, 30
-_FORLOOP, _FORPREP, _TFORLOOP, _SETLIST, _CLOSURE, _VARARG = 31, 32, 33, 34, 36, 37
+_LOADK = 1
+_LOADNIL = 3
+_GETTABLE = 6
+_SETGLOBAL = 7
+_SETTABLE = 9
+_NEWTABLE = 10
+_SELF = 11
+_ADD = 12
+_UNM = 18
+_LEN = 20
+_CONCAT = 21
+_JMP = 22
+_LT = 24
+_LE = 25
+_CALL = 28
+_TAILCALL = 29
+_RETURN = 30
+_FORLOOP = 31
+_FORPREP = 32
+_TFORLOOP = 33
+_SETLIST = 34
+_CLOSURE = 36
+_VARARG = 37
 _IS_CONSTANT = 256  # a bit of B and C
 _FREE_NILS = 16  # so many take no longer than any instruction
 
@@ -256,14 +276,17 @@ def _metering_code(code: Sequence[int], constants: Sequence[bytes], spare: int) 
     meters = [known[instruction] for instruction in code]
     for at in reversed(range(len(code))) if opens else ():
         if code[at] in opens:  # nothing may come between it and its predecessor
-            meters[at - 1], meters[at] = meters[at - 1] + meters[at], b""
+            meters[at - 1] = meters[at - 1] + meters[at]
+            meters[at] = b""
     return meters
 
 
 def _meters_of(instruction: int) -> list[tuple[int, int]]:
     """The charges for an instruction, each with its operand."""
-    operation, a = instruction & 63, instruction >> 6 & 255
-    c, b = instruction >> 14 & 511, instruction >> 23
+    operation = instruction & 63
+    a = instruction >> 6 & 255
+    c = instruction >> 14 & 511
+    b = instruction >> 23
     if operation in _READS_B_AND_C:
         return [(_READ, b), (_READ, c)]
     if operation == _UNM:

@@ -75,7 +75,8 @@ def _no_attributes(*_: object) -> NoReturn:
 
 class _Run:
     def __init__(self, call: Call, budget: Budget) -> None:
-        self._call, self._budget = call, budget
+        self._call = call
+        self._budget = budget
         self._raised: list[BaseException] = []
         self._held: list[_LuaValue] = []  # until the allocator's limit is lifted
         self._lua = lua().LuaRuntime(

@@ -238,7 +238,8 @@ def _at_hand(result: LookupResult) -> Found | None:
 
 def _answers(client: ClientState, view: View, commands: list[list[bytes]]) -> bytes:
     """Run the commands, and return the body of the reply. One that fails stops no other."""
-    answers, size_bytes = [], 0
+    answers = []
+    size_bytes = 0
     for client.prefix, *request in commands:
         try:
             encoded = encode(_answer(client, view, request, is_in_script=False), client.protocol)

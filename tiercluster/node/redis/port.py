@@ -85,7 +85,8 @@ class RedisPort:
         counters: Counter[str],
     ) -> None:
         self.server = server
-        server.clock, server.counters = clock, counters
+        server.clock = clock
+        server.counters = counters
         self.time_slice = TimeSlice(clock)
         self._tracker = Tracker(self._push)
         self.executor = ClusterExecutor(
@@ -225,7 +226,8 @@ class ClusterExecutor:
     # --- at this node -----------------------------------------------------------------------------
 
     def execute(self, operation: Operation, run: Run) -> bool:
-        server, keys = self._server, operation.keys
+        server = self._server
+        keys = operation.keys
         if kind_of(operation) in server.credential.checked and self._is_denied(operation, run):
             return True
         subset = _ONE
@@ -274,7 +276,8 @@ class ClusterExecutor:
         timeout_s: float,
         words: Sequence[bytes] | None = None,
     ) -> None:
-        version, deadline_ms = self._server.router.version, int((now + timeout_s) * 1000)
+        version = self._server.router.version
+        deadline_ms = int((now + timeout_s) * 1000)
         request = Request(
             kind, rid, version, deadline_ms, self._session.client, False, fields, body, words=words
         )
@@ -292,7 +295,9 @@ class ClusterExecutor:
 
     def _finish(self, call: _LocalCall) -> bool:
         """Like `execute`, once the core has answered."""
-        run, operation, reply = call.run, call.operation, call.reply
+        run = call.run
+        operation = call.operation
+        reply = call.reply
         assert reply is not None
         status = reply.status
         if status is OK:
@@ -306,8 +311,10 @@ class ClusterExecutor:
         return True
 
     def _succeeded(self, call: _LocalCall, reply: Reply) -> bool:
-        run, operation = call.run, call.operation
-        operation.answered_by, operation.router = self._server.node, self._server.router
+        run = call.run
+        operation = call.operation
+        operation.answered_by = self._server.node
+        operation.router = self._server.router
         try:
             left_out = read_reply(operation, call.subset, reply)
         except ProtocolError as error:
@@ -320,7 +327,8 @@ class ClusterExecutor:
     def _forward(self, operation: Operation, run: Run, prior: _LocalCall | None = None) -> bool:
         """Like `execute`, through the session. ``prior``: the call that this node may have applied
         without acknowledging it."""
-        client, now = run.queue.client, self._clock()
+        client = run.queue.client
+        now = self._clock()
         if client.is_tracking:
             self._tracker.invalidate(client.id, keys_read(operation))
         if operation.node:  # it then ends as soon as a later map has taken that member's keys
@@ -333,12 +341,14 @@ class ClusterExecutor:
         # 2. Before the replica has confirmed it, the map makes that replica the owner: MOVED.
         # 3. The session sends the INCR there under a new id, where it would count a second time.
         if prior is not None:
-            node, tier_map = self._server.node, self._server.router.tier_map
+            node = self._server.node
+            tier_map = self._server.router.tier_map
             attempt.follow_up(node, tier_map.member(node), prior.rid, prior.began)
         if attempt.is_done:
             self._end(attempt, run)
             return True
-        self._forwarded[id(attempt)], self._has_unsent = run, True
+        self._forwarded[id(attempt)] = run
+        self._has_unsent = True
         return False
 
     def _end(self, attempt: Attempt, run: Run) -> None:

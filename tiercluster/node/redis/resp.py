@@ -149,7 +149,8 @@ _ARRAY = ord("*")
 _NOTHING = re.compile(rb"(?:\s*\n|\*0++\r\n|(?!))*+").match
 _COUNT = re.compile(rb"\*([0-9]{1,7})\r\n").match
 _SIZE = re.compile(rb"\$([0-9]{1,9})\r\n").match
-_FEW, _SPLIT_BYTES = 8, 2**18
+_FEW = 8
+_SPLIT_BYTES = 2**18
 _MAX_HEAD_BYTES = len(b"$123456789\r\n")
 
 Request = list[bytes]
@@ -199,7 +200,9 @@ class RequestReader:
             self._kept += data
             if len(self._kept) < self._needed:
                 return
-            data, self._kept, self._needed = bytes(self._kept), bytearray(), 0
+            data = bytes(self._kept)
+            self._kept = bytearray()
+            self._needed = 0
         at = 0
         while at < len(data):
             if not self._missing:
@@ -239,22 +242,27 @@ class RequestReader:
         return stop + 1
 
     def _read_words(self, data: bytes, at: int) -> int:
-        words, missing, began = self._words, self._missing, at
+        words = self._words
+        missing = self._missing
+        began = at
         if missing > _FEW and len(data) - at <= _SPLIT_BYTES:
             # Five times as fast, if no word has a line break in it.
             *pieces, rest = data[at:].split(b"\r\n", 2 * missing)
             left = len(rest) + (len(pieces.pop()) + 2 if len(pieces) % 2 else 0)
-            heads, found = pieces[::2], pieces[1::2]
+            heads = pieces[::2]
+            found = pieces[1::2]
             if b"\r\n".join([*heads, b""]) == b"$%d\r\n" * len(found) % tuple(map(len, found)):
                 words += found
-                at, missing = len(data) - left, missing - len(found)
+                at = len(data) - left
+                missing = missing - len(found)
         while missing and (head := _SIZE(data, at)):
             start = head.end()
             stop = start + int(head[1])
             if data[stop : stop + 2] != b"\r\n":
                 break
             words.append(data[start:stop])
-            at, missing = stop + 2, missing - 1
+            at = stop + 2
+            missing = missing - 1
         self._missing = missing
         self._size += at - began
         self._check_size(self._size)

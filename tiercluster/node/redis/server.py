@@ -67,7 +67,8 @@ def quit_(client: ClientState, args: list[bytes]) -> Answer:
 
 def reset(client: ClientState, args: list[bytes]) -> Answer:
     client.end_batch()
-    client.protocol, client.name = 2, b""
+    client.protocol = 2
+    client.name = b""
     client.prefix = DATABASES[0]
     client.is_cluster_client = client.is_tracking = False
     client.is_authenticated = not client.server.password
@@ -122,7 +123,8 @@ def hello(client: ClientState, args: list[bytes]) -> Answer:
 
 def _hello_options(client: ClientState, given: Sequence[bytes]) -> bytes | None:
     """Read AUTH and SETNAME; return the name."""
-    name, at = None, 0
+    name = None
+    at = 0
     while at < len(given):
         match given[at].upper(), len(given) - at:
             case b"AUTH", left if left > 2:
@@ -332,7 +334,8 @@ def cluster(client: ClientState, args: list[bytes]) -> Answer:
             owned = _owned(server)
             answer = [_shard(m, owned[m.id]) for m in server.router.tier_map.serving]
         case _:  # NODES
-            owned, members = _owned(server), server.router.tier_map.members
+            owned = _owned(server)
+            members = server.router.tier_map.members
             answer = Verbatim("".join(_node_line(server, m, owned[m.id]) for m in members).encode())
     client.is_cluster_client = True
     return answer
@@ -368,7 +371,8 @@ def check_owner(client: ClientState, command: Command, request: list[bytes]) -> 
 def _ranges(server: ServerState) -> Iterator[tuple[int, int, Member]]:
     """First and last hash slot of each range, and its owner. Replicas are omitted: each node is
     both a replica and an owner, which clients do not expect."""
-    tier_map, first = server.router.tier_map, 0
+    tier_map = server.router.tier_map
+    first = 0
     for owner, group in groupby(map(server.router.owner, range(SLOTS))):
         count = HASH_SLOTS_PER_SLOT * len(list(group))
         member = tier_map.member(owner) if owner else None

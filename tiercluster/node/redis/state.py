@@ -158,7 +158,9 @@ class ClientState:
         return DATABASES.index(self.prefix)
 
     def end_batch(self) -> None:
-        self.queued, self.watched, self.has_failed_watch = None, {}, False
+        self.queued = None
+        self.watched = {}
+        self.has_failed_watch = False
 
     @contextmanager
     def holding(self, size_bytes: int) -> Iterator[None]:

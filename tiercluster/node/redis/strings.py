@@ -45,7 +45,8 @@ NOT_STORED = "OOM no tier could store the value: they are full, failing or too s
 NO_FLOAT = "ERR value is not a valid float"
 # Redis calculates with the long double of x86.
 MAX_FLOAT_BYTES = 5119
-SMALLEST_FLOAT, LARGEST_FLOAT = Decimal("3.65e-4951"), Decimal("1.18973e4932")
+SMALLEST_FLOAT = Decimal("3.65e-4951")
+LARGEST_FLOAT = Decimal("1.18973e4932")
 MAX_REREADS = 3
 AT_ONE_MOMENT_BYTES = 4 * 2**20  # one reply has room for so much, also from a replica's disk
 FLOAT_US = 6  # the work of an addition, beyond that of any command
@@ -101,7 +102,8 @@ def _read_rest(client: ClientState, read: BoundedRead) -> Steps[None]:
         with client.holding(read.size_bytes):
             yield rest
         for at, data, flags in zip(left, rest.datas, rest.flags, strict=True):
-            read.datas[at], read.flags[at] = data, flags
+            read.datas[at] = data
+            read.flags[at] = flags
         read.left = tuple([left[at] for at in rest.left])
         read.size_bytes += rest.size_bytes
 
@@ -109,7 +111,8 @@ def _read_rest(client: ClientState, read: BoundedRead) -> Steps[None]:
 def get(client: ClientState, args: list[bytes]) -> CommandSteps:
     operation = GetOp((checked_key(client.prefix, args[0]),))
     yield operation
-    data, flags = operation.datas[0], operation.flags[0]
+    data = operation.datas[0]
+    flags = operation.flags[0]
     if data is None:
         client.server.misses += 1
         return None
@@ -129,7 +132,8 @@ def mget(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 def _add_texts(client: ClientState, answer: LongAnswer, keys: Sequence[bytes]) -> Steps[None]:
     read = yield from _read_all(client, keys)
-    size_bytes, missing = read.size_bytes, read.datas.count(None)
+    size_bytes = read.size_bytes
+    missing = read.datas.count(None)
     client.server.misses += missing
     client.server.hits += len(keys) - missing
     if size_bytes <= SLICE_BYTES and max(read.flags) <= RAW:
@@ -163,7 +167,8 @@ def strlen(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def getrange(client: ClientState, args: list[bytes]) -> CommandSteps:
-    start, end = integer(args[1]), integer(args[2])
+    start = integer(args[1])
+    end = integer(args[2])
     text = yield from _text(client, args[0])
     if start < 0 and end < 0 and start > end:
         return b""
@@ -175,7 +180,9 @@ def getrange(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def set_(client: ClientState, args: list[bytes]) -> Answer | CommandSteps:
-    key, value, view = checked_key(client.prefix, args[0]), args[1], client.view
+    key = checked_key(client.prefix, args[0])
+    value = args[1]
+    view = client.view
     if len(args) == 2 and view is None:
         return _set(key, value, None)
     given = options(args[2:], (b"NX", b"XX", b"GET"), b"KEEPTTL")
@@ -272,7 +279,8 @@ def getex(client: ClientState, args: list[bytes]) -> CommandSteps:
     given = options(args[1:], (), b"PERSIST")
 
     def apply(view: View, key: bytes) -> Answer:
-        text, found = view.text(key), view.entry(key)
+        text = view.text(key)
+        found = view.entry(key)
         if found and found.expires != (expires := view.expiry(given.ttl("getex", view.wall))):
             view.retime(key, expires)
         return text
@@ -299,7 +307,8 @@ def append(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def setrange(client: ClientState, args: list[bytes]) -> CommandSteps:
-    offset, patch = integer(args[1]), args[2]
+    offset = integer(args[1])
+    patch = args[2]
     if offset < 0:
         raise CommandError("ERR offset is out of range")
 

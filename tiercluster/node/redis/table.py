@@ -19,7 +19,8 @@ from .state import ClientState, Command, CommandSteps
 
 MAX_SHOWN_BYTES = 128  # of an unknown command, in its refusal
 # Of what follows a command's required arguments, unless these are keys and values.
-MAX_OPTIONS, MAX_OPTIONS_BYTES = 256, 2**16
+MAX_OPTIONS = 256
+MAX_OPTIONS_BYTES = 2**16
 # A web page can make a browser send a request to this port, whose body would be run as commands.
 # One of these comes before any body.
 HTTP_WORDS = (b"POST", b"HOST:")
@@ -247,7 +248,8 @@ def _wrong_arity(name: str) -> CommandError:
 
 def _check_subcommand(name: str, request: list[bytes]) -> None:
     word = request[1][:MAX_SHOWN_BYTES]
-    arity, text = SUBCOMMANDS[name].get(word.upper()), word.decode(errors="replace")
+    arity = SUBCOMMANDS[name].get(word.upper())
+    text = word.decode(errors="replace")
     if arity is None:
         raise CommandError(f"ERR unknown subcommand '{text}'. Try {name.upper()} HELP.")
     if not _fits(arity, request):
@@ -263,7 +265,9 @@ def _unknown(client: ClientState, request: list[bytes]) -> CommandError:
     """Count the command, and refuse it in Redis's exact wording, by which some clients detect
     features."""
     client.server.counters[counter_for(request[0])] += 1
-    name, shown, room = request[0][:MAX_SHOWN_BYTES], "", MAX_SHOWN_BYTES
+    name = request[0][:MAX_SHOWN_BYTES]
+    shown = ""
+    room = MAX_SHOWN_BYTES
     for arg in request[1:]:
         if room <= 0:
             break

@@ -89,7 +89,8 @@ class Tracker:
 
     def watch_answered(self, reply: Reply, now: float) -> None:
         """Invalidate the keys whose next change the shard would not report."""
-        watch, fields = self._unanswered.pop(reply.rid, None), reply.fields
+        watch = self._unanswered.pop(reply.rid, None)
+        fields = reply.fields
         if watch is None:
             return
         if not (isinstance(fields, Watched) and fields.subscription == self.subscription != 0):
@@ -133,7 +134,8 @@ class Tracker:
 
     def expire(self, now: float) -> None:
         """Invalidate what has expired or may not be watched; `due` says if there is more."""
-        expiries, unanswered = self._expiries, self._unanswered
+        expiries = self._expiries
+        unanswered = self._unanswered
         for _ in range(EXPIRED_PER_TURN):
             if not expiries or expiries[0][0] > now:
                 break

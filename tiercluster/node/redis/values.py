@@ -44,11 +44,13 @@ TOO_LARGE = (
 
 _INTEGER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _MAX_INTEGER_BYTES = 20
-_CBOR, _JSON = int(Encoding.CBOR), int(Encoding.JSON)
+_CBOR = int(Encoding.CBOR)
+_JSON = int(Encoding.JSON)
 _JSON_TEXT = json.JSONDecoder().raw_decode
 # Major types of CBOR, in the upper three bits of the first byte.
 _UNSIGNED, _NEGATIVE, _BYTES, _TEXT = range(4)
-_BIG, _NEGATIVE_BIG = b"\xc2", b"\xc3"
+_BIG = b"\xc2"
+_NEGATIVE_BIG = b"\xc3"
 _FLOATS = {
     b"\xf9": struct.Struct(">xe"),
     b"\xfa": struct.Struct(">xf"),

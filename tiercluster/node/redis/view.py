@@ -43,7 +43,8 @@ TOO_MUCH = (
 )
 
 _NEW = 1  # in place of a version, until the entry is committed
-_SET, _ADD = Mode.SET, Mode.ADD
+_SET = Mode.SET
+_ADD = Mode.ADD
 
 Call = Callable[[list[bytes]], Answer]
 
@@ -72,7 +73,8 @@ class View:
         self._keys = keys
         self._find = find
         self._call = call
-        self._now, self.wall = now, wall
+        self._now = now
+        self.wall = wall
         self.stored: dict[bytes, Found | None] = {}
         self.changes: dict[bytes, Found | None] = {}
         self.read_keys: set[bytes] = set()
@@ -91,15 +93,18 @@ class View:
     def abandon(self, why: Abandoned) -> NoReturn:
         """Every later `spend` raises, too, so a script cannot get around this by catching it."""
         # Not the exception is kept: by its traceback it would make a cycle with all the values.
-        self._why, self.work_left_us = why.args if self._why is None else self._why, -1
+        self._why = why.args if self._why is None else self._why
+        self.work_left_us = -1
         raise Abandoned(*self._why)
 
     @contextmanager
     def confined(self, keys: Iterable[bytes], may_write: bool) -> Iterator[Call]:
         """For a script, which may use only these encoded keys. If it raises CommandError, its
         changes are undone."""
-        all_keys, before = self._keys, self.changes.copy()
-        self._keys, self.may_write = {key for key in keys if key in all_keys}, may_write
+        all_keys = self._keys
+        before = self.changes.copy()
+        self._keys = {key for key in keys if key in all_keys}
+        self.may_write = may_write
         try:
             self.spend(len(before) // 50 + len(self._keys))
             yield self._call
@@ -107,7 +112,8 @@ class View:
             self.changes = before
             raise
         finally:
-            self._keys, self.may_write = all_keys, True
+            self._keys = all_keys
+            self.may_write = True
 
     # --- entries ----------------------------------------------------------------------------------
 
@@ -206,7 +212,8 @@ class View:
                 operation.put(at, found.value, found.flags & ENCODING)
 
     def _store(self, operation: StoreOp) -> None:
-        expires, mode = self.expiry(operation.ttl), operation.mode
+        expires = self.expiry(operation.ttl)
+        mode = operation.mode
         for at, key in enumerate(operation.keys):
             if mode is _SET or (self.entry(key) is None) == (mode is _ADD):
                 self.write(key, operation.datas[at], expires)

@@ -59,7 +59,8 @@ class Backlog:
         request is dropped, as one answer serves both."""
         if not _is_bulk(request):
             return False
-        name, size = (identity, request.client, request.rid), _size_of(request)
+        name = (identity, request.client, request.rid)
+        size = _size_of(request)
         if name not in self.waiting and self._size_bytes + size <= MAX_BYTES:
             self.waiting[name] = request
             self._size_bytes += size
@@ -69,7 +70,8 @@ class Backlog:
         """Queue or refuse a read of a clogged connection; False for any other request."""
         if request.kind not in _READS or not (identity in self.held or self._is_clogged(identity)):
             return False
-        name, size = (request.client, request.rid), _size_of(request)
+        name = (request.client, request.rid)
+        size = _size_of(request)
         if self._held_bytes + size > MAX_HELD_BYTES:
             self._shed(identity, request)
         elif self.held.setdefault(identity, OrderedDict()).setdefault(name, request) is request:

@@ -91,7 +91,8 @@ LONG_TURN_S = 2 * TICK_S  # the most that one turn counts towards a deadline of 
 ADMIN_TIMEOUT_S = 10.0  # by then the caller of an admin request has given up
 MAX_ADMIN_REQUESTS = 256  # waiting at one time
 
-_GET, _STORE = Kind.GET, Kind.STORE
+_GET = Kind.GET
+_STORE = Kind.STORE
 _OF_BACKGROUND_WORK = Kind.INSPECT, Kind.PEEK, Kind.RETIRE  # members send these, too
 
 
@@ -139,7 +140,8 @@ class ShardCore:
 
     def step(self, event: events.Event, now: float) -> list[Effect]:
         """Handle one event. Its effects must be carried out in order, before the next event."""
-        gap_s, self._last_moment = now - self._last_moment, now
+        gap_s = now - self._last_moment
+        self._last_moment = now
         if gap_s > LONG_TURN_S:
             self._was_suspended(gap_s, now)
         if type(event) is events.Requested:
@@ -160,7 +162,8 @@ class ShardCore:
     def _drain(self, now: float) -> list[Effect]:
         """Empty the outbox. The disk reads and the invalidations of one step are sent in
         batches."""
-        engine, outbox = self.engine, self._outbox
+        engine = self.engine
+        outbox = self._outbox
         if engine.cold_queue.waiting:
             engine.cold_queue.flush(now)
         if engine.invalidations.has_invalidations:
@@ -272,7 +275,8 @@ class ShardCore:
     # --- requests ---------------------------------------------------------------------------------
 
     def _request(self, identity: bytes, request: Request, now: float, has_room: bool) -> None:
-        kind, deadline = request.kind, request.deadline_ms / 1000
+        kind = request.kind
+        deadline = request.deadline_ms / 1000
         is_data = kind in DATA
         keys = keys_of(request) if is_data else ()
         origin = Origin(identity, request.rid, kind, deadline, None, keys, None, self.view.version)
@@ -409,7 +413,8 @@ class ShardCore:
             case UseMap(state) if state.map.version >= self.view.version:
                 self._use_map(state, now)
             case Withhold(nodes, ready, timeout_multiplier):
-                self._heartbeats.withheld, self._heartbeats.may_grant = nodes, ready
+                self._heartbeats.withheld = nodes
+                self._heartbeats.may_grant = ready
                 self._heartbeats.set_timeout_multiplier(timeout_multiplier)
                 self._report_turn(now)
                 self._update_gate()
@@ -455,7 +460,8 @@ class ShardCore:
         order matters because each component reads what the ones before it have computed; the
         comments say what.
         """
-        old, new = self.view.map, state.map
+        old = self.view.map
+        new = state.map
         me = new.member(self._settings.id)
         is_resumed = old.is_stopped and not new.is_stopped
         if is_resumed and self.engine.store.is_sealed and not self.engine.shutdown.is_begun:
@@ -521,7 +527,8 @@ class ShardCore:
     def _is_fully_synced(self, now: float) -> bool:
         """Whether to report this node as fully synced. A backfilling member gets its slots on that
         report, so it also waits until it has seen writes for long enough to deduplicate retries."""
-        dedup_window, agreed_at = self.engine.replica_state.dedup_window, self._ownership.agreed_at
+        dedup_window = self.engine.replica_state.dedup_window
+        agreed_at = self._ownership.agreed_at
         is_backfilling = self.view.me is not None and self.view.me.is_backfilling
         return self.engine.is_fully_synced and (
             not is_backfilling or now >= dedup_window.ready_at(agreed_at)
@@ -554,7 +561,8 @@ class ShardCore:
 
     def status(self, now: float) -> Result:
         """The answer to STATUS."""
-        stats, too_far = self.engine.stats(now), self._heartbeats.too_far()
+        stats = self.engine.stats(now)
+        too_far = self._heartbeats.too_far()
         return self.reports.report(stats, self._serving_report(now), too_far, now)
 
     def _awaited(self) -> str:
@@ -595,7 +603,8 @@ class ShardCore:
         disk = COLD in health.writable, health.tiers[COLD].is_read_only
         visits = self.engine.visits.wanted
         gist = facts, visits, is_full, sole_parts > 0, ledger, disk
-        is_news, self._reported_turn = gist != self._reported_turn, gist
+        is_news = gist != self._reported_turn
+        self._reported_turn = gist
         multiplier = self._lease.timeout_multiplier
         turn = ShardTurn(
             now,

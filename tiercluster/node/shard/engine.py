@@ -115,7 +115,8 @@ class ShardEngine:
         self.outbox = outbox = Outbox()
         self.wall = WallClock()
         self.background = background = BackgroundBudget()
-        cold_s, pace_s = settings.cold.deadline_s, settings.slowness.pace_window_s
+        cold_s = settings.cold.deadline_s
+        pace_s = settings.slowness.pace_window_s
         self.tier_health = health = TierHealth(settings, view, outbox)
         self._recovery = recovery = Recovery(settings, health, outbox)
         self.cold_queue = queue = ColdQueue(cold_s, health, recovery, outbox, pace_s)
@@ -321,7 +322,8 @@ class ShardEngine:
     def use_ownership(self, incarnation: str, changed: bool, now: float) -> None:
         """Update the slots that this node keeps, and its replication streams. The arguments come
         from `SlotOwnership`; ``changed``: the set of owned slots may have changed."""
-        tier_map, replica_state = self.view.map, self.replica_state
+        tier_map = self.view.map
+        replica_state = self.replica_state
         self.receiver.use_map(now)
         holds_nothing = self.store.is_sealed or tier_map.is_stopped
         is_new_table = replica_state.use_map(TierMap() if holds_nothing else tier_map)
@@ -399,7 +401,8 @@ class ShardEngine:
                 self.locks.table.receive(args, now)
                 return _ACK
             case UsageQuery() | TopKeysQuery():
-                usage, may_read = self._usage_for(args, now), request.sender.may_read
+                usage = self._usage_for(args, now)
+                may_read = request.sender.may_read
                 return Status.OK, encode_usage(usage.only(may_read) if may_read else usage), b""
             case Fault():
                 return self._inject(args, now) if self._settings.allow_faults else _NO_FAULTS
@@ -430,7 +433,8 @@ class ShardEngine:
         """Keep what this node holds for its next incarnation, and accept no more changes."""
         if not self.store.is_sealed:
             unsettled = self._peering.seal()
-            incarnation, unreplicated = self.replica_state.incarnation, self.sender.unreplicated()
+            incarnation = self.replica_state.incarnation
+            unreplicated = self.sender.unreplicated()
             self.shutdown.seal(self.view.map, incarnation, unreplicated, unsettled)
             self._backfill.stop()
 
@@ -558,7 +562,8 @@ class ShardEngine:
 
     def usage(self, now: float) -> NodeUsage:
         """The figures by namespace, without any key."""
-        read, ring_version = self.verbs.reads.usages(now), self.view.map.ring_version
+        read = self.verbs.reads.usages(now)
+        ring_version = self.view.map.ring_version
         return replace(
             self._census.report(now),
             read=read,
@@ -578,7 +583,8 @@ class ShardEngine:
         return replace(self.usage(now), hot=self.verbs.reads.hot_keys(now), big=self._census.big)
 
     def _tier_stats(self, place: int) -> TierStats:
-        store, hits = self.store, self.verbs.hits
+        store = self.store
+        hits = self.verbs.hits
         tier = self._sized[place]
         return TierStats(
             entries=store.count(place) + (len(store.parts) if place == COLD else 0),
@@ -597,7 +603,8 @@ class ShardEngine:
 
     def _copy_counters(self) -> tuple[tuple[str, int], ...]:
         """Of small and large values together; see `cluster/protocol/last_copies.py`."""
-        rows, parts = self.reconciler, self.parts.replicator
+        rows = self.reconciler
+        parts = self.parts.replicator
         last = rows.last_copies, parts.last_copies
         is_read = self.tier_health.tiers[COLD].is_readable and not self.view.map.is_stopped
         return (

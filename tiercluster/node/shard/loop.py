@@ -88,9 +88,12 @@ class ShardLoop:
         access: AccessCheck | None = None,
     ) -> None:
         self._access = access or AccessCheck()
-        self._core, self._step, self._shell = core, step, shell
+        self._core = core
+        self._step = step
+        self._shell = shell
         self._unread = unread
-        self._clock, self._wall_clock = clock, wall_clock
+        self._clock = clock
+        self._wall_clock = wall_clock
         self._backlog = Backlog(self.serve, clock, shell.is_clogged, self._shed)
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._is_behind = False  # the client port ran out of time in the last turn
@@ -111,7 +114,9 @@ class ShardLoop:
     def turn(self, has_messages: bool, peers: Sequence[Receive], clients: Receive | None) -> None:
         """Run one turn. The arguments say where something has arrived: from the other workers, on
         the links to peers, on the client port."""
-        core, backlog, now = self._core, self._backlog, self._clock()
+        core = self._core
+        backlog = self._backlog
+        now = self._clock()
         # Without `_is_behind` no backlog would form:
         # 1. Twenty connections each send a script that runs for long. Then a ping arrives.
         # 2. A turn serves the first script, as it has time. After that it has none to read more.
@@ -147,7 +152,8 @@ class ShardLoop:
             self._shell.do_chores(now)
 
     def _tell_time(self, before: float) -> None:
-        wall, now = self._wall_clock(), self._clock()
+        wall = self._wall_clock()
+        now = self._clock()
         self._step(TurnBegan(wall, now - before), now)
 
     def _receive(self, receive: Receive, most: int, until: float) -> bool:

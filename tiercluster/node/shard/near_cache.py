@@ -299,7 +299,8 @@ class InvalidationTable:
         self.keys_invalidated += len(watcher.changed)
         message = Invalidated(watcher.subscription, watcher.seq, keys, watcher.everything)
         self._sealed.append(InvalidationBatch(watcher.identity, message))
-        watcher.changed, watcher.everything = [], False
+        watcher.changed = []
+        watcher.everything = False
         self.has_invalidations = True
 
 
@@ -312,6 +313,7 @@ def watched(fields: Result, watching: Watching) -> Result:
     """Add the subscription and message number to a read's answer; leave other answers alone."""
     if not isinstance(fields, Values):
         return fields
-    subscription, seq = watching.subscription, watching.seq
+    subscription = watching.subscription
+    seq = watching.seq
     flags = fields.flags.translate(TO_ENCODINGS)
     return Watched(fields.sizes, flags, fields.versions, fields.ttls, subscription, seq)

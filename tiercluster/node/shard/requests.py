@@ -214,7 +214,8 @@ class Requests:
         if done is None:
             self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, _UNSEEN, now)
             return
-        origin.prior, origin.done = request.prior, done
+        origin.prior = request.prior
+        origin.done = done
         rest = rest_of(request, done)
         self._apply(origin, rest, slots_of(keys_of(rest)), now)
 
@@ -280,7 +281,8 @@ class Requests:
             return
         # The watch comes first. A read from disk takes time, and a write in that time must find it.
         watching = self._invalidations.watch(args.watcher, args.keys, slots)
-        origin.keys, origin.watching = args.keys, watching
+        origin.keys = args.keys
+        origin.watching = watching
         if args.is_peek:
             if answer := self._verbs.peek_watched(args.keys, slots, origin, now):
                 self._answer(origin, answer, now)
@@ -393,7 +395,8 @@ class Requests:
         """Remember the versions of a store that was applied but is not acknowledged. Its retry
         would otherwise store the values again, over later writes."""
         if origin.client and isinstance(fields, Stored):
-            rid, left_s = origin.prior or origin.rid, origin.kept_until - now
+            rid = origin.prior or origin.rid
+            left_s = origin.kept_until - now
             stayed = [not self._has_moved(replace(origin, keys=(key,))) for key in origin.keys]
             stored = SetKeys(origin.client, rid, left_s, origin.keys, fields.versions)
             self.retries.set_moved(stored, stayed, now)
@@ -495,7 +498,8 @@ class Gate:
         return _NO_LEASE if self.open else _CLOSED
 
     def _check_slots(self, slots: Sequence[int], version: int) -> Admission:
-        states, gained = self._ownership.slots, self._ownership.gained
+        states = self._ownership.slots
+        gained = self._ownership.gained
         for slot in slots:
             if states[slot] != _SERVED:
                 return _HANDOFF if states[slot] == SlotState.HANDOFF else _STALE
@@ -536,7 +540,8 @@ class Replies:
     def send(self, origin: Origin, status: Status, fields: Result, body: bytes, now: float) -> None:
         if origin.counted_at:
             self._background.note_answer(origin.counted_at, len(body), now)
-        version, clock_ms = self._view.version, int(now * 1000)
+        version = self._view.version
+        clock_ms = int(now * 1000)
         reply = Reply(origin.kind, origin.rid, version, clock_ms, status, fields, body)
         identity = origin.identity
         self._outbox.append(FromItself(reply) if identity is _ITSELF else ToClient(identity, reply))

@@ -86,7 +86,8 @@ class _Writes:
 
     def __init__(self, limit: int, keys_limit: int) -> None:
         self.by_idempotency_key: OrderedDict[tuple[bytes, int], _Write] = OrderedDict()
-        self._limit, self._keys_limit = limit, keys_limit
+        self._limit = limit
+        self._keys_limit = keys_limit
         self._keys = self.forgotten = 0
         self.forgotten_until = defaultdict[int, float](float)
         self.forgotten_at = 0.0
@@ -100,7 +101,8 @@ class _Writes:
         application: int,
     ) -> None:
         """Add or update a write."""
-        by_idempotency_key, keys = self.by_idempotency_key, 0
+        by_idempotency_key = self.by_idempotency_key
+        keys = 0
         if answer is not None:
             fields = answer.fields
             if type(fields) is Flags:
@@ -199,7 +201,8 @@ class RequestDedup:
     def may_have_forgotten(self, deadline: float, application: int = TRUSTED) -> bool:
         """Only this application's writes count. Otherwise another could overflow the table once,
         with deadlines a year away, and all retries would be "unknown" for that year."""
-        soon, late = self._soon.forgotten_until, self._late.forgotten_until
+        soon = self._soon.forgotten_until
+        late = self._late.forgotten_until
         return deadline <= max(soon[application], late[application])
 
     def has_forgotten_since(self, began: float) -> bool:
@@ -242,7 +245,8 @@ class Retries:
         return self.answers.forgotten + self._forgotten
 
     def remember_set(self, stored: SetKeys, epoch: int, now: float) -> None:
-        hashes, versions = array("q", map(hash, stored.keys)), array("q", stored.versions)
+        hashes = array("q", map(hash, stored.keys))
+        versions = array("q", stored.versions)
         run = _Run(hashes, versions, epoch, now, now + stored.left_s)
         self._runs.setdefault((stored.client, stored.rid), []).append(run)
         self._keys += len(hashes) + RUN_KEYS
@@ -253,7 +257,8 @@ class Retries:
     def set_moved(self, stored: SetKeys, stayed: Sequence[bool], now: float) -> None:
         """Remember a SET of this node that is not answered OK; ``stayed``: the keys not moved."""
         self.remember_set(stored, NO_EPOCH, now)
-        keys, versions = [*compress(stored.keys, stayed)], [*compress(stored.versions, stayed)]
+        keys = [*compress(stored.keys, stayed)]
+        versions = [*compress(stored.versions, stayed)]
         self.remember_set(stored._replace(keys=keys, versions=versions), self._state.epoch, now)
 
     def expire(self, now: float) -> None:
@@ -319,7 +324,8 @@ class Retries:
         is yet to be stored. None if that is unknown for any."""
         first = self.answers.answer(request.client, request.prior)
         assert isinstance(request.fields, Store)
-        keys, began = request.fields.keys, request.began_ms / 1000
+        keys = request.fields.keys
+        began = request.began_ms / 1000
         runs = self._runs.get((request.client, request.prior), [])
         if first is not None and isinstance(first.fields, Stored):
             if len(first.fields.versions) != len(keys):
@@ -377,10 +383,12 @@ def is_set(request: Request) -> bool:
 
 def rest_of(request: Request, done: Sequence[int]) -> Request:
     """The request for the keys that are not done."""
-    asked, left = request.fields, [not version for version in done]
+    asked = request.fields
+    left = [not version for version in done]
     assert isinstance(asked, Store)
     ttls = tuple(compress(asked.ttls, left)) or asked.ttls
-    keys, sizes = tuple(compress(asked.keys, left)), tuple(compress(asked.sizes, left))
+    keys = tuple(compress(asked.keys, left))
+    sizes = tuple(compress(asked.sizes, left))
     flags = bytes(compress(asked.flags, left))
     fields = replace(asked, keys=keys, sizes=sizes, flags=flags, ttls=ttls)
     body = b"".join(compress(values_of(request.body, asked.sizes), left))

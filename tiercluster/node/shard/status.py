@@ -70,7 +70,8 @@ class StatusReports:
         self, stats: ShardStats, serving: ServingChanged, too_far: Mapping[str, int], now: float
     ) -> Result:
         """Answer STATUS."""
-        view, stats = self._view, self.counted(stats)
+        view = self._view
+        stats = self.counted(stats)
         status = replace(
             node_status(self._settings, view.map, self.leader_status, serving, stats),
             too_far=too_far,

@@ -84,8 +84,10 @@ class Subscribers:
 
     def push_change(self, now: float) -> None:
         """Send the newest change of the map to all subscribers."""
-        old, tier_map = self._view.previous, self._view.map
-        update, for_members = _update(old, tier_map.for_clients), _update(old, tier_map)
+        old = self._view.previous
+        tier_map = self._view.map
+        update = _update(old, tier_map.for_clients)
+        for_members = _update(old, tier_map)
         new = [
             (e.version, encode_event(e)) for e in self._view.state.events if e.version > old.version
         ]

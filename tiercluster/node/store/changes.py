@@ -31,7 +31,8 @@ MAX_MS = 2**32 - 1
 
 _INCR = Kind.INCR
 _IDEMPOTENCY_KEY = Struct(f">{CLIENT_ID_BYTES}sQI")
-_COUNTED, _BY_KEY = COUNTED << 56, BY_KEY << 56
+_COUNTED = COUNTED << 56
+_BY_KEY = BY_KEY << 56
 
 
 def idempotency_key_of(origin: Origin, now: float) -> bytes:
@@ -67,7 +68,8 @@ def sets_in(message: Replicate) -> Iterator[SetKeys]:
         client, rid, left_ms = _IDEMPOTENCY_KEY.unpack(idempotency_key)
         start, end = end, end + len(list(run))
         if rid & _BY_KEY:
-            keys, versions = message.keys[start:end], message.versions[start:end]
+            keys = message.keys[start:end]
+            versions = message.versions[start:end]
             yield SetKeys(client, rid ^ _BY_KEY, left_ms / 1000, keys, versions)
 
 

@@ -62,7 +62,8 @@ class Probes:
         found_empty: Callable[[bool], bool],
         ledger: LedgerWriter,
     ) -> None:
-        self._queue, self._ledger = queue, ledger
+        self._queue = queue
+        self._ledger = ledger
         self._before_probe = before_probe
         self._found_empty = found_empty
         self._recovery = recovery
@@ -198,7 +199,9 @@ class RoutineProbes:
                 continue
             watch = self._watches.get(place) or self._trust(place, now)
             if is_doubted and not watch.failures:
-                watch.probes, watch.failures, watch.due = 1, 1, now + PAUSE_S
+                watch.probes = 1
+                watch.failures = 1
+                watch.due = now + PAUSE_S
             if now >= watch.due and not watch.is_probing:
                 self._begin(place, watch, now)
         self.is_idle = not any(watch.failures for watch in self._watches.values())
@@ -216,10 +219,12 @@ class RoutineProbes:
             end(probe_memory(self._store, place), now)
 
     def _end(self, place: int, watch: _Watch, outcome: ColdResult | None, now: float) -> None:
-        tier, limits = self._tier_health.tiers[place], self._limits[place]
+        tier = self._tier_health.tiers[place]
+        limits = self._limits[place]
         if self._watches.get(place) is not watch or not tier.is_readable:
             return
-        watch.is_probing, watch.due = False, now + PAUSE_S
+        watch.is_probing = False
+        watch.due = now + PAUSE_S
         watch.probes += 1
         if not isinstance(outcome, Failure):
             self._recovery.succeeded(place, True, now)

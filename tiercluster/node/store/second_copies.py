@@ -51,7 +51,8 @@ class SecondCopies:
         self._is_degraded = False  # some member counts as no copy, or is still arriving
 
     def use_map(self, now: float) -> None:
-        tier_map, before = self._view.map, self._away_since
+        tier_map = self._view.map
+        before = self._away_since
         self._away_since = {
             member.id: before.get(member.id, now)
             for member in tier_map.members
@@ -69,7 +70,8 @@ class SecondCopies:
         self._handing_back = _handing_back(tier_map)
         self._moved = set()
         if tier_map.old_ring:
-            serving, copies = serving_nodes(tier_map), tier_map.copies
+            serving = serving_nodes(tier_map)
+            copies = tier_map.copies
             present = self._ring.best(serving, copies)
             future = Ring(tier_map.new_ring).best(serving | backfilling_nodes(tier_map), copies)
             pairs = enumerate(zip(present, future, strict=True))

@@ -46,7 +46,9 @@ NAMED_SHARE = 1000  # among still more, only those with 1 / NAMED_SHARE of the b
 
 # Work is measured in microseconds, as estimated from the number of things looked at.
 STEP_US = 2000  # in one turn
-KEY_US, ROW_US, SUMMED_US = 1, 5, 0.06
+KEY_US = 1
+ROW_US = 5
+SUMMED_US = 0.06
 QUICK_ENTRIES = 2000  # so few are counted within the request, if it asks for that
 QUICK_US = 20_000
 QUICK_BURST, QUICK_PAUSE_S = 8, 0.5  # after so many in a row, there is one in each pause
@@ -83,7 +85,8 @@ class Census:
         self._quick_at = -inf
         self._names: dict[int, bytes] = {}
         self._result: NodeUsage | None = None
-        self._counted_at, self._counted_state = 0.0, self._state
+        self._counted_at = 0.0
+        self._counted_state = self._state
         self.big: tuple[tuple[bytes, int], ...] = ()
 
     @property
@@ -131,9 +134,12 @@ class Census:
 
     def _follow_slots(self, now: float) -> None:
         if self._owned != self._store.directory.owned:
-            self._owned, self._due = self._store.directory.owned, now + STABLE_AFTER_S
+            self._owned = self._store.directory.owned
+            self._due = now + STABLE_AFTER_S
             self._wish = max(self._wish, self._count.wish if self._count else Wish.NOTHING)
-            self._count, self._result, self.big = None, None, ()
+            self._count = None
+            self._result = None
+            self.big = ()
 
     def tick(self, now: float) -> None:
         self._follow_slots(now)
@@ -153,7 +159,8 @@ class Census:
 
     def _finish(self, done: _Count) -> None:
         self._count, self._result, self._names = None, done.result(), done.names
-        self._counted_at, self._counted_state = done.began, done.state
+        self._counted_at = done.began
+        self._counted_state = done.state
         self._due = done.began + max(PERIOD_S, done.work_us * PERIOD_A_US_S)
         if done.wish is Wish.KEYS:
             self.big = done.big
@@ -212,7 +219,9 @@ class _Count:
         self._uncounted = set(map(store.hashes.namespace_hash, SHARED))
         self._reads = reads
         self._locks = locks
-        self.names, self.wish, self.state = names, wish, state
+        self.names = names
+        self.wish = wish
+        self.state = state
         self.began = self._now = now
         self.work_us = 0.0
         self.big: tuple[tuple[bytes, int], ...] = ()
@@ -294,12 +303,14 @@ class _Count:
     def _count_hot(self, slot: int) -> Steps:
         store = self._store
         for keys in _pieces(list(store.directory.rows[slot])):
-            sizes, values = defaultdict[bytes, list[int]](list), store.hot.values
+            sizes = defaultdict[bytes, list[int]](list)
+            values = store.hot.values
             rows = store.visible_rows(keys, [slot] * len(keys), self._now)
             found = [(len(values[row]), key) for key, row in zip(keys, rows, strict=True) if row]
             for size_bytes, key in found:
                 sizes[key[: 1 + key[0]]].append(size_bytes + len(key))
-            expires, pairs = store.hot.expires, zip(keys, rows, strict=True)
+            expires = store.hot.expires
+            pairs = zip(keys, rows, strict=True)
             timed = Counter([key[: 1 + key[0]] for key, row in pairs if row and expires[row] < inf])
             for prefix, its in sizes.items():
                 self._sum_of(prefix).add(len(its), sum(its), max(its), timed[prefix])
@@ -317,7 +328,8 @@ class _Count:
     def _count_parts(self, value: LargeValue) -> Steps:
         """A part counts at the owner of its slot. Its position says how large the value is at
         least, so the node that has the last one knows its size."""
-        store, stored = self._store, [one.part for one in value.parts.values() if one.is_stored]
+        store = self._store
+        stored = [one.part for one in value.parts.values() if one.is_stored]
         if stored and value not in store.parts.ended and store.tier_health.live[COLD] != NOT_LIVE:
             mine = [part.size_bytes for part in stored if store.directory.owned[slot_of_part(part)]]
             size_bytes = max(part.offset + part.size_bytes for part in stored)
@@ -343,9 +355,11 @@ class _Count:
         start = 0
         stretches = []
         while start < len(words):
-            end, hashed = min(start + self._stride, len(words)), words[start] >> TAG_BITS
+            end = min(start + self._stride, len(words))
+            hashed = words[start] >> TAG_BITS
             if cuts and hashed != words[end - 1] >> TAG_BITS:
-                end, cuts = bisect_left(words, hashed + 1 << TAG_BITS, start, end), cuts - 1
+                end = bisect_left(words, hashed + 1 << TAG_BITS, start, end)
+                cuts = cuts - 1
             stretches.append((start, end))
             start = end
         return stretches, cuts

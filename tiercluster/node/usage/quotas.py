@@ -51,7 +51,9 @@ from .census import KEY_US, PIECE, STEP_US, Steps
 MAX_SAMPLE = 1024  # ranks of one kind of entries
 MAX_KEPT_ROWS = 50_000  # of one kind, from the count to the eviction; more are looked up again
 # Work is in estimated microseconds, as in the census.
-ROW_US, WORTH_US, LOOKUP_US = 0.5, 2, 5
+ROW_US = 0.5
+WORTH_US = 2
+LOOKUP_US = 5
 WRITER_US = 10_000  # that one write may have to do
 PERIOD_S = 1.0  # at least, between two routine rounds of one namespace
 TIME_SHARE = 0.02  # that all routine rounds together may take
@@ -66,16 +68,21 @@ class Quotas:
     """Follows the map's quotas, and runs their rounds."""
 
     def __init__(self, view: MapView, store: EntryStore, walk: Walk, parts: PartService) -> None:
-        self._view, self._store, self._walk, self._parts = view, store, walk, parts
+        self._view = view
+        self._store = store
+        self._walk = walk
+        self._parts = parts
         self._accounts = store.accounts
         self._rounds: dict[Account, Steps] = {}  # the next one first
         self._last: dict[Account, tuple[float, object]] = {}  # when a round began, and the state
         self._now = self._routine_at = 0.0
-        self._listing, self._listed_epoch = iter(list[None]()), -1
+        self._listing = iter(list[None]())
+        self._listed_epoch = -1
 
     def use_map(self) -> None:
         """Call it once the store knows the slots of the map."""
-        accounts, tier_map = self._accounts, self._view.map
+        accounts = self._accounts
+        tier_map = self._view.map
         if not (accounts or tier_map.quotas):
             return
         limits = dict(tier_map.quotas)
@@ -91,13 +98,16 @@ class Quotas:
         factor = min(len(placed) / takers if takers else 1, 1 / share)
         for name, limit_bytes in limits.items():
             if name not in accounts:
-                accounts[name], self._listed_epoch = Account(name), -1
-            account, sizes = accounts[name], (limit_bytes, int(limit_bytes * share), factor)
+                accounts[name] = Account(name)
+                self._listed_epoch = -1
+            account = accounts[name]
+            sizes = (limit_bytes, int(limit_bytes * share), factor)
             if (account.limit_bytes, account.share_bytes, account.part_factor) != sizes:
                 account.limit_bytes, account.share_bytes, account.part_factor = sizes
                 account.resized_at = self._view.applied_at
                 self._rounds.pop(account, None)
-                self._last[account], self._routine_at = (-inf, None), 0.0
+                self._last[account] = (-inf, None)
+                self._routine_at = 0.0
 
     def usages(self) -> tuple[Usage, ...]:
         """The members' ``charged_bytes`` add up to one copy."""
@@ -159,7 +169,8 @@ class Quotas:
         store = self._store
         is_settled = not (store.unchecked or store.ledger.unloaded)
         if is_settled and self._listed_epoch != store.directory.epoch:
-            self._listing, self._listed_epoch = self._list_shared(), store.directory.epoch
+            self._listing = self._list_shared()
+            self._listed_epoch = store.directory.epoch
         self._now = now
         next(self._listing, None)
         for account in self._ahead(1):
@@ -196,7 +207,9 @@ class Quotas:
     # --- a round ----------------------------------------------------------------------------------
 
     def _round(self, account: Account) -> Steps:
-        began, state, written_bytes = self._now, self._state, account.written_bytes
+        began = self._now
+        state = self._state
+        written_bytes = account.written_bytes
         entries = _Entries(self._store, account, lambda: self._now)
         work_us = yield from entries.choose_spared()
         # Hot comes last, so that an entry that is demoted meanwhile is not counted twice.
@@ -223,7 +236,8 @@ class Quotas:
         for prefix in SHARED:
             position = 0
             while position != END:
-                slots, ended = self._store.directory.kept, list[float]()
+                slots = self._store.directory.kept
+                ended = list[float]()
                 page = Listing(prefix, slots, position, False, LISTED_KEYS, LISTED_KEYS)
                 self._walk.read(page, ended.append, self._now)
                 yield
@@ -268,17 +282,22 @@ class _Ranking:
     evicted from the chunks of the count, whose ``evict`` must then spare later entries."""
 
     def __init__(self, chunks: Callable[[], Iterator[_Chunk]], max_kept: int = 0) -> None:
-        self._chunks, self._max_kept, self._kept = chunks, max_kept, list[_Chunk]()
+        self._chunks = chunks
+        self._max_kept = max_kept
+        self._kept = list[_Chunk]()
         self._sample: list[tuple[int, float]] = []
         self.size_bytes = 0.0
         self.pinned_bytes = 0.0
 
     def count(self) -> Generator[float, None, float]:
         """Returns its work."""
-        stride, seen, total_us = 1, 0, 0.0
+        stride = 1
+        seen = 0
+        total_us = 0.0
         for chunk in self._chunks():
             ranks, sizes, _, _, work_us = chunk
-            some, seen = slice(-seen % stride, None, stride), seen + len(ranks)
+            some = slice(-seen % stride, None, stride)
+            seen = seen + len(ranks)
             self._kept.append(chunk)
             if seen > self._max_kept:
                 self._kept.clear()
@@ -286,7 +305,8 @@ class _Ranking:
             self.pinned_bytes += sum(compress(sizes, map(_PINNED.__le__, ranks)))
             self._sample += zip(ranks[some], sizes[some], strict=True)
             if len(self._sample) > MAX_SAMPLE:
-                self._sample, stride = self._sample[::2], 2 * stride
+                self._sample = self._sample[::2]
+                stride = 2 * stride
             total_us += work_us
             yield work_us
         return total_us
@@ -320,13 +340,17 @@ class _Entries:
     """The entries of one account, internal ones included. Each is of exactly one kind."""
 
     def __init__(self, store: EntryStore, account: Account, clock: Callable[[], float]) -> None:
-        self._store, self._account, self._clock = store, account, clock
-        own, scope = Space(account.name).all_prefixes(), scope_prefix(account.name).encode()
+        self._store = store
+        self._account = account
+        self._clock = clock
+        own = Space(account.name).all_prefixes()
+        scope = scope_prefix(account.name).encode()
         self._words = [*map(store.hashes.words_of, own)]
         self._prefixes = *own, *(prefix + scope for prefix in SHARED)
         free_bytes = account.max_entry_bytes(store.parts.bytes_by_namespace[account.name])
         self._is_full = account.entry_bytes + account.written_bytes > free_bytes
-        self._is_hot_counted, self._expired_bytes = False, 0.0
+        self._is_hot_counted = False
+        self._expired_bytes = 0.0
         self._room_bytes = max(free_bytes, 0) * (1 - 1 / SLACK_SHARE)
         self._last_row = store.ledger.last_row
         self._spared_above = inf  # a merit
@@ -352,7 +376,8 @@ class _Entries:
                 is_current = leaf in ledger.index.leaves.get(slot, ())
                 own = self._words[:1]
                 rows = ledger.index.unexpired(leaf, own, self._clock()) if is_current else []
-                merits, sizes = list[int](), list[float]()
+                merits = list[int]()
+                sizes = list[float]()
                 for number, _, size in rows:
                     if (merit := self._merit(slot << ROW_BITS | number)) is not None:
                         merits.append(merit)
@@ -387,17 +412,22 @@ class _Entries:
 
     def hot(self) -> Iterator[_Chunk]:
         """By their last use. A count at the limit uses up one read of each entry."""
-        store, hot, accounts = self._store, self._store.hot, self._store.accounts
+        store = self._store
+        hot = self._store.hot
+        accounts = self._store.accounts
         is_first, self._is_hot_counted, prefixes = not self._is_hot_counted, True, self._prefixes
         for start in range(0, len(hot.policy.keys), PIECE):
             keys = [k for k in hot.policy.keys[start : start + PIECE] if k.startswith(prefixes)]
             rows = store.visible_rows(keys, slots_of(keys), self._clock())
-            keys, rows = [*compress(keys, rows)], [*filter(None, rows)]
-            freq, used_at = hot.policy.freq, accounts.used_at
+            keys = [*compress(keys, rows)]
+            rows = [*filter(None, rows)]
+            freq = hot.policy.freq
+            used_at = accounts.used_at
             accounts.cover(len(hot.values))
             for row in filter(freq.__getitem__, rows if is_first else ()):
                 used_at[row], freq[row] = accounts.clock, freq[row] - self._is_full
-            values, ranks = [hot.values[row] for row in rows], [used_at[row] for row in rows]
+            values = [hot.values[row] for row in rows]
+            ranks = [used_at[row] for row in rows]
             pins = map(self._is_pinned, keys, map(hot.flags.__getitem__, rows), values)
             for at in compress(range(len(rows)), pins):
                 ranks[at] += _PINNED
@@ -416,9 +446,11 @@ class _Entries:
 
     def shared(self) -> Iterator[_Chunk]:
         """Those in SHARED that have left hot, by age."""
-        sizes, keys = self._account.shared, [*self._account.shared]
+        sizes = self._account.shared
+        keys = [*self._account.shared]
         for start in range(0, len(keys), LISTED_KEYS):
-            some, lower = [key for key in keys[start : start + LISTED_KEYS] if key in sizes], []
+            some = [key for key in keys[start : start + LISTED_KEYS] if key in sizes]
+            lower = []
             for key, slot in zip(some, slots_of(some), strict=True):
                 if self._store.has_expired_row(key, slot, self._clock()):
                     if not self._spares_expired(sizes[key]):
@@ -449,7 +481,8 @@ class _Entries:
 
     def persistent(self) -> Iterator[_Chunk]:
         """Those without a copy in hot, by age. They count while the disk takes writes."""
-        ledger, counts = self._store.ledger, COLD in self._store.tier_health.writable
+        ledger = self._store.ledger
+        counts = COLD in self._store.tier_health.writable
 
         def evict(slot: int, rank: int, word: int) -> bool:
             # The row is only hidden until the disk has removed it, which keeps invariant I8.

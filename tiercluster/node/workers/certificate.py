@@ -13,7 +13,8 @@ from tiercluster.cluster.net.tls import fingerprint_of
 
 # Clients compare the fingerprint and read nothing else, so no clock can make it invalid.
 _NAME = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "tiercluster")])
-_SINCE, _UNTIL = datetime(2000, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
+_SINCE = datetime(2000, 1, 1, tzinfo=UTC)
+_UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
 
 
 def new_certificate() -> tuple[bytes, bytes]:

@@ -67,7 +67,8 @@ class ClientPort:
             # ZeroMQ counts its routing ids up from an unseeded rand(), and ends the process if a
             # client has chosen the next one.
             ctypes.CDLL(None).srand(int.from_bytes(os.urandom(4), signed=True))
-        self._sockets, self._has_restrictions = OpenSockets(), bool(keys and keys.restrictions)
+        self._sockets = OpenSockets()
+        self._has_restrictions = bool(keys and keys.restrictions)
         self.socket = router = context.socket(zmq.ROUTER)
         self._server_key = keys.server if keys else None
         tune(router, self._server_key)
@@ -104,7 +105,8 @@ class ClientPort:
         """Hang up on those whose key has lost its role, so that no push and no late answer reaches
         them."""
         assert self._access is not None
-        before, after = self._access.credentials, keys.credentials
+        before = self._access.credentials
+        after = keys.credentials
         self._access.use_keys(keys)
         self._has_restrictions = bool(keys.restrictions)
         kept = {key for key in before.keys() & after.keys() if after[key].role is before[key].role}
@@ -173,7 +175,8 @@ class ClientPort:
                 if source in self.connections.without_room:
                     self._find_room(source, sender)
             self._unread_requests.read(source, frames)
-            self._identities[source], self.connections.keys[source] = identity, key
+            self._identities[source] = identity
+            self.connections.keys[source] = key
             self._caller = identity, key
             self.on_request(identity, frames, sender, source not in self.connections.without_room)
 
@@ -202,7 +205,8 @@ class ClientPort:
             return True
         routing_id = identity[:-KEY_CHARACTERS] if self._access else identity
         self._poller.used.add(self.socket)
-        size, unread = sum(map(len, frames)), self.unread_answers
+        size = sum(map(len, frames))
+        unread = self.unread_answers
         try:
             if size < SMALL_BYTES:
                 send_frames(self.socket, [routing_id, *frames])
@@ -337,7 +341,8 @@ class UnknownKeys:
     and ``node`` are those of this node's keys."""
 
     def __init__(self, directory: Path, node: str) -> None:
-        self._directory, self._node = directory, node
+        self._directory = directory
+        self._node = node
         self._log_at = 0.0
 
     def report(self, key: bytes) -> None:

@@ -60,7 +60,8 @@ class ControlWorker:
         self.consensus = make_consensus(self.inbox.tell)
         self.ask_statuses = ask_statuses
         self.become_ready = on_ready
-        self._on_end, self._save = on_end, save
+        self._on_end = on_end
+        self._save = save
         self._coordinator = Coordinator(
             settings,
             token,

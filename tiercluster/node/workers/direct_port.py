@@ -82,7 +82,8 @@ class DirectPort:
         self._credentials = keys.credentials
         is_new = keys.server != self._server_key
         for protocol, client in tuple(self._connections.values()):
-            before, after = protocol.sender, self._credentials.get(protocol.key)
+            before = protocol.sender
+            after = self._credentials.get(protocol.key)
             if is_new or (before and before.role) is not (after and after.role):
                 self.tcp.drop(client)
             else:
@@ -189,7 +190,8 @@ class _DirectProtocol:
         self.output = Output()
         self.take_output = self.output.take_view
         self.is_serving = self.is_identified = self.is_finished = self.is_paused = False
-        self.wants_input, self.reads_ahead = True, False
+        self.wants_input = True
+        self.reads_ahead = False
 
     def data_received(self, data: bytes) -> None:
         if self.sender is None:
@@ -229,10 +231,12 @@ class _DirectProtocol:
         return data[TOKEN_BYTES:] if self.is_identified else b""
 
     def eof_received(self) -> None:
-        self.wants_input, self.is_finished = False, True
+        self.wants_input = False
+        self.is_finished = True
 
     def resume(self) -> None:
-        waiting, self.is_serving = self._waiting, True
+        waiting = self._waiting
+        self.is_serving = True
         while waiting and self.sender is not None and not self.output.is_full:
             self._serve(self._identity, waiting.popleft(), self.sender)
             self.is_identified = True
@@ -240,12 +244,15 @@ class _DirectProtocol:
                 break
         self.is_serving = False
         if waiting:
-            self.is_paused, self.wants_input = True, False
+            self.is_paused = True
+            self.wants_input = False
         else:
             self.is_paused, self.wants_input = False, not self.is_finished
             self.held_bytes = self._reader.held_bytes
 
     def connection_lost(self) -> None:
         self._waiting.clear()
-        self._reader, self.body, self.held_bytes = FrameReader(), None, 0
+        self._reader = FrameReader()
+        self.body = None
+        self.held_bytes = 0
         self._on_lost(self._identity)

@@ -20,11 +20,15 @@ CALL_S = 0.8  # timeout for each read, and for a complete response
 MAX_ANSWER_BYTES = 64 * 2**20
 CHUNK_BYTES = 65536
 MAX_REASON_CHARS = 200
-SCHEME, PORT = "etcd://", 2379
+SCHEME = "etcd://"
+PORT = 2379
 MAX_NAME_BYTES = 128
 MAX_SECRET_BYTES = 4096
-AUTHORITY, CERTIFICATE, KEY = "ca.crt", "tls.crt", "tls.key"
-USER, PASSWORD = "username", "password"
+AUTHORITY = "ca.crt"
+CERTIFICATE = "tls.crt"
+KEY = "tls.key"
+USER = "username"
+PASSWORD = "password"
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +70,8 @@ def load_secrets(directory: Path | None) -> EtcdSecrets:
 
 
 def _tls(directory: Path) -> ssl.SSLContext | None:
-    authority, certificate = directory / AUTHORITY, directory / CERTIFICATE
+    authority = directory / AUTHORITY
+    certificate = directory / CERTIFICATE
     if not authority.exists():
         return None
     try:
@@ -193,7 +198,8 @@ class Gateway:
     def _logged_in(self) -> HTTPConnection:
         if self._connection is None:
             secrets = load_secrets(self._secrets)
-            self._connection, self._token = self._connect(), ""
+            self._connection = self._connect()
+            self._token = ""
             if secrets.user:
                 who = {"name": secrets.user, "password": secrets.password}
                 answer = self._request(self._connection, "/v3/auth/authenticate", who)

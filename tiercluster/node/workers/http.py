@@ -56,7 +56,8 @@ from tiercluster.node.monitoring.page.turns import Turns
 from tiercluster.tiermap import NodeState, TierMap
 
 GetView = Callable[[], NodeView]
-METRICS, TEXT = CONTENT_TYPE_LATEST, "text/plain; charset=utf-8"
+METRICS = CONTENT_TYPE_LATEST
+TEXT = "text/plain; charset=utf-8"
 Response = tuple[int, bytes, str]  # status, body and its type
 REQUEST_TIMEOUT_S = 5.0  # for a whole request to arrive, and for its answer to be read
 MAX_HEAD_BYTES = 32 * 1024
@@ -242,7 +243,8 @@ def handler_of(
             super().handle()
 
         def _read_head(self) -> bytearray:
-            head, until = bytearray(), monotonic() + REQUEST_TIMEOUT_S
+            head = bytearray()
+            until = monotonic() + REQUEST_TIMEOUT_S
             while len(head) <= MAX_HEAD_BYTES:
                 if (left_s := until - monotonic()) <= 0:
                     raise TimeoutError
@@ -315,7 +317,8 @@ class StatusPage:
         self.hides_names = False
         self._usage = b""
         self._functions_lock = threading.Lock()
-        self._functions, self._functions_at = b'{"functions": [], "partial": true}', -math.inf
+        self._functions = b'{"functions": [], "partial": true}'
+        self._functions_at = -math.inf
         self._made_at = self._read_at = self._usage_at = -math.inf
         self.files = {
             f"/{file.name}": File(CONTENT_TYPES[file.name.rpartition(".")[2]], file.read_bytes())
@@ -337,7 +340,8 @@ class StatusPage:
         with self._lock:
             self._read_at = monotonic()
             if self._read_at - self._usage_at >= USAGE_FRESH_S:
-                view, turns = self._view(), self._usage_turns
+                view = self._view()
+                turns = self._usage_turns
                 asked = turns.due(view.map)
                 turns.answered(asked, self._members.usages(asked))
                 self._usage = usage_document(view, turns.statuses, turns.unasked, self.hides_names)
@@ -356,7 +360,8 @@ class StatusPage:
 
     def _make(self) -> None:
         view = self._view()
-        turns, has_keys = self._turns, self._members.has_keys
+        turns = self._turns
+        has_keys = self._members.has_keys
         asked = turns.due(view.map)
         turns.answered(asked, self._members.collect(asked))
         self._snapshot = snapshot(
@@ -409,7 +414,8 @@ class MemberReports:
     def close(self) -> None:
         for link in self._links.values():
             link.close()
-        self._links, self._answers = {}, {}
+        self._links = {}
+        self._answers = {}
         if self._context is not None:
             self._context.term()
             self._context = None
@@ -445,7 +451,8 @@ class MemberReports:
         except (zmq.ZMQError, TierclusterError):  # no descriptor is left
             self.close()
         self._gather(kind, fields, monotonic() + timeout_s)
-        least, decoded = monotonic() - kept_s, {}
+        least = monotonic() - kept_s
+        decoded = {}
         for member in others:
             at, answer = self._answers.get(member.address, {}).get(kind, (least, Result()))
             if at > least:
@@ -466,7 +473,8 @@ class MemberReports:
         self._rid += 1
         request = Request(kind, self._rid, 0, 0, self._client, False, fields)
         frames = encode_request(request)
-        unsent, waiting = set(self._links), dict(self._links)
+        unsent = set(self._links)
+        waiting = dict(self._links)
         while waiting and (now := monotonic()) < until:
             for address, link in list(waiting.items()):
                 link.read_monitor(now)

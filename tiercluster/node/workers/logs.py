@@ -60,9 +60,11 @@ class NonBlockingStream:
             self._is_late &= bool(self._waiting)
             self._changed.notify_all()
             self._changed.wait_for(lambda: self._waiting)
-            text, dropped = "".join(self._waiting), self._dropped
+            text = "".join(self._waiting)
+            dropped = self._dropped
             self._waiting.clear()
-            self._is_writing, self._dropped = True, 0
+            self._is_writing = True
+            self._dropped = 0
         return text + (f'{{"event": "log_lines_dropped", "count": {dropped}}}\n' if dropped else "")
 
 
@@ -72,7 +74,8 @@ def log_to_stderr(node: str = "") -> None:
     with suppress(OSError):  # if it is no file
         # A write that hangs would hold the lock of sys.stderr, for which the exit waits.
         own = os.fdopen(own.fileno(), "w", errors="backslashreplace", closefd=False)
-    is_terminal, stream = sys.stderr.isatty(), cast(TextIO, NonBlockingStream(own))
+    is_terminal = sys.stderr.isatty()
+    stream = cast(TextIO, NonBlockingStream(own))
     renderer = (
         structlog.dev.ConsoleRenderer() if is_terminal else structlog.processors.JSONRenderer()
     )
@@ -85,7 +88,8 @@ def log_to_stderr(node: str = "") -> None:
     # It writes a line and its end at once, so no line of `logging` can get in between.
     factory = structlog.WriteLoggerFactory(stream)
     structlog.configure(processors=[*processors, renderer], logger_factory=factory)
-    handler, named = logging.StreamHandler(stream), [structlog.stdlib.add_logger_name, *processors]
+    handler = logging.StreamHandler(stream)
+    named = [structlog.stdlib.add_logger_name, *processors]
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(renderer, foreign_pre_chain=named))
     logging.basicConfig(handlers=[handler], level=logging.WARNING)
     logging.captureWarnings(capture=True)

@@ -40,7 +40,9 @@ class MemoryWatch:
         clock: Callable[[], float],
     ) -> None:
         self._store = store
-        self._resident, self._trim, self._clock = resident, trim, clock
+        self._resident = resident
+        self._trim = trim
+        self._clock = clock
         tiers_bytes = store.hot.capacity + store.warm.capacity
         self._limit_bytes = resident() + SLACK_BYTES + int(FACTOR * tiers_bytes)
         self._work: Iterator[None] | None = None
@@ -54,9 +56,11 @@ class MemoryWatch:
         self._work = self._work or self._look(now)
         for _ in self._work:
             if (ended := self._clock()) >= until:
-                self._spent_s, self.due = self._spent_s + ended - now, ended + REST_S
+                self._spent_s = self._spent_s + ended - now
+                self.due = ended + REST_S
                 return
-        self._work, self.due = None, now + LOOK_S
+        self._work = None
+        self.due = now + LOOK_S
 
     def _look(self, now: float) -> Iterator[None]:
         entries = self._store.directory.count
@@ -70,7 +74,8 @@ class MemoryWatch:
             self._trim_at = self._clock() + PAUSE_S
 
     def _defragment(self) -> Iterator[None]:
-        before, self._spent_s = math.inf, 0.0
+        before = math.inf
+        self._spent_s = 0.0
         while self._limit_bytes < (size_bytes := self._resident()) < before - GAIN_BYTES:
             before = size_bytes
             yield from defragment(self._store)

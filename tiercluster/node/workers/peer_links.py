@@ -52,7 +52,8 @@ RARE_HEARTBEAT_MS = 30_000
 UNACKNOWLEDGED_MS = 2000  # until the kernel ends a connection with rare heartbeats (Linux)
 HANDSHAKE_MS = 3000  # even a member that is too far away must connect, so that `doctor` can say so
 BACKLOG = 512
-RECONNECT_MS, RECONNECT_MAX_MS = 50, 500
+RECONNECT_MS = 50
+RECONNECT_MAX_MS = 500
 
 
 class _Link(NamedTuple):
@@ -93,8 +94,10 @@ class PeerLinks:
         for node in list(self._links):
             if wanted.get(node) != self._links[node].address:
                 self._drop(node)
-        before, now = self._incarnations, {m.id: m.incarnation for m in tier_map.members}
-        was, mine = before.get(self._node, ""), now.get(self._node, "")
+        before = self._incarnations
+        now = {m.id: m.incarnation for m in tier_map.members}
+        was = before.get(self._node, "")
+        mine = now.get(self._node, "")
         is_back = was != mine and process_of(was) == process_of(mine)  # perhaps from a partition
         self._incarnations = now
         were_quick = self._quick
@@ -204,9 +207,11 @@ def tune(socket: zmq.Socket[bytes], pair: KeyPair | None, server: bytes | None =
     """Limit everything that can grow, and set up CURVE if there are keys. ``server``: the key that
     the peer must present, None for a server socket."""
     socket.linger = 0
-    socket.sndhwm, socket.rcvhwm = SEND_MESSAGES, RECEIVE_MESSAGES
+    socket.sndhwm = SEND_MESSAGES
+    socket.rcvhwm = RECEIVE_MESSAGES
     socket.maxmsgsize = max(MAX_BODY_BYTES, MAX_HEADER_BYTES)
-    socket.tcp_keepalive, socket.tcp_keepalive_idle = 1, KEEPALIVE_S
+    socket.tcp_keepalive = 1
+    socket.tcp_keepalive_idle = KEEPALIVE_S
     socket.handshake_ivl = HANDSHAKE_MS
     socket.backlog = BACKLOG
     if pair is None:
@@ -230,12 +235,16 @@ def _dealer(
     socket.rcvhwm = 0  # only replies to our requests arrive
     if is_quick:
         socket.heartbeat_ivl = HEARTBEAT_MS
-        socket.heartbeat_timeout, socket.heartbeat_ttl = HEARTBEAT_TIMEOUT_MS, SILENT_MS
+        socket.heartbeat_timeout = HEARTBEAT_TIMEOUT_MS
+        socket.heartbeat_ttl = SILENT_MS
     else:
-        socket.heartbeat_ivl, socket.tcp_maxrt = RARE_HEARTBEAT_MS, UNACKNOWLEDGED_MS
-        socket.heartbeat_timeout, socket.heartbeat_ttl = SILENT_MS, RARE_HEARTBEAT_MS + SILENT_MS
+        socket.heartbeat_ivl = RARE_HEARTBEAT_MS
+        socket.tcp_maxrt = UNACKNOWLEDGED_MS
+        socket.heartbeat_timeout = SILENT_MS
+        socket.heartbeat_ttl = RARE_HEARTBEAT_MS + SILENT_MS
     socket.immediate = True
     socket.connect_timeout = CONNECT_TIMEOUT_MS
-    socket.reconnect_ivl, socket.reconnect_ivl_max = RECONNECT_MS, RECONNECT_MAX_MS
+    socket.reconnect_ivl = RECONNECT_MS
+    socket.reconnect_ivl_max = RECONNECT_MAX_MS
     socket.connect(f"tcp://{way.endpoint}")
     return socket

@@ -17,7 +17,8 @@ import zmq
 from tiercluster.cluster.net.sockets import Socket, is_readable
 from tiercluster.platforms.polling import fastest_poll
 
-READ, WRITE = int(zmq.POLLIN), int(zmq.POLLOUT)
+READ = int(zmq.POLLIN)
+WRITE = int(zmq.POLLOUT)
 _MASKS = {READ: select.POLLIN, WRITE: select.POLLOUT, READ | WRITE: select.POLLIN | select.POLLOUT}
 _EVENTS = {mask: events for events, mask in _MASKS.items()}
 
@@ -65,7 +66,8 @@ class Poller(zmq.Poller):
         everything else. Empty on a timeout. A ZeroMQ socket is also ready if only its state has
         changed: reading it tells, and costs less than asking first."""
         ready: dict[Any, int] = {}
-        of_zmq, used = self._of_zmq, self.used
+        of_zmq = self._of_zmq
+        used = self.used
         # A socket that was used is asked, because its descriptor may stay silent:
         # 1. A message arrives, and the descriptor signals.
         # 2. The shard sends on that socket. ZeroMQ handles the signal on the way, and queues the

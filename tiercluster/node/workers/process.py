@@ -80,7 +80,8 @@ from .supervisor import Supervisor
 GC_THRESHOLDS = (5_000, 10, 1_000_000)
 SWITCH_INTERVAL_S = 1e-4  # measured: docs/decisions/0005-threads.md
 # Free pages go back to the system this often, which takes at most 1/5000 of the time.
-RETURN_S, RETURN_TIMES = 60.0, 5000
+RETURN_S = 60.0
+RETURN_TIMES = 5000
 INBOX_LIMIT = 10  # messages queued for the main thread; see _handle_signals
 KEPT_FREE_BYTES = 32 * 2**20  # between trims: a large answer's values, and the answer made of them
 HELLO_S = 1.5  # for another node's answer; a dead host does not even refuse the connection
@@ -197,7 +198,8 @@ class Node:
 
     def __init__(self, settings: NodeSettings, on_ready: Callable[[], None]) -> None:
         self._lock = _lock(settings.data)
-        flags, found = settings.peers, _examine(settings.data)
+        flags = settings.peers
+        found = _examine(settings.data)
         settings, saved = _plan_start(settings, found)
         self._settings = settings
         keys = _load_keys(settings)
@@ -514,7 +516,9 @@ def _ask(address: str, keys: CurveKeys | None) -> tuple[str, TierMap]:
 def _request(address: str, kind: Kind, fields: Fields, keys: CurveKeys | None) -> Result | None:
     """The answer of the node at this address; None on a timeout."""
     request = Request(kind, 1, 0, 0, os.urandom(CLIENT_ID_BYTES), False, fields)
-    context, until, is_sent = new_context(), monotonic() + HELLO_S, False
+    context = new_context()
+    until = monotonic() + HELLO_S
+    is_sent = False
     link = Link(context, address, keys)
     try:
         while (now := monotonic()) < until and not link.failed_at:

@@ -120,7 +120,9 @@ class RaftWorkers:
         deliver: Callable[[ConsensusEvent[Any]], None],
         flags: Voters = (),
     ) -> None:
-        self._settings, self._token, self._deliver = settings, token, deliver
+        self._settings = settings
+        self._token = token
+        self._deliver = deliver
         self.keys = keys
         group = groups.newest_group(settings.data)
         self._participation = groups.Participation(settings.id, group, settings.peers)
@@ -176,7 +178,9 @@ class RaftWorkers:
             self._learner.stop()
         workers = (*self._earlier, self._worker, self._learner)
         self._earlier = earlier = [one for one in workers if one and one.is_alive()]
-        self._worker, self._learner, self._learners = None, None, ()
+        self._worker = None
+        self._learner = None
+        self._learners = ()
 
         def wait() -> None:
             for one in earlier:

@@ -37,7 +37,9 @@ class Learner:
         wait: Callable[[], None],
     ) -> None:
         self.since = since
-        self._settings, self._deliver, self._wait = settings, deliver, wait
+        self._settings = settings
+        self._deliver = deliver
+        self._wait = wait
         self._reported: LearnerStatus | None = None
         self._stopping = threading.Event()
         self._wire: ZmqWire | None = None

@@ -33,15 +33,19 @@ log = logging.getLogger(__name__)
 
 MAX_QUEUED = 1000  # messages to or from one peer; more are lost, which Raft tolerates
 MAX_DRAINED = 2000  # messages in one go, so that a flood does not stop the ticks
-RECONNECT_MS, RECONNECT_MAX_MS = 50, 500
+RECONNECT_MS = 50
+RECONNECT_MAX_MS = 500
 # After a partition, TCP takes long to give up its connections; heartbeats find the dead ones.
-HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 1000, 1500
+HEARTBEAT_MS = 1000
+HEARTBEAT_TIMEOUT_MS = 1500
 HANDSHAKE_MS = 1000
 MAX_UNREAD = 10_000  # messages of one peer
 MAX_UNREAD_BYTES = 64 * 1024
 # Enough for five reconnecting voters, plus unknown peers during their handshake.
 MAX_CONNECTIONS = 256
-ZAP_VERSION, ZAP_OK, ZAP_DENIED = b"1.0", b"200", b"400"
+ZAP_VERSION = b"1.0"
+ZAP_OK = b"200"
+ZAP_DENIED = b"400"
 
 
 class ZmqWire:
@@ -108,7 +112,8 @@ class ZmqWire:
             self._dialers.pop(last).close()
         self._learner = ("", "")
         if node and node not in self._peers and _is_address(address):
-            self._learner, self._peers[node] = (node, address), address
+            self._learner = (node, address)
+            self._peers[node] = address
             self._dialers[node] = Dialer(self._opener(), address, self._keys_of(node))
 
     def _dial(self, peer: str) -> None:
@@ -183,8 +188,10 @@ class ZmqWire:
             dialer.immediate = True  # do not queue for a disconnected peer
             dialer.rcvhwm, dialer.maxmsgsize = 1, MAX_UNREAD_BYTES  # answers arrive at the listener
             dialer.connect_timeout = CONNECT_TIMEOUT_MS
-            dialer.reconnect_ivl, dialer.reconnect_ivl_max = RECONNECT_MS, RECONNECT_MAX_MS
-            dialer.heartbeat_ivl, dialer.heartbeat_timeout = HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS
+            dialer.reconnect_ivl = RECONNECT_MS
+            dialer.reconnect_ivl_max = RECONNECT_MAX_MS
+            dialer.heartbeat_ivl = HEARTBEAT_MS
+            dialer.heartbeat_timeout = HEARTBEAT_TIMEOUT_MS
             dialer.ipv6 = way.endpoint.startswith("[")
             if way.server is not None:
                 dialer.curve_serverkey = way.server
@@ -201,7 +208,8 @@ class ZmqWire:
         socket.sndhwm = socket.rcvhwm = MAX_QUEUED
         socket.maxmsgsize = MAX_MESSAGE_BYTES
         if keys:
-            socket.curve_publickey, socket.curve_secretkey = keys.public, keys.secret
+            socket.curve_publickey = keys.public
+            socket.curve_secretkey = keys.secret
         return socket
 
     # --- receiving --------------------------------------------------------------------------------

@@ -43,7 +43,9 @@ class RaftWorker(Generic[S]):
         no_vote_yet: str = "",
         prepare: Callable[[], None] | None = None,
     ) -> None:
-        self.settings, self._application, self._deliver = settings, application, deliver
+        self.settings = settings
+        self._application = application
+        self._deliver = deliver
         self._prepare = prepare
         self._driver = RaftDriver(settings, application, time.time_ns(), no_vote_yet)
         self._lock = threading.Lock()  # of the driver's proposals

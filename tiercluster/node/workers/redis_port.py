@@ -67,7 +67,8 @@ class RedisSockets:
     def use_secrets(self, secrets: RedisSecrets) -> None:
         """Use these secrets for new connections; open ones are kept, and get the new rights."""
         self._server.credential = secrets.credential
-        self._server.password, self.tcp.tls = secrets.password, secrets.tls
+        self._server.password = secrets.password
+        self.tcp.tls = secrets.tls
 
     @property
     def due(self) -> float:

@@ -12,7 +12,9 @@ SPARE_DESCRIPTORS = 256  # for files, other sockets, and connections not yet clo
 MAX_DESCRIPTORS = 16_384  # our own upper limit; each connection may cost 33 KiB
 SURPLUS = 64  # connections accepted beyond the limit, only to be told so
 REMEDY = "allow this process more open files: ulimit -n, or LimitNOFILE= in its systemd unit"
-MIN_DISK_BYTES, MAX_DISK_BYTES, DISK_SHARE = 256 * MiB, 16 * 1024 * MiB, 4
+MIN_DISK_BYTES = 256 * MiB
+MAX_DISK_BYTES = 16 * 1024 * MiB
+DISK_SHARE = 4
 
 
 def default_disk_bytes(free_bytes: int) -> int:

@@ -31,7 +31,9 @@ log = structlog.get_logger("tiercluster.node")
 
 def examine(data: Path) -> DataFound:
     """Read what a data directory says about its cluster. Damage is reported, not raised."""
-    group, peers, damage = groups.newest_group(data), None, ""
+    group = groups.newest_group(data)
+    peers = None
+    damage = ""
     try:
         peers = groups.peers_of(data, group)
     except JournalError:
@@ -39,7 +41,9 @@ def examine(data: Path) -> DataFound:
     try:
         owner, saved = _read(data / NAME)
     except (JournalError, ValueError):
-        owner, saved, damage = "", NO_STATE, f"{data / NAME} is damaged"
+        owner = ""
+        saved = NO_STATE
+        damage = f"{data / NAME} is damaged"
     return DataFound(saved, owner, group, peers, damage)
 
 
@@ -62,9 +66,11 @@ class MapSaver:
     """Writes the newest map that it was given, so that no other thread waits for the disk."""
 
     def __init__(self, data: Path, node: str, saved: MapState) -> None:
-        self._path, self._node = data / NAME, node
+        self._path = data / NAME
+        self._node = node
         self._newest = self._written = saved
-        self._wake, self._closing = threading.Event(), threading.Event()
+        self._wake = threading.Event()
+        self._closing = threading.Event()
         self._has_failed = False
         self._thread = threading.Thread(target=self._run, name="map-saver", daemon=True)
 
@@ -104,4 +110,5 @@ class MapSaver:
                 log.warning("map_not_saved", error=str(error), effect=effect)
             self._has_failed = True
         else:
-            self._written, self._has_failed = state, False
+            self._written = state
+            self._has_failed = False

@@ -87,7 +87,8 @@ class ShardWorker:
         self._cold.launch()  # the join waits for it, so let it load while the rest is set up
         self.tell_cold = self._cold.tell
         self._core = core = ShardCore(settings, token, monotonic())
-        counters, step = core.reports.counters, partial(drive, core, self)
+        counters = core.reports.counters
+        step = partial(drive, core, self)
         self._clients = ClientPort(settings, self._context, poller, keys, counters)
         self._audit = AuditLog(structlog.get_logger("tiercluster.audit").info)
         self._restrictions: Mapping[str, Rights] = {}
@@ -130,7 +131,8 @@ class ShardWorker:
     def bind(self) -> None:
         """Bind the ports; zmq.ZMQError or OSError if that fails."""
         self._clients.listener.bind()
-        direct, settings = self._direct.tcp, self._settings
+        direct = self._direct.tcp
+        settings = self._settings
         self._direct_port = (
             direct.listen(settings.direct) if settings.direct else direct.listen(settings.listen, 0)
         )
@@ -161,10 +163,15 @@ class ShardWorker:
             self.tell_control(ShardStopped(reason))
 
     def _turn_until_stopped(self) -> None:
-        core, loop, cold, redis = self._core, self._loop, self._cold, self._redis
+        core = self._core
+        loop = self._loop
+        cold = self._cold
+        redis = self._redis
         direct = self._direct.tcp
-        orders, links = self.orders.fileno(), self._peers.receivers.keys()
-        router, monitor = self._clients.socket, self._clients.connections.monitor
+        orders = self.orders.fileno()
+        links = self._peers.receivers.keys()
+        router = self._clients.socket
+        monitor = self._clients.connections.monitor
         memory = MemoryWatch(core.engine.store, resident_bytes, return_holes, monotonic)
         loop.start(boot_id(), is_cold_starting=True)
         while not core.is_stopped:
@@ -263,10 +270,13 @@ class ShardWorker:
 
     def _report_keys(self, keys: NodeKeys) -> None:
         counters = self._core.reports.counters
-        counters["old_credentials"], counters["credentials_not_reloaded"] = len(keys.old_folders), 0
+        counters["old_credentials"] = len(keys.old_folders)
+        counters["credentials_not_reloaded"] = 0
 
     def serve_tcp(self, now: float) -> None:
-        ready, direct, redis = self._ready, self._direct, self._redis
+        ready = self._ready
+        direct = self._direct
+        redis = self._redis
         others = len(ready) - (self._clients.socket in ready)
         if others or now >= direct.tcp.due:
             others -= direct.tcp.turn(ready, now)
@@ -296,7 +306,8 @@ class ShardWorker:
         return self._clients.send(identity, encode_reply(reply), reply.clock_ms / 1000)
 
     def _with_ticket(self, identity: bytes, welcome: Reply) -> Reply:
-        key, port = self._clients.key_of(identity), self._offered_port
+        key = self._clients.key_of(identity)
+        port = self._offered_port
         ticket = self._direct.ticket(key, port) if key and port else None
         return replace(welcome, body=ticket.encode()) if ticket else welcome
 

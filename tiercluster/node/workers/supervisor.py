@@ -65,7 +65,8 @@ class Supervisor:
 
 def _watchdog_s(environ: Mapping[str, str]) -> float:
     """How long systemd waits for WATCHDOG=1; infinite if it does not watch this process."""
-    microseconds, process = environ.get("WATCHDOG_USEC", ""), environ.get("WATCHDOG_PID", "")
+    microseconds = environ.get("WATCHDOG_USEC", "")
+    process = environ.get("WATCHDOG_PID", "")
     is_watched = (
         microseconds.isdecimal() and int(microseconds) and process in ("", str(os.getpid()))
     )

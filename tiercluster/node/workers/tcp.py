@@ -77,7 +77,8 @@ class TcpClient(Connection):
 
     def read(self) -> None:
         """Give the protocol what has arrived."""
-        protocol, stream = self.protocol, self.stream
+        protocol = self.protocol
+        stream = self.stream
         is_cheap = type(stream) is Stream or protocol.is_identified
         for _ in range(READS):
             try:
@@ -201,10 +202,12 @@ class TcpPort:
     def _serve_lobby(self, now: float) -> float:
         """Serve strangers while they have time left, and return when to go on. Those in the line
         are not polled. Their time is CPU time, so that a busy host does not use it up."""
-        lobby, strangers = self._lobby, self._strangers
+        lobby = self._lobby
+        strangers = self._strangers
         assert strangers is not None
         while lobby and now >= strangers.due:
-            client, began = next(iter(lobby)), time.thread_time()
+            client = next(iter(lobby))
+            began = time.thread_time()
             del lobby[client]
             if client is None:
                 self._watch_listener(READ)
@@ -318,7 +321,8 @@ class TcpPort:
         client.send(self._now)
         if client.is_idle():
             return
-        protocol, has_room = client.protocol, not client.protocol.output.is_full
+        protocol = client.protocol
+        has_room = not client.protocol.output.is_full
         if client.stream.is_over and protocol.wants_input:
             protocol.eof_received()
         if protocol.is_finished and not client.unsent_bytes:

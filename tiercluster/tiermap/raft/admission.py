@@ -82,7 +82,8 @@ class VoterAdmission:
         self._timeout_s = timeout_s
         self._since = now
         self._answers: dict[str, LogPosition] = {}
-        self._target, self._least = EMPTY_INDEX, least
+        self._target = EMPTY_INDEX
+        self._least = least
         self._has_successor = False
         self.phase = AdmissionPhase.VOTER if admitted else AdmissionPhase.COLLECTING
 

@@ -144,9 +144,13 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     ) -> None:
         if conf.dynamicMembershipChange or conf.autoTick:
             raise ValueError("voters are fixed (H4) and the worker's own thread ticks (H18)")
-        self._links, self._journal, self._snapshots = links, journal, snapshots
-        self._admission, self._admit = admission, admit
-        self._application, self._clock = application, clock
+        self._links = links
+        self._journal = journal
+        self._snapshots = snapshots
+        self._admission = admission
+        self._admit = admit
+        self._application = application
+        self._clock = clock
         self._prevote = PreVote(len(peers) + 1, conf.raftMinTimeout / 4, conf.raftMinTimeout)
         self._votes_for_us: tuple[int, set[str]] = (0, set())  # a term, and the voters in it
         self._leader_heard_at = float("-inf")
@@ -432,7 +436,8 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
                 self._step_down(message["term"])
                 self._postpone_election()
             return
-        match, upcoming = self._SyncObj__raftMatchIndex, self._SyncObj__raftNextIndex
+        match = self._SyncObj__raftMatchIndex
+        upcoming = self._SyncObj__raftNextIndex
         # H1. The library's acknowledgements carry no term. With five members:
         #   1. A leads. Some entries reach only B, whose acknowledgements are delayed.
         #   2. C is elected, and replaces those entries in A's log.
@@ -484,7 +489,8 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     def _on_entries(self, leader: Node, message: Body) -> None:
         """Raft's AppendEntries. Without entries it is a heartbeat."""
         journal = self._journal
-        prev, entries = message["prevLogIdx"], message["entries"]
+        prev = message["prevLogIdx"]
+        entries = message["entries"]
         if prev is None or prev > journal.last_index:
             self._answer_leader(leader, journal.last_index + 1, reset=True)
             return
@@ -561,7 +567,8 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         again_at = self._acknowledged_at + self.conf.leaderFallbackTimeout / 3
         if acknowledged == self._acknowledged and now < again_at:
             return False
-        self._acknowledged, self._acknowledged_at = acknowledged, now
+        self._acknowledged = acknowledged
+        self._acknowledged_at = now
         return True
 
     def _answer_leader(
@@ -653,7 +660,8 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     def _load_snapshot(self) -> None:
         """Load the snapshot at start; DamagedError if entries between it and the log are
         missing."""
-        snapshot, first = self._snapshots.read(), self._journal.first_index
+        snapshot = self._snapshots.read()
+        first = self._journal.first_index
         if first > (1 if snapshot is None else snapshot.previous[1]):
             raise DamagedError(
                 f"the log starts at entry {first}, its snapshot is missing; {REJOIN}"

@@ -48,7 +48,8 @@ class DataDirectory:
 
     def __init__(self, path: Path, marker: Marker, fsync: bool = True) -> None:
         self.path = path
-        self._marker, self._fsync = marker, fsync
+        self._marker = marker
+        self._fsync = fsync
         self._lock = _lock(path)
         try:
             self._check_marker()
@@ -70,7 +71,8 @@ class DataDirectory:
             self._lock = -1
 
     def _check_marker(self) -> None:
-        mine, found = self._marker, read_marker(self.path)
+        mine = self._marker
+        found = read_marker(self.path)
         names = {name for name in ("journal", "vote") if (self.path / name).exists()}
         if found is None:
             if names:

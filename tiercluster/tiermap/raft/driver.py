@@ -46,7 +46,9 @@ class RaftDriver(Generic[S]):
         session: int,
         no_vote_yet: str = "",
     ) -> None:
-        self._settings, self._application, self._session = settings, application, session
+        self._settings = settings
+        self._application = application
+        self._session = session
         self.sick = no_vote_yet  # the reason; empty while it is well
         self.has_vote = not no_vote_yet
         self._heal_pause_s = settings.heal_first_s
@@ -132,8 +134,10 @@ class RaftDriver(Generic[S]):
 
     def _new_states(self, member: RaftMember[S]) -> list[Applied[S]]:
         """Every version, in order: a node's replication state depends on each of them."""
-        version, founded = self._application.version, self._application.founded
-        consensus, events = member.consensus, []
+        version = self._application.version
+        founded = self._application.founded
+        consensus = member.consensus
+        events = []
         while consensus.passed:
             state = consensus.passed.popleft()
             if version(state) > version(self._state):
@@ -141,7 +145,8 @@ class RaftDriver(Generic[S]):
                 events.append(Applied(state))
         # The state is read after every tick, as a snapshot changes it without any call (H16). A
         # member that was opened anew replays its log: its states are skipped until it catches up.
-        state, last = consensus.state, self._state
+        state = consensus.state
+        last = self._state
         if state is not last and (
             version(state) >= version(last) or are_strangers(founded(state), founded(last))
         ):

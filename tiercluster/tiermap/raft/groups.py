@@ -71,7 +71,8 @@ class Participation:
 
     def after(self, tier_map: TierMap, process: str, had_vote: bool) -> Participation:
         """The role that the map gives the node. ``process``: the token of the node's process."""
-        group, me = tier_map.voters_since, tier_map.member(self.node)
+        group = tier_map.voters_since
+        me = tier_map.member(self.node)
         peers = tuple(voter for voter in tier_map.raft_voters if voter[0] != self.node)
         is_voter = peers != tier_map.raft_voters
         was_there = me is not None and me.process == process
@@ -183,7 +184,8 @@ def _fill(beside: Path, settings: RaftSettings, state: bytes, has_vote: bool) ->
 def known_before(directory: Path) -> bytes | None:
     """The state this member had when it entered the group; None once it is admitted and has the
     group's own state. JournalError if it cannot be read."""
-    marker, path = read_marker(directory), directory / "known"
+    marker = read_marker(directory)
+    path = directory / "known"
     if marker is None or (marker.admitted and (directory / "snapshot").exists()):
         return None
     data = read_file(path, MAX_SNAPSHOT_BYTES)

@@ -93,7 +93,8 @@ class Journal(JournalInterface):  # type: ignore[misc]
             raise
 
     def _read_files(self) -> tuple[Vote, bytes]:
-        vote, data = read_vote(self._vote_path), read_file(self._path, MAX_BYTES)
+        vote = read_vote(self._vote_path)
+        data = read_file(self._path, MAX_BYTES)
         if vote is None and data is not None:
             raise DamagedError(
                 f"{self._path} has no vote file beside it: it may have voted already; {REJOIN}"
@@ -241,7 +242,8 @@ class Journal(JournalInterface):  # type: ignore[misc]
         except JournalError as error:
             self._broken = error
             raise
-        self._vote, self._hint_is_dirty = vote, False
+        self._vote = vote
+        self._hint_is_dirty = False
 
     def close(self) -> None:
         """Flush, unless the disk has failed, and close."""
@@ -291,7 +293,9 @@ class Journal(JournalInterface):  # type: ignore[misc]
         except OSError as error:
             raise self._mark_broken(error) from error
         os.close(self._fd)
-        self._fd, self._end, self._durable = fd, end, end
+        self._fd = fd
+        self._end = end
+        self._durable = end
         self._entries = kept
         self._starts = list(accumulate(sizes, initial=0))[:-1]
 

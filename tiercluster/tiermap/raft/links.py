@@ -95,12 +95,16 @@ class Links(Transport):  # type: ignore[misc]
         address: str = "",
     ) -> None:
         super().__init__(None, None, ())
-        self._id, self._cluster, self._group = node_id, cluster, group
+        self._id = node_id
+        self._cluster = cluster
+        self._group = group
         self._voters = zlib.crc32(" ".join(sorted({node_id, *peers})).encode())
         self._address = address
-        self._wire, self._clock = wire, clock
+        self._wire = wire
+        self._clock = clock
         self._session = session
-        self._keep_warm_s, self._link_timeout_s = keep_warm_s, link_timeout_s
+        self._keep_warm_s = keep_warm_s
+        self._link_timeout_s = link_timeout_s
         self._peers = {peer: _Peer(Node(peer)) for peer in sorted(peers)}
         self._next_hello = clock()
         self.learner = ""  # gets answers to its hellos, and nothing else (raft_learner.py)
@@ -192,7 +196,8 @@ class Links(Transport):  # type: ignore[misc]
         is_new = hello.session > peer.session
         if is_new:
             self._mark_down(peer)
-            peer.session, peer.is_mismatch_logged = hello.session, False
+            peer.session = hello.session
+            peer.is_mismatch_logged = False
         if hello.echo == self._session:
             self._mark_up(peer)
             self.on_hello(peer.node.id, hello)
@@ -251,7 +256,8 @@ class Links(Transport):  # type: ignore[misc]
         self.on_new_session()
 
     def _mark_up(self, peer: _Peer) -> None:
-        peer.heard_at, peer.unheard_since = self._clock(), math.inf
+        peer.heard_at = self._clock()
+        peer.unheard_since = math.inf
         if not peer.is_up:
             peer.is_up = True
             self._onNodeConnected(peer.node)

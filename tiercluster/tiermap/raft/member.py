@@ -48,7 +48,8 @@ class RaftMember(Generic[S]):
         was_sick: bool = False,
     ) -> None:
         self._closers: list[Callable[[], None]] = []
-        self._settings, self._clock = settings, clock
+        self._settings = settings
+        self._clock = clock
         try:
             self._open(settings, application, open_wire, session, was_sick)
         except BaseException:
@@ -63,7 +64,8 @@ class RaftMember(Generic[S]):
         session: int,
         was_sick: bool,
     ) -> None:
-        fsync, path = settings.fsync, settings.directory
+        fsync = settings.fsync
+        path = settings.directory
         peers = frozenset(node for node, _ in settings.peers)
         marker = Marker(settings.cluster, settings.node_id, settings.group, settings.peers)
         directory = DataDirectory(path, marker, fsync)

@@ -40,8 +40,11 @@ if VERSION != "0.3.17":
 
 log = logging.getLogger(__name__)
 
-FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
-REGULAR, NO_OP = b"\x00", b"\x01"
+FOLLOWER = 0
+CANDIDATE = 1
+LEADER = 2
+REGULAR = b"\x00"
+NO_OP = b"\x01"
 COMMAND, BARRIER = b"\x00", b"\x01"  # first byte of the argument of ``append``
 MAX_COMMAND_BYTES = MAX_FRAME_BYTES + 64  # a frame as the library wraps it
 

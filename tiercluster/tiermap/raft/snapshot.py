@@ -72,7 +72,8 @@ class SnapshotStore:
         (the leader sends it again)."""
         data, is_first, is_last = chunk
         if is_first:
-            self._arriving, self._arriving_from = bytearray(), sender
+            self._arriving = bytearray()
+            self._arriving_from = sender
         if self._arriving is None or self._arriving_from != sender:
             return None
         if len(self._arriving) + len(data) > MAX_SNAPSHOT_BYTES:
@@ -81,7 +82,8 @@ class SnapshotStore:
         self._arriving += data
         if not is_last:
             return None
-        whole, self._arriving = bytes(self._arriving), None
+        whole = bytes(self._arriving)
+        self._arriving = None
         try:
             return decode(Path(f"snapshot from {sender}"), whole)
         except DamagedError:

@@ -26,8 +26,13 @@ MAX_REMEMBERED: Final = 256  # headers, by their bytes: each column of text repe
 MAX_REMEMBERED_BYTES: Final = 4096  # of each
 _UNEXPECTED = "an Arrow stream has an unexpected message"
 _V5 = 4
-_SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
-_DECIMAL, _TIMESTAMP, _BINARY_VIEW, _STRING_VIEW = 7, 10, 23, 24
+_SCHEMA = 1
+_DICTIONARY = 2
+_BATCH = 3
+_DECIMAL = 7
+_TIMESTAMP = 10
+_BINARY_VIEW = 23
+_STRING_VIEW = 24
 _DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # of a decimal, by its bits
 # From Null to LargeList, without Union (14). Later come run-end encoding and the views.
 _ALLOWED_TYPES = frozenset((*range(1, 14), *range(15, 22)))
@@ -82,7 +87,9 @@ def _checked_message(data: bytes) -> _Message:
     message = _Header(data).table_at(0)
     if message.number(0, "h") != _V5 or message.has(4):  # metadata once named a compression
         raise ValueError("an Arrow message has another version, or metadata")
-    kind, header, body_bytes = message.number(1, "B"), message.table(2), message.number(3, "Q")
+    kind = message.number(1, "B")
+    header = message.table(2)
+    body_bytes = message.number(3, "Q")
     if kind == _SCHEMA:
         _check_schema(header)
         return _Message(kind, body_bytes)
@@ -131,7 +138,8 @@ def _fields(fields: Iterable[_Table], levels: int) -> Iterator[_Table]:
 
 
 def _checked_field(field: _Table) -> _Table:
-    name, kind = field.vector(0).decode(errors="replace"), field.number(2, "B")
+    name = field.vector(0).decode(errors="replace")
+    kind = field.number(2, "B")
     if b"ARROW:extension:name" in (key for key, _ in _metadata(field, 6)):
         raise ValueError(f"{name!r:.100} has an extension type; cast it to its storage type")
     if kind in (_BINARY_VIEW, _STRING_VIEW):  # each of its cells may span all of its bytes
@@ -184,7 +192,8 @@ class _Header:
     reading stops once its vectors and strings add up to more than its size."""
 
     def __init__(self, data: bytes) -> None:
-        self._data, self._unread = data, len(data)
+        self._data = data
+        self._unread = len(data)
 
     def number(self, at: int, form: str) -> int:
         if at < 0:
@@ -208,7 +217,8 @@ class _Table:
     """A table of a FlatBuffer. A slot that is absent reads as zero, or as empty."""
 
     def __init__(self, header: _Header, at: int) -> None:
-        self._header, self._at = header, at
+        self._header = header
+        self._at = at
         self._slots = at - header.number(at, "i")
         self._slots_bytes = header.number(self._slots, "H")
 

@@ -52,7 +52,8 @@ def _decode(data: Any, mask: Any, fill: Any, is_hard: bool) -> Any:
     # Not by the constructor, which would convert the mask and the fill value.
     array = data.view(ma.MaskedArray)
     array._mask = ma.nomask if mask is None else mask
-    array._fill_value, array._hardmask = fill, is_hard
+    array._fill_value = fill
+    array._hardmask = is_hard
     return array
 
 

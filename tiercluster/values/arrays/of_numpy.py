@@ -36,7 +36,8 @@ MAX_INLINE_BYTES: Final = 8 * 1024
 SLAB_BYTES: Final = 2**20  # of an array with gaps, that are copied at a time to be hashed
 # By identity, because dtypes are equal in spite of their metadata. numpy has one object for each.
 _INLINE_DTYPES = {id(dtype): dtype.str for dtype in map(numpy.dtype, "?bhilqBHILQefdFD")}
-_ASCII, _UTF8 = b"\x93NUMPY\x01\x00", b"\x93NUMPY\x03\x00"
+_ASCII = b"\x93NUMPY\x01\x00"
+_UTF8 = b"\x93NUMPY\x03\x00"
 _HEADER_LENGTH = {_ASCII: struct.Struct("<H"), _UTF8: struct.Struct("<I")}
 _HEADER = re.compile(
     r"\{'descr': (.+), 'fortran_order': (True|False), 'shape': \(([0-9, ]{0,1400})\), \} *\n"
@@ -62,7 +63,8 @@ class Npy(Section):
 def header(dtype: Any, shape: tuple[int, ...], is_fortran: bool) -> bytes:
     """What precedes the elements. TypeError if the dtype would not come back."""
     text = f"{{'descr': {_described(dtype)}, 'fortran_order': {is_fortran}, 'shape': {shape}, }}"
-    magic, data = _ASCII if text.isascii() else _UTF8, text.encode()
+    magic = _ASCII if text.isascii() else _UTF8
+    data = text.encode()
     length = _HEADER_LENGTH[magic]
     data += b" " * (-(len(magic) + length.size + len(data) + 1) % ALIGNMENT) + b"\n"
     return magic + length.pack(len(data)) + data

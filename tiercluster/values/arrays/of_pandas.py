@@ -69,10 +69,14 @@ class _Columns(Section):
     """Neighbouring columns of one dtype, as one .npy array in Fortran order."""
 
     def __init__(self, frame: Any, first: int, end: int) -> None:
-        self._frame, self._first, self._end = frame, first, end
+        self._frame = frame
+        self._first = first
+        self._end = end
 
     def buffers(self) -> Sequence[Buffer]:
-        frame, first, end = self._frame, self._first, self._end
+        frame = self._frame
+        first = self._first
+        end = self._end
         if len(frame) < SHORT_ROWS:
             found = [numpy.asfortranarray(frame.iloc[:, first:end].to_numpy())]
         else:  # pandas 2 may copy a slice of columns
@@ -127,7 +131,8 @@ def _column_digests(block: Any) -> Iterator[bytes]:
 
 
 def _runs(frame: Any) -> Iterator[Any]:
-    dtypes, has_rows = frame.dtypes.tolist(), len(frame) > 0
+    dtypes = frame.dtypes.tolist()
+    has_rows = len(frame) > 0
     distinct = {id(one): one for one in dtypes} if has_rows else {}  # `str` takes long to make
     names = {key: one.str for key, one in distinct.items() if _is_plain(one)}
     kinds = [names.get(id(one), at) for at, one in enumerate(dtypes)]
@@ -150,13 +155,16 @@ def _is_plain(dtype: Any) -> bool:
 
 
 def _of_frame(kind: Any, notes: Any, rows: Any, labels: Any, *runs: Any) -> Any:
-    index, columns, blocks = _axis(rows), _axis(labels), [*map(_block, runs)]
+    index = _axis(rows)
+    columns = _axis(labels)
+    blocks = [*map(_block, runs)]
     starts = [*accumulate([math.prod(block.shape[1:]) for block in blocks], initial=0)]
     if starts[-1] != len(columns) or any(len(block) != len(index) for block in blocks):
         raise ValueError("the columns of a frame do not fit its labels")
     if _from_blocks is None:
         frame = _joined([*map(_as_frame, blocks)], len(columns)) if blocks else kind(index=index)
-        frame.index, frame.columns = index, columns
+        frame.index = index
+        frame.columns = columns
     else:
         places = map(numpy.arange, starts, starts[1:])
         frame = _from_blocks([*zip(map(_by_column, blocks), places, strict=True)], index, columns)
@@ -214,7 +222,8 @@ def _notes(item: Any) -> tuple[Any, ...]:
 
 def _is_own(item: Any, attribute: str) -> bool:
     """pandas reserves some names that applications also use for notes of their own."""
-    held, is_series = vars(item)[attribute], isinstance(item, pandas.Series)
+    held = vars(item)[attribute]
+    is_series = isinstance(item, pandas.Series)
     match attribute:
         case "_metadata":  # unpickling sets it; before pandas 2.1, that of a series had "name"
             usual = [*type(item)._metadata, *["name"] * is_series]
@@ -474,7 +483,8 @@ def _fits(labels: Any, offset: Any) -> bool:
 
 def _are_steps_apart(first: Any, last: Any, steps: int, offset: Any) -> bool:
     if first.unit == "ns":  # in which a span of more than 292 years overflows
-        first, last = first.as_unit("us"), last.as_unit("us")
+        first = first.as_unit("us")
+        last = last.as_unit("us")
     # Else one step past the end: in business hours, 17:00 and the next 09:00 are the same label.
     return bool(first + steps * offset == last or first + (steps + 1) * offset == last + offset)
 

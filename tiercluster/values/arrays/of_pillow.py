@@ -81,7 +81,8 @@ def _decode(mode: str, width: int, height: int, pixels: Any, *rest: Any) -> Any:
         palette = _palette(*used)
         image.im.putpalette(palette.mode, palette.mode, bytes(palette.palette))
     image.palette = None if shown is None else _palette(*shown)
-    image.info, image.format = info, file_format
+    image.info = info
+    image.format = file_format
     return image
 
 

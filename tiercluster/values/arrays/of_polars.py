@@ -134,7 +134,8 @@ def _with_order(column: Any, order: int) -> Any:
 
 def _check_sorted(column: Any, *, is_descending: bool) -> None:
     """polars trusts the flag: `max`, joins and groups give wrong results if it is false."""
-    name, is_text = column.name, column.dtype == polars.Categorical
+    name = column.name
+    is_text = column.dtype == polars.Categorical
     column = column.alias("cells")  # polars would take a name such as ``^a$`` for a pattern
     if is_text:  # compare each category once, as many cells may have the same long one
         codes = column.to_physical()
@@ -145,7 +146,8 @@ def _check_sorted(column: Any, *, is_descending: bool) -> None:
     is_sorted = not cells.null_count() and not (is_text and cells.n_unique() < len(cells))
     if is_sorted and len(cells) > 1:
         cells = cells.cast(polars.String) if is_text else cells.to_physical()
-        earlier, later = cells.head(-1), cells.slice(1)
+        earlier = cells.head(-1)
+        later = cells.slice(1)
         is_sorted = (earlier >= later if is_descending else earlier <= later).all()
     if not is_sorted:
         raise ValueError(f"the column {name!r:.100} is flagged as sorted, but is not; sort() it")

@@ -78,7 +78,8 @@ def _is_text(kind: Any) -> bool:
 
 def _is_valid_ascii(text: Any) -> bool:
     """False leaves the verdict to Arrow. The sizes of the buffers have been checked."""
-    (present, offsets, data), rows = text.buffers(), len(text)
+    (present, offsets, data) = text.buffers()
+    rows = len(text)
     if numpy is None or not data or len(data) > MAX_ASCII_BYTES * rows:
         return False
     form = _OFFSETS[str(text.type)]

@@ -21,7 +21,8 @@ _INDEXES = {
     "coo": ("coords",),
     "dia": ("offsets",),
 }
-_MAX_INT32, _MAX_INT64 = 2**31 - 1, 2**63 - 1
+_MAX_INT32 = 2**31 - 1
+_MAX_INT64 = 2**63 - 1
 _OWN = {
     *("_shape", "data", "maxprint"),
     *("has_canonical_format", "_has_canonical_format", "_has_sorted_indices"),

@@ -64,7 +64,8 @@ def _with_notes(item: Any, notes: Any) -> Any:
 
 
 def _encode_variable(variable: Any) -> list[Any]:
-    dims, held = _names(variable.dims), variable._data
+    dims = _names(variable.dims)
+    held = variable._data
     if isinstance(held, PandasIndexingAdapter):
         level = getattr(held, "level", None)
         labels = held.array if level is None else held.array.get_level_values(level)
@@ -126,11 +127,13 @@ def _contents(variables: Any, indexes: Any) -> list[Any]:
 def _of_contents(
     held: dict[str, Any], components: list[Any]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    variables, indexes = dict(_names(held)), {}
+    variables = dict(_names(held))
+    indexes = {}
     for component in components:
         index = _index(*exactly(tuple, component))
         for name, variable in index.create_variables().items():
-            variables[name], indexes[name] = _with_notes(variable, variables.get(name)), index
+            variables[name] = _with_notes(variable, variables.get(name))
+            indexes[name] = index
     if not {Variable, IndexVariable}.issuperset(map(type, variables.values())):
         raise ValueError("a coordinate lacks its index")
     return variables, indexes

@@ -81,7 +81,8 @@ def staged(narrator: Narrator, *, inject: bool = False) -> Iterator[Show]:
 
 
 def _warn_if_busy(narrator: Narrator) -> None:
-    load, processors = os.getloadavg()[0], os.cpu_count() or 1
+    load = os.getloadavg()[0]
+    processors = os.cpu_count() or 1
     if load > processors:
         narrator.say(
             f"this machine is busy (load {load:.0f} on {processors} processors): "

@@ -40,7 +40,8 @@ class FileSystem:
     how = "its ext4 file system was shut down, as in a disk failure (a new one will replace it)"
 
     def __init__(self, where: Path, images: Path) -> None:
-        self._where, self._images = where, images
+        self._where = where
+        self._images = images
         self._number = 0
         self._mount_new()
 
@@ -88,7 +89,8 @@ class Injected:
     how = "I/O errors are injected into the tier's I/O path"
 
     def __init__(self, inject: Callable[[], None], clear: Callable[[], None]) -> None:
-        self.break_, self.heal = inject, clear
+        self.break_ = inject
+        self.heal = clear
 
     def close(self) -> None:
         """There is nothing to unmount."""

@@ -120,7 +120,8 @@ class DemoReport:
         }
 
     def _phase(self, name: str) -> dict[str, Any]:
-        tally, seconds = self.phases[name], self.phase_seconds[name]
+        tally = self.phases[name]
+        seconds = self.phase_seconds[name]
         return {
             "seconds": round(seconds, 2),
             "reads": tally.reads,

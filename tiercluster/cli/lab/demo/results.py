@@ -8,7 +8,8 @@ from tiercluster.client.client import Client
 
 DISK_BYTES = 16 * 2**20
 RESULT_BYTES = 100_000
-COSTLY, COST_S = 45, 3600.0
+COSTLY = 45
+COST_S = 3600.0
 CHEAP = 400  # with their replicas, 1.6 times what the three disks hold
 
 

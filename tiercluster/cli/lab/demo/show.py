@@ -112,7 +112,8 @@ class Show:
 
     def _warm_up(self, workers: Sequence[DemoClient]) -> None:
         """Wait until each player has replayed its share once, to make hit ratios comparable."""
-        deadline, last = self.entered + WARM_UP_S, monotonic()
+        deadline = self.entered + WARM_UP_S
+        last = monotonic()
         while (now := monotonic()) < deadline and not all(w.is_through for w in workers):
             time.sleep(0.1)
             if now - last >= PROGRESS_S:
@@ -165,7 +166,8 @@ class Show:
     def _enter(self, phase: str) -> None:
         now = monotonic()
         self.phase_seconds[self.stage.phase] += now - self.entered
-        self.stage.phase, self.entered = phase, now
+        self.stage.phase = phase
+        self.entered = now
 
 
 def key_of(addresses: str, ref: TierRef) -> str:

@@ -26,7 +26,8 @@ class SharedVotes(NamedTuple):
 def slots_in_one_domain(tier_map: TierMap) -> list[tuple[str, int]]:
     """The machines, or else zones, that have all copies of some slots, and of how many; most
     first. A slot with one copy does not count."""
-    members, found = {m.id: m for m in tier_map.members}, Counter[str]()
+    members = {m.id: m for m in tier_map.members}
+    found = Counter[str]()
     for kept_by, slots in Counter(holders(tier_map)).items():
         nodes = [node for node in kept_by if node not in tier_map.unplaced]
         shared = ({level(members[node]) for node in nodes} for level in _LEVELS)
@@ -38,13 +39,15 @@ def slots_in_one_domain(tier_map: TierMap) -> list[tuple[str, int]]:
 def overloaded(tier_map: TierMap) -> tuple[str, float] | None:
     """The machine that the domains burden most when all members serve, and with what multiple of
     its share; None if none has more than OVERLOAD."""
-    present, copies = tier_map.present, tier_map.copies
+    present = tier_map.present
+    copies = tier_map.copies
     if tier_map.old_ring or not any(host for *_, host in tier_map.ring):
         return None
     machine_of = {m.id: m.machine for m in present}
     table = ring_of(tier_map).best(machine_of, copies)
     held = Counter(machine_of[node] for nodes in table for node in nodes)
-    total, shares = sum(m.weight for m in present), dict.fromkeys(held, 0.0)
+    total = sum(m.weight for m in present)
+    shares = dict.fromkeys(held, 0.0)
     for member in present:
         if member.machine in shares:
             shares[member.machine] += SLOTS * copies * member.weight / total
@@ -82,7 +85,8 @@ def shared_host(tier_map: TierMap) -> str:
 def best_new_voter(tier_map: TierMap, instead_of: str) -> Member | None:
     """A member that is UP on a machine without a vote, in a zone with the fewest votes."""
     others = [voter for voter in tier_map.voters if voter.id != instead_of]
-    machines, votes = {m.machine for m in others}, Counter(m.domain for m in others)
+    machines = {m.machine for m in others}
+    votes = Counter(m.domain for m in others)
     free = (m for m in tier_map.members if m.state is NodeState.UP and not m.raft)
     free = (m for m in free if m.machine not in machines and not m.declines_vote)
     return min(free, key=lambda m: votes[m.domain], default=None)

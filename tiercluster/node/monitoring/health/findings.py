@@ -307,7 +307,8 @@ def _by_machine(view: View, found: list[Finding]) -> Iterator[Finding]:
 def _merged(machine: Machine, alike: list[Finding]) -> Finding:
     """The words are those of the first. Where the others have their own figures, it is named as an
     example."""
-    first, subjects = alike[0], tuple(dict.fromkeys(one.subject for one in alike))
+    first = alike[0]
+    subjects = tuple(dict.fromkeys(one.subject for one in alike))
     _, slash, tier = first.subject.partition("/")
     subject = machine.name + slash + tier
     count = f"{len(machine.members)} {machine.member_noun}"
@@ -393,7 +394,8 @@ def _of_votes(view: View) -> Iterator[Finding]:
         advice = f"if this persists, cancel it with `tiercluster voter {undo} {change.node}`"
         yield Finding(FindingKind.VOTERS_CHANGING, change.node, text, advice)
     for member in view.map.members:
-        node, status = member.id, view.statuses.get(member.id)
+        node = member.id
+        status = view.statuses.get(member.id)
         if member.votes and member.state is NodeState.LEFT:
             text = f"{node} was removed but is still a voter: the cluster is one vote short"
             yield Finding(FindingKind.NO_VOTE, node, text, new_voter_for(view.map, node))
@@ -447,7 +449,8 @@ def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
 
 def _of_few_voters(view: View) -> Iterator[Finding]:
     """A finding if there are fewer than three voters, so that the quorum needs each of them."""
-    tier_map, voters = view.map, [node for node, _ in view.map.raft_voters]
+    tier_map = view.map
+    voters = [node for node, _ in view.map.raft_voters]
     if not 0 < len(voters) < growth.ENOUGH_VOTERS:
         return
     text = f"{voters[0]} is the only voter, so its machine is a single point of failure"
@@ -614,7 +617,8 @@ def _of_drains(member: Member) -> Iterator[Finding]:
 
 
 def _of_copies(view: View, member: Member) -> Iterator[Finding]:
-    node, backfill = member.id, view.backfill(member.id)
+    node = member.id
+    backfill = view.backfill(member.id)
     if not member.is_placed:
         yield from _of_unplaced(view, member)
     elif backfill.waits_for == "room" and not _has_disk(view, member):
@@ -657,7 +661,8 @@ def _at_risk(view: View, node: str, count: int) -> Finding:
 
 def _of_unplaced(view: View, member: Member) -> Iterator[Finding]:
     """What the member lacks is no finding while its disk is out, because it counts as no copy."""
-    node, ref = member.id, str(TierRef(member.id, Tier.COLD))
+    node = member.id
+    ref = str(TierRef(member.id, Tier.COLD))
     if _has_disk(view, member):
         text = f"{node} has its disk back, and is getting the replicas that it lacks"
         yield Finding(FindingKind.LACKS_COPIES, node, text + _progress(view, node), _HOLD_ON)
@@ -780,7 +785,8 @@ def _of_status(
         advice = "fix the network between it and the other members"
         yield Finding(FindingKind.CUT_OFF, node, _cut_off(node, status), advice)
     if status.version != view.map.version and node not in view.unasked:
-        has, ours = f"has version {status.version} of the map", f"version {view.map.version}"
+        has = f"has version {status.version} of the map"
+        ours = f"version {view.map.version}"
         if status.version < view.map.version:
             text = f"{node} {has} and has not caught up with {ours}"
         else:

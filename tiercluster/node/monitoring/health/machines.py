@@ -35,7 +35,8 @@ class Machine:
 def machines(tier_map: TierMap) -> list[Machine]:
     """Those of the members that have not LEFT. If all share one host, as with `dev`, each node
     counts as a machine: one line for all would say nothing."""
-    present, node_of = tier_map.present, tier_map.started_as()
+    present = tier_map.present
+    node_of = tier_map.started_as()
     is_one_host = len({m.host for m in present}) == 1
     groups: dict[str, list[Member]] = {}
     for member in sorted(present, key=_order):

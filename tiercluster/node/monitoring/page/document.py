@@ -128,7 +128,8 @@ def _machine(machine: Machine) -> dict[str, Any]:
 
 
 def _node(view: View, member: Member) -> dict[str, Any]:
-    status, backfill = view.statuses.get(member.id), view.backfill(member.id)
+    status = view.statuses.get(member.id)
+    backfill = view.backfill(member.id)
     return {
         "id": member.id,
         "address": member.address,

@@ -16,7 +16,8 @@ class Turns(Generic[T]):
     said in its last turn. ``unasked``: as in `View`."""
 
     def __init__(self, node: str, most: int) -> None:
-        self._node, self._most = node, most
+        self._node = node
+        self._most = most
         self._next = 0
         self._silent: set[str] = set()  # in their last turn
         self.statuses: dict[str, T] = {}

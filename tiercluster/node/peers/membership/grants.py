@@ -116,12 +116,14 @@ class Grants:
         # 3. A is voted out, and its successor serves while A still counts on that grant.
         # The same holds for the grants of earlier grantors. And on etcd a node that is alone needs
         # no grants, until it notices that it is cut off from the map that brings us in.
-        view, until = self._view, self._changed_at + self._longest_s
+        view = self._view
+        until = self._changed_at + self._longest_s
         for member in self._may_serve():
             holder = self._holder(member)
             ends = now + self._longest_s if member.id == view.node else until
             holder.doubted_until = max(ends, holder.granted_until, holder.doubted_until)
-        self._incarnation, self._began_in = view.incarnation, view.version
+        self._incarnation = view.incarnation
+        self._began_in = view.version
 
     def _may_serve(self) -> list[Member]:
         """The members that may hold a lease unknown to us: those that are UP, were UP in the

@@ -128,7 +128,9 @@ class Heartbeats:
     def update_members(self, now: float) -> None:
         """Take the view's new map: whom to ping, and whose grants the lease needs. See
         `ShardCore._use_map` for the order of the calls."""
-        view, new, node = self._view, self._view.map, self._settings.id
+        view = self._view
+        new = self._view.map
+        node = self._settings.id
         before = {m.id: m.incarnation for m in view.previous.members}
         for gone in self._round_trips.keys() - {m.id for m in new.present}:
             del self._round_trips[gone]
@@ -163,7 +165,8 @@ class Heartbeats:
     def _waits_for_all(self) -> bool:
         """Whether this node leads planned work that ends when all other members are fully synced: a
         drain of one of its tiers, or the move to a new ring."""
-        me, tier_map = self._view.me, self._view.map
+        me = self._view.me
+        tier_map = self._view.map
         if me is None or not me.serves:
             return False
         is_draining = any(record.admin is AdminState.DRAINING for record in me.tiers)
@@ -254,7 +257,8 @@ class Heartbeats:
         """Choose the ``count`` members to ping in turn (`_in_turn`): those pinged the longest ago.
         If this node ``asks`` for pings back, members that have not reported themselves fully synced
         come first."""
-        fully_synced_in, version = self._sender.contact.fully_synced_in, self._view.version
+        fully_synced_in = self._sender.contact.fully_synced_in
+        version = self._view.version
         pinged_at = self._renewals.pinged_at
 
         def rank(node: str) -> tuple[bool, float]:
@@ -292,7 +296,8 @@ class Heartbeats:
         """Describe this node's cluster and map history, so that the receiver can detect a stranger,
         a split brain or an outdated map (`info_received`). ``expects``: the id of the member that
         should be at the receiver's address, if any."""
-        mine, is_member = self._view.map, bool(self._view.incarnation)
+        mine = self._view.map
+        is_member = bool(self._view.incarnation)
         return ClusterInfo(
             self._settings.address,
             mine.founded,
@@ -471,7 +476,8 @@ class Heartbeats:
         brain, if the node belongs to another cluster, or if its map is newer. ``member``: the
         member on whose link this answer came; empty for a request."""
         ours = self._view.map
-        mine, theirs = ours.history, History(other.recovered_in, other.recovery, other.version)
+        mine = ours.history
+        theirs = History(other.recovered_in, other.recovery, other.version)
         is_stranger = are_strangers(other.founded, ours.founded)
         # A node without a map may be meant for a new cluster: if it has another id, or no flags.
         is_meant = other.expects == self._settings.id and not self._settings.is_sole_voter()
@@ -613,5 +619,6 @@ def latency_messages(node: str, incarnation: str, stats: ShardStats, samples: in
 
 def latency_report(paced: Paced) -> PeerLatency:
     """Decode a peer's message; ValueError if its tier is invalid."""
-    read, write = Pace(paced.read_us / 1e6, paced.reads), Pace(paced.write_us / 1e6, paced.writes)
+    read = Pace(paced.read_us / 1e6, paced.reads)
+    write = Pace(paced.write_us / 1e6, paced.writes)
     return PeerLatency(paced.node, paced.incarnation, Tier(paced.tier), (read, write))

@@ -67,7 +67,8 @@ class ServingLease:
     ) -> None:
         """Take a new map, and count the grants that were waiting for it. ``others``: the other
         grantors that are UP; ``needed``: see `grants_needed`."""
-        self._needed, self._is_on_etcd = needed, is_on_etcd
+        self._needed = needed
+        self._is_on_etcd = is_on_etcd
         # A member that just came UP counts only once it has granted: this node may apply the map
         # late, after a pause in which the newcomer has already helped to vote it out.
         others = frozenset(others)

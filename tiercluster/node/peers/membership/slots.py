@@ -116,12 +116,14 @@ class SlotOwnership:
         old, self._map = self._map, new
         self._catch_up_with_peers()
         self._use_grantors(new)
-        me, was = new.member(self._node), old.member(self._node)
+        me = new.member(self._node)
+        was = old.member(self._node)
         has_backfilled = me and was and was.is_backfilling and was.incarnation == me.incarnation
         if new.ring_version != old.ring_version or (
             me and me.is_backfilling and not has_backfilled
         ):
-            self._awaited, self.agreed_at = new.version, math.inf
+            self._awaited = new.version
+            self.agreed_at = math.inf
         if new.ring_version == old.ring_version and old.version:
             self._complete_handoff(now)
             return self._joined_without_serving(me)
@@ -165,8 +167,12 @@ class SlotOwnership:
 
     def _assign(self, new: TierMap) -> None:
         """Apply a new ring to every slot, and raise the map version that the handoff waits for."""
-        node, slots, gained, ring_version = self._node, self.slots, self.gained, new.ring_version
-        assigned, unassigned = _NEXT[SlotEvent.ASSIGNED], _NEXT[SlotEvent.UNASSIGNED]
+        node = self._node
+        slots = self.slots
+        gained = self.gained
+        ring_version = new.ring_version
+        assigned = _NEXT[SlotEvent.ASSIGNED]
+        unassigned = _NEXT[SlotEvent.UNASSIGNED]
         for slot, owner in enumerate(ring_of(new).owners(serving_nodes(new))):
             was = slots[slot]
             slots[slot] = (assigned if owner == node else unassigned)[was]
@@ -210,7 +216,9 @@ class SlotOwnership:
         needed = half_of(len(self._grantors))
         is_waiting = self._required or self._awaited
         if is_waiting and sum(map(self._has_confirmed, self._grantors_up)) >= needed:
-            self._required, self._awaited, self.agreed_at = 0, 0, now
+            self._required = 0
+            self._awaited = 0
+            self.agreed_at = now
             self._move_all(SlotEvent.CONFIRMED)
 
     def _has_confirmed(self, member: Member) -> bool:

@@ -47,7 +47,8 @@ class TimeoutMultiplier:
         so that one outlier cannot slow failure detection much."""
         lately_s = self._longest_lately_s(now)
         silence_s = min(silence_s, 2 * max(lately_s, self._least_s))
-        self._longest_s, self._at = max(silence_s, lately_s), now
+        self._longest_s = max(silence_s, lately_s)
+        self._at = now
 
     def stalled(self, stalled_s: float, now: float) -> None:
         """Count the stall of a local worker like a member's silence, since both indicate a busy

@@ -54,7 +54,8 @@ class Auditor:
     def _next_entries(self, now: float) -> dict[str, list[Entry]]:
         """Choose the next sample to audit, grouped by the owner to ask: up to KEYS visible entries
         in hot, from the next replicated slot that has any."""
-        owner_of, directory = self._replica_state.owner_of, self._store.directory
+        owner_of = self._replica_state.owner_of
+        directory = self._store.directory
         found: defaultdict[str, list[Entry]] = defaultdict(list)
         count = 0
         for _ in range(SLOTS):

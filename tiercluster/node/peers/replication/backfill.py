@@ -213,14 +213,16 @@ class Backfill:
     def _advance_repair(self, job: _BackfillJob, now: float) -> None:
         """Copy the next keys. The node's backfill waits, and then asks anew what the node has."""
         if backfill := self._jobs.get(job.node):
-            backfill.due, backfill.check = now + REPAIRS_S, None
+            backfill.due = now + REPAIRS_S
+            backfill.check = None
         is_cut = job.node and not self._sender.epoch(job.node)
         if is_cut or not (job.wanted or job.is_busy or now < job.due):
             del self._repairs[job.node]
         elif self._is_due(job, now):
             step = self._step(job, now)
             keys = [(key, slot_of(key)) for key in islice(job.wanted, step.entries)]
-            act, job.is_busy = partial(self._repaired, job, keys), True
+            act = partial(self._repaired, job, keys)
+            job.is_busy = True
             query = Query(keys, act, None, now + 2 * TIMEOUT_S, max_bytes=step.size_bytes)
             query.is_background = True
             query.doubts_absence = True
@@ -267,7 +269,8 @@ class Backfill:
         which versions the replica has, compare those with our disk, and then list the remaining
         keys."""
         if not any(slot >= job.position >> WORD_BITS for slot in job.tickets):
-            job.position, job.check = 0, None
+            job.position = 0
+            job.check = None
         job.page = sorted(slot for slot in job.tickets if slot >= job.position >> WORD_BITS)
         check = job.check
         step = self._step(job, now)
@@ -282,13 +285,16 @@ class Backfill:
             listing = Listing(b"", job.page, job.position, heads=False, most_bytes=step.size_bytes)
             listing.enough = listing.most = step.entries
             listing.gives_up = self.gives_up(now)
-            listing.until, listing.skips = check.end, check.kept
+            listing.until = check.end
+            listing.skips = check.kept
             self._walk.keys(listing, partial(self._listed, job, listing.fetched), now)
 
     def _offered(self, job: _BackfillJob, check: Check | None, now: float) -> None:
         """Save the replica's list of the versions on its disk, so that those entries are not sent
         again. If no list came, ask again after a pause."""
-        job.check, job.is_busy, job.due = check, False, now if check else now + PAUSE_S
+        job.check = check
+        job.is_busy = False
+        job.due = now if check else now + PAUSE_S
 
     def _compared(self, job: _BackfillJob, check: Check, same: list[Same], now: float) -> None:
         """Tell the replica to keep the entries that are current, unless the job was abandoned."""
@@ -304,7 +310,8 @@ class Backfill:
     ) -> None:
         """Start to copy a page of keys; if it could not be listed, try again after a pause."""
         if page is None or self._jobs.get(job.node) is not job:
-            job.is_busy, job.due = False, now + PAUSE_S
+            job.is_busy = False
+            job.due = now + PAUSE_S
             return
         keys, job.position = page
         job.unpaid_s += PAGE_S + work_of(checks=len(keys))

@@ -108,7 +108,8 @@ class Checks:
             # An unconfirmed change is sent even if this replica has it, so that it enters the
             # replica's uncommitted suffix.
             unconfirmed = self._sender.unconfirmed_versions() if offer.versions else set()
-            versions, runs = iter(offer.versions), zip(offer.slots, offer.counts, strict=False)
+            versions = iter(offer.versions)
+            runs = zip(offer.slots, offer.counts, strict=False)
             offered = {slot: set(islice(versions, max(n, 0))) - unconfirmed for slot, n in runs}
             end = END if offer.slot < 0 else offer.slot << WORD_BITS | offer.word
             then(Check(node, frozenset(slots), first, end, offered, first if offered else end), now)
@@ -174,7 +175,8 @@ class Checks:
                 for slot, words in spans(slots, first, end)
                 if (its := [row[-1] for row in self._versions.rows(slot, words)])
             }
-            counts, versions = tuple(map(len, by_slot.values())), tuple(chain(*by_slot.values()))
+            counts = tuple(map(len, by_slot.values()))
+            versions = tuple(chain(*by_slot.values()))
             after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
             self._outbox.answer(origin, (OK, Offer(tuple(by_slot), counts, versions, *after), b""))
 

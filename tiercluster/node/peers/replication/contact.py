@@ -37,7 +37,8 @@ class Contact:
         """Track the other members that are UP in a new map. A new incarnation does not inherit the
         silence or the clock of the previous one, and is watched until it answers."""
         if version != self._version:
-            self._version, self._version_at = version, now
+            self._version = version
+            self._version_at = now
         known, self._incarnations = self._incarnations, incarnations
         same = {node for node, one in incarnations.items() if known.get(node) == one}
         self._heard = {node: at for node, at in self._heard.items() if node in same}
@@ -97,7 +98,8 @@ class Contact:
         ``asked_at`` and ``now`` (Cristian, 1989). The estimate moves only as far as these bounds
         force it to, so a slow answer does not spoil what a quick one has shown."""
         if self._incarnations.get(node) == incarnation:
-            least, most = clock - now, clock - asked_at
+            least = clock - now
+            most = clock - asked_at
             self._offsets[node] = min(max(self._offsets.get(node, most), least), most)
 
     def clock_ms(self, node: str, now: float) -> int:

@@ -67,7 +67,8 @@ class Intake:
 
     def take(self, record: Record, slot: int, expires: float, now: float) -> None:
         """Store a copy that a backfill has brought, or decline it."""
-        store, key = self._store, record.key
+        store = self._store
+        key = record.key
         wish = self._wishes.get(key)
         is_volatile = not record.flags & PERSISTENT
         usual = self._rule.evicts(self._view.node, slot, now, is_volatile=is_volatile)
@@ -108,7 +109,8 @@ class Intake:
         """Have slots backfilled again once the outage is over, or has become long."""
         if not self._postponed:
             return
-        view, completeness = self._view, self._store.completeness
+        view = self._view
+        completeness = self._store.completeness
         before, self._judged = self._judged, (view.version, self._rule.expected(now))
         if before != self._judged:
             rule = partial(self._rule.evicts, view.node, now=now)
@@ -173,7 +175,8 @@ class Intake:
     def _state_of(
         self, key: bytes, slot: int, worth: int, evicts: Evicts, put_off: Container[int], now: float
     ) -> RowState:
-        store, me = self._store, self._view.me
+        store = self._store
+        me = self._view.me
         if (state := self.without_need(key, slot, worth, now)) is not None:
             return state
         is_coming = store.ledger.worth(key, slot) or (me is not None and me.is_backfilling)

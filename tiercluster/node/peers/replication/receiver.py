@@ -157,7 +157,8 @@ class ReplicationReceiver:
             if known.get(node) != source.incarnation:
                 del self._sources[node]
         self.temporary_replicas.use_map(self._view.map, now)
-        self._request_at, self.is_asking = 0.0, True
+        self._request_at = 0.0
+        self.is_asking = True
 
     def use_min_epochs(self) -> None:
         """Drop the uncommitted suffix of slots whose minimum epoch has changed. Their entries are
@@ -247,7 +248,8 @@ class ReplicationReceiver:
                 why = _GAP
         if why:
             self._refused += 1
-        pressure, is_query = self._tiering.pressure, message.seq == QUERY_SEQ
+        pressure = self._tiering.pressure
+        is_query = message.seq == QUERY_SEQ
         rest_ms = self._count_copies(message, now) if _COPY in message.kinds and not why else 0
         lag = None
         if applied and (own_lag := self._sources[message.node].lag).due:
@@ -323,7 +325,8 @@ class ReplicationReceiver:
         sent_at = min(message.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
         if message.logs:
             self._peering.follow(message.node, message.logs)
-        columns, clear = self._apply_ops(message, body, sent_at, now), None
+        columns = self._apply_ops(message, body, sent_at, now)
+        clear = None
         for keep in keeps_in(message, sent_at) if message.kept else ():
             if 0 <= keep.slot < SLOTS and self._replica_state.owner_of(keep.slot) == message.node:
                 self._checks.keep(keep)
@@ -459,14 +462,16 @@ class ReplicationReceiver:
             return
         if now < self._request_at:
             return
-        has_come, self._messages_then = self._messages > self._messages_then, self._messages
+        has_come = self._messages > self._messages_then
+        self._messages_then = self._messages
         self._request_at = now + (REQUEST_AGAIN_S if has_come else REQUEST_SOON_S)
         self.is_asking = self.is_put_off = False
         if self._tiering.pressure & Pressure.NO_ROOM:
             return
         put_off = self.put_off(now)
         for owner, wanted in self._replica_state.wanted(now).items():
-            member, slots = self._view.map.member(owner), [s for s in wanted if s not in put_off]
+            member = self._view.map.member(owner)
+            slots = [s for s in wanted if s not in put_off]
             self.is_put_off |= len(slots) < len(wanted)
             if member is not None and slots:
                 self.is_asking, ticket = True, self._store.completeness.ticket
@@ -491,7 +496,8 @@ class ReplicationReceiver:
         own, or that the sender does not hold, are ignored."""
         message = request.fields
         assert isinstance(message, StartBackfill)
-        me, sender = self._view.me, self._view.map.member(message.node)
+        me = self._view.me
+        sender = self._view.map.member(message.node)
         is_ours = me is not None and me.incarnation == message.to
         if not is_ours or sender is None or sender.incarnation != message.incarnation:
             return _STALE_BACKFILL

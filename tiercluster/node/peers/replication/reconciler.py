@@ -224,7 +224,8 @@ class Reconciler:
         """Count the latest reads for their rows, here and on the replicas."""
         ledger = self._ledger
         counts = self._recent.pop(now, is_wanted=ledger.is_used or self._sender.is_on)
-        keys, worths = [*zip(counts, slots_of([*counts]), strict=True)], dict[bytes, int]()
+        keys = [*zip(counts, slots_of([*counts]), strict=True)]
+        worths = dict[bytes, int]()
         for key, slot in keys:
             worth = ledger.worth(key, slot) if ledger.is_used else 0
             worths[key] = with_hits(worth, hits_in(worth) + counts[key])
@@ -239,7 +240,8 @@ class Reconciler:
 
     def _note_reads(self, note: NoteReads, now: float) -> None:
         """A value may have become valuable only after this node had evicted or declined it."""
-        store, lacking = self._store, list[bytes]()
+        store = self._store
+        lacking = list[bytes]()
         for key, slot, worth in zip(note.keys, slots_of(note.keys), note.worths, strict=True):
             is_row = bytes_in(worth) > 1
             if is_row:
@@ -298,7 +300,8 @@ class Reconciler:
             store.completeness.thin(slots.intersection(store.directory.kept))
 
     def _say_too_large(self) -> None:
-        keys, self._ledger.too_large = [*self._ledger.too_large.items()], {}
+        keys = [*self._ledger.too_large.items()]
+        self._ledger.too_large = {}
         # The log may take such an entry, but evicts it without a word.
         self._store.completeness.thin(slot for _, slot in keys)
         for node, its in self._by_other_holder(keys).items():
@@ -342,7 +345,9 @@ class Reconciler:
 
     def _consider(self, offer: OfferRows, now: float) -> bytes:
         """A `RowState` for each key. Those that are wanted are asked for, at their owners."""
-        table, put_off, states = self._replica_state.table, self._put_off(now), bytearray()
+        table = self._replica_state.table
+        put_off = self._put_off(now)
+        states = bytearray()
         for key, slot, worth in zip(offer.keys, slots_of(offer.keys), offer.worths, strict=True):
             if self._view.node in table[slot]:
                 self._ledger.note_hits(key, slot, hits_in(worth))
@@ -494,9 +499,12 @@ class _Offers:
                 self._pass.start(self._offer_all(), now)
 
     def _offer_all(self) -> Steps[None]:
-        began, confirmed, worths = self._now, self._confirmed, self._ledger.worths
+        began = self._now
+        confirmed = self._confirmed
+        worths = self._ledger.worths
         self._undecided = {id: at for id, at in self._undecided.items() if worths.get(id)}
-        by_band, seen = defaultdict[int, "array[int]"](partial(array, "Q")), 0
+        by_band = defaultdict[int, "array[int]"](partial(array, "Q"))
+        seen = 0
         for slot in range(SLOTS):
             if slot in self._doubted:
                 self._doubted.remove(slot)
@@ -517,7 +525,8 @@ class _Offers:
         self.copies = _Copies.LACKING if left else _Copies.COMPLETE
         self.too_large = left[RowState.TOO_LARGE]
         # Under writes a full disk takes a few rows in each pass, which is no reason for the next.
-        gained, refused = self._confirmed - confirmed, left[RowState.FULL] + self.too_large
+        gained = self._confirmed - confirmed
+        refused = left[RowState.FULL] + self.too_large
         wasted_share = refused / (gained + left.total()) if gained else 1.0
         pause_s = PAUSE_FACTOR * wasted_share * (self._now - began)
         self._due = self._now + min(max(pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
@@ -528,26 +537,32 @@ class _Offers:
         self._progress.advance("rows", self.lacking)
 
     def _batches(self, ids: Iterable[int]) -> Iterator[list[int]]:
-        batch, size_bytes = list[int](), 0
+        batch = list[int]()
+        size_bytes = 0
         for id in ids:
             batch.append(id)
             size_bytes += bytes_in(self._ledger.worths.get(id))
             most = min(OFFERED_STEPS * self._lane.step(self._now).entries, MAX_OFFERED_ROWS)
             if len(batch) >= most or size_bytes >= OFFERED_BYTES:
                 yield batch
-                batch, size_bytes = [], 0
+                batch = []
+                size_bytes = 0
         if batch:
             yield batch
 
     def _keys_of(self, ids: list[int]) -> Steps[dict[bytes, int]]:
         """The ids by key, of the rows that are to be offered and could be read."""
-        ledger, worths, wanted = self._ledger, self._ledger.worths, dict[int, NeedsFetch]()
+        ledger = self._ledger
+        worths = self._ledger.worths
+        wanted = dict[int, NeedsFetch]()
         for id in ids:
             if not self._disks[id >> ROW_BITS]:
                 self._settle(id)
             elif worths.get(id) and self._undecided.get(id, -inf) <= self._now:
                 wanted[id] = NeedsFetch(id >> ROW_BITS, address_of(id))
-        fetched, ended, now = Fetched(), list[float](), self._now
+        fetched = Fetched()
+        ended = list[float]()
+        now = self._now
         reading = Reading([*wanted.values()], fetched, ended.append, now + TIMEOUT_S, heads=True)
         self._reads.start(reading, now)
         yield [self._pass.next_tick]
@@ -599,7 +614,9 @@ class _Offers:
     def _offer(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, int]]:
         """Offer these rows until none is wanted any more. So the next ones wait for them. Return
         why each of the others lacks a copy."""
-        until, left, worths = self._now + PATIENCE_S, dict[bytes, int](), self._ledger.worths
+        until = self._now + PATIENCE_S
+        left = dict[bytes, int]()
+        worths = self._ledger.worths
         while rows and self._now < until:
             states = yield from self._ask(rows, is_last)
             for key, id in rows.items():
@@ -628,7 +645,8 @@ class _Offers:
     def _ask(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
         """What the other holders say of each row. One that does not answer may lack it. A last copy
         is offered only to the first."""
-        by_node, worths = defaultdict[str, list[bytes]](list), self._ledger.worths
+        by_node = defaultdict[str, list[bytes]](list)
+        worths = self._ledger.worths
         for key, id in rows.items():
             disks = self._disks[id >> ROW_BITS] if worths.get(id) else ()
             for node, _, _ in disks[:1] if is_last else disks:

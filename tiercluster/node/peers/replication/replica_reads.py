@@ -76,7 +76,8 @@ class ReplicaReads:
         self._tiering = tiering
         self._peers = peers
         self._hashes = hashes
-        self._silent_s, self.timeout_multiplier = silent_s, 1.0
+        self._silent_s = silent_s
+        self.timeout_multiplier = 1.0
         self._state = state
         self._whole: set[int] = set()  # see `have_all`
         self.forget = sender.unwatch
@@ -96,7 +97,8 @@ class ReplicaReads:
 
         The outcomes are collected in ``query.from_replicas``. ``then`` is called when all replicas
         have answered or timed out. False if there is no replica to ask."""
-        entries, by_node = query.from_replicas, defaultdict[str, list[bytes]](list)
+        entries = query.from_replicas
+        by_node = defaultdict[str, list[bytes]](list)
         for key, slot in keys:
             for node in self._sender.replicas_of(slot):
                 by_node[node].append(key)
@@ -285,7 +287,8 @@ class ReplicaAnswers:
         waits for the disk. The holders are checked again after such a wait."""
         asked = request.fields
         assert isinstance(asked, ReplicaGet)
-        slots, count = slots_of(asked.keys), len(asked.keys)
+        slots = slots_of(asked.keys)
+        count = len(asked.keys)
         divergent_writes = [*map(self._uncommitted.is_divergent, asked.keys)]
         in_doubt = self._uncommitted.slots_in_doubt(slots)
 
@@ -307,7 +310,8 @@ class ReplicaAnswers:
 
         if not self._may_answer(slots, request.map_version):
             return _NO_REPLICA
-        keys, until = list(zip(asked.keys, slots, strict=True)), now + TIMEOUT_S / 2
+        keys = list(zip(asked.keys, slots, strict=True))
+        until = now + TIMEOUT_S / 2
         heads = asked.heads and not any(divergent_writes)
         query = Query(keys, answer, origin, until, heads, max_bytes=PORTION_BYTES)
         if asked.step_bytes:

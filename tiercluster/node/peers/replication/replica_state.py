@@ -189,7 +189,8 @@ class ReplicaState:
             self.incarnation = me.incarnation
         elif signature == self._signature and not has_gap:
             return False
-        self._signature, self.since_version = signature, new.version
+        self._signature = signature
+        self.since_version = new.version
         if {m.incarnation for m in old.up} - {m.incarnation for m in new.up}:
             self._completeness.doubt_expected()
         before = self.table
@@ -235,7 +236,9 @@ class ReplicaState:
         """
         me = held_under.member(self._node)
         assert me is not None
-        self._map, self.incarnation, self._signature = held_under, me.incarnation, None
+        self._map = held_under
+        self.incarnation = me.incarnation
+        self._signature = None
         self._use_holders(held_under, me.visits)
         self.epoch += 1
         for slot, kept_by in enumerate(self.table):
@@ -290,7 +293,8 @@ class ReplicaState:
         nothing before either."""
         if not self.incarnation:
             return False
-        self.incarnation, self._signature = "", None
+        self.incarnation = ""
+        self._signature = None
         self._use_holders(TierMap(), ())
         self.states = [next_state(state, CopyEvent.RELEASED) for state in self.states]
         self.min_epochs = [NOBODYS] * SLOTS
@@ -303,7 +307,8 @@ class ReplicaState:
         ``has_gap``: this node has skipped maps, under which it may not have been a replica."""
         if self.table is before and not has_gap:
             return
-        epoch, has_skipped = self.epoch + 1, not self._map.follows(old)
+        epoch = self.epoch + 1
+        has_skipped = not self._map.follows(old)
         for slot, kept_by in enumerate(self.table):
             if kept_by == before[slot] and not has_gap:
                 continue
@@ -322,7 +327,8 @@ class ReplicaState:
     ) -> CopyEvent | None:
         """What the new map means for a slot that this node keeps in it; None if the copy stays as
         it is. ``was``: the slot's holders in the ``old`` map, the owner first."""
-        node, kept_by = self._node, self.table[slot]
+        node = self._node
+        kept_by = self.table[slot]
         owner = kept_by[0]
         # A replica must begin anew after skipped maps, even if the table looks the same:
         # 1. We replicate a slot of A, and fall behind with the map.
@@ -360,7 +366,8 @@ class ReplicaState:
         caller must have raised the epoch first."""
         # In an epoch that the slot has been in before, old entries would pass for new ones.
         require(self.since[slot] < self.epoch, "each event of a slot has a higher epoch")
-        self.states[slot], self.since[slot] = next_state(self.states[slot], event), self.epoch
+        self.states[slot] = next_state(self.states[slot], event)
+        self.since[slot] = self.epoch
 
     def _forget_writes(self, slot: int, event: CopyEvent) -> None:
         """Apply the event to the slot, and close the slot's deduplication window. Entries are not
@@ -538,7 +545,8 @@ class DeduplicationWindow:
                     self.since[slot] = max(self.since[slot], self._moved_at[slot])
                     self._moved_at[slot] = now
                     self._sure_since[slot] = max(self.since[slot], self._sole_since[slot])
-                    self._sole_since[slot], self._is_agreed = math.inf, False
+                    self._sole_since[slot] = math.inf
+                    self._is_agreed = False
             self._table = table
             self._closed = None
         self.message_from(self._node, now)

@@ -46,7 +46,8 @@ class Returns:
 
     def use_map(self) -> None:
         """Count the loss if such a slot has left this node: its entries here are given up now."""
-        store, slots = self._store, self._completeness.passed_over
+        store = self._store
+        slots = self._completeness.passed_over
         if not slots or not store.has_entries_out:
             return
         gone = slots.difference(store.directory.kept)

@@ -224,7 +224,8 @@ class ReplicationSender:
         """Move the unconfirmed changes of slots that this node no longer owns to the uncommitted
         suffix. The new owner may lack them, and this node may own the slots again."""
         for message in self._unconfirmed():
-            ops, clear = [op for op in message.ops if op.slot in lost], message.clear
+            ops = [op for op in message.ops if op.slot in lost]
+            clear = message.clear
             if clear:
                 clear = clear[0], tuple(lost.intersection(clear[1])), clear[2]
             self.uncommitted.add(self._incarnation, 0, ops, clear)

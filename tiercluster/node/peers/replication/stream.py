@@ -45,7 +45,8 @@ MESSAGE_OPS = 1000
 MESSAGE_BYTES = 2**20  # of values; a larger value goes alone
 # Changes that belong together stay in one message, up to these limits. They leave room for the
 # largest transaction in a message that is nearly full, and fit the limits of the wire.
-PINNED_OPS, PINNED_BYTES = 3000, 32 * 2**20
+PINNED_OPS = 3000
+PINNED_BYTES = 32 * 2**20
 MAX_BYTES = 32 * 2**20  # unconfirmed, per stream; above it writes are shed
 MAX_OPS = 200_000
 QUERY_S = 0.1  # of silence before a query
@@ -84,14 +85,16 @@ class Keep(NamedTuple):
 def keeps_in(message: Replicate, sent_at: float) -> Iterator[Keep]:
     """Decode a message's `Keep`s. ``sent_at``: the time from which its TTLs count."""
     expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.kept_ttls]
-    entries, end = list(zip(message.kept, expiries, strict=True)), 0
+    entries = list(zip(message.kept, expiries, strict=True))
+    end = 0
     for at in range(0, len(message.kept_spans), 4):
         slot, first, last, count = message.kept_spans[at : at + 4]
         start, end = end, end + count
         yield Keep(slot, range(first, last + 1), dict(entries[start:end]))
 
 
-key_of, _value_of = attrgetter("key"), attrgetter("value")
+key_of = attrgetter("key")
+_value_of = attrgetter("value")
 
 
 def cost_of(ops: Sequence[Op]) -> int:
@@ -125,7 +128,8 @@ class Message:
     )
 
     def __init__(self, seq: int, position: int) -> None:
-        self.seq, self.position = seq, position
+        self.seq = seq
+        self.position = position
         self.ops: list[Op] = []
         self.clear: Clear | None = None
         self.keeps: Sequence[Keep] = ()
@@ -190,7 +194,9 @@ class Stream:
     )
 
     def __init__(self, node: str, to: str, epoch: int, now: float) -> None:
-        self.node, self.to, self.epoch = node, to, epoch
+        self.node = node
+        self.to = to
+        self.epoch = epoch
         self.seq = self.position = 0
         self.open: Message | None = None
         self.copied_in = 0
@@ -233,7 +239,8 @@ class Stream:
 
     def put(self, op: Op, now: float) -> None:
         """Queue one change."""
-        message, cost = self.message(now), len(op.key) + len(op.value) + OP_BYTES
+        message = self.message(now)
+        cost = len(op.key) + len(op.value) + OP_BYTES
         message.ops.append(op)
         message.size += cost
         self.size += cost
@@ -241,7 +248,8 @@ class Stream:
 
     def put_all(self, ops: list[Op], now: float) -> None:
         """Queue these changes, together if they fit in one message."""
-        message, cost = self.message(now), cost_of(ops)
+        message = self.message(now)
+        cost = cost_of(ops)
         if message.size + cost > MESSAGE_BYTES or len(message.ops) + len(ops) > MESSAGE_OPS:
             for op in ops:
                 self.put(op, now)
@@ -253,7 +261,8 @@ class Stream:
 
     def keep(self, keeps: Sequence[Keep], now: float) -> None:
         """Queue the statement that these entries on the replica's disk are current."""
-        message, cost = self.message(now), KEPT_BYTES * sum([len(one.expiries) for one in keeps])
+        message = self.message(now)
+        cost = KEPT_BYTES * sum([len(one.expiries) for one in keeps])
         message.keeps = keeps
         message.size += cost
         self.size += cost
@@ -316,7 +325,8 @@ class Stream:
         return NEVER
 
     def _query_after(self, pause_s: float, now: float) -> None:
-        self._phase, self._query_at = Phase.QUERYING, now + pause_s
+        self._phase = Phase.QUERYING
+        self._query_at = now + pause_s
         self._query_s = QUERY_S
 
     def pack(
@@ -440,7 +450,8 @@ class HeldAnswer:
     __slots__ = ("answer", "origin", "waits")
 
     def __init__(self, origin: Origin, answer: Answer) -> None:
-        self.origin, self.answer = origin, answer
+        self.origin = origin
+        self.answer = answer
         self.waits = 0
 
 
@@ -468,7 +479,8 @@ class HeldAnswers:
     def queued(self, keys: Iterable[bytes]) -> None:
         """Count one more unconfirmed change for each key, so that answers about the key wait. Also
         remove the key from all watches, because a replica's pending answer is now outdated."""
-        dirty, watches = self._dirty, self.watches
+        dirty = self._dirty
+        watches = self.watches
         for key in keys:
             dirty[key] = dirty[key] + 1 if key in dirty else 1
             if watches:

@@ -79,7 +79,9 @@ class UncommittedSuffix:
             self._ops[key] = self._after(op), changeset
             changeset.keys.append(key)
         if clear:
-            prefix, slots, version = clear[0], set(clear[1]), clear[2]
+            prefix = clear[0]
+            slots = set(clear[1])
+            version = clear[2]
             for key, (op, its) in self._ops.items():
                 is_under = op.kind != _ANSWER and op.key.startswith(prefix)
                 if is_under and op.slot in slots and op.version <= version:

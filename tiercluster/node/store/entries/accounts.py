@@ -77,7 +77,8 @@ class Accounts(dict[bytes | None, Account]):
 
     def __init__(self, forget: Callable[[bytes, int], None]) -> None:
         self._forget = forget
-        self.used_at, self.clock = array("Q"), 1
+        self.used_at = array("Q")
+        self.clock = 1
 
     def of(self, key: bytes) -> Account | None:
         return self.get(key[1 : 1 + key[0]] if key[1] else scope_of(key))

@@ -71,7 +71,8 @@ class BlockReads:
             self._read_portion(self.ready.popleft(), now)
 
     def _read_portion(self, reading: Reading, now: float) -> None:
-        store, on_disk = self._store, self._on_disk[reading.heads]
+        store = self._store
+        on_disk = self._on_disk[reading.heads]
         batch: _Batch = {}
         total = batch_bytes = 0
         reading.waiting += 1  # until the whole portion is requested
@@ -88,10 +89,12 @@ class BlockReads:
                 reading.waiting += 1
                 on_disk[below.address].append((reading, below))
             else:
-                batch[below], batch_bytes = serial, batch_bytes + size_bytes
+                batch[below] = serial
+                batch_bytes = batch_bytes + size_bytes
             if len(batch) >= BATCH or batch_bytes >= BATCH_BYTES:
                 self._read_from_disk(reading, batch, batch_bytes, now)
-                batch, batch_bytes = {}, 0
+                batch = {}
+                batch_bytes = 0
             if total >= PORTION_BYTES or total >= reading.max_bytes:
                 break
         if batch:

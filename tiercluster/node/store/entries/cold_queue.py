@@ -156,7 +156,8 @@ class ColdQueue:
 
     def _begin(self, finish: Finish, due: float, kind: int, size_bytes: int = 0) -> int:
         self._token += 1
-        epoch, shrinks = self._tier_health.tiers[COLD].breaker.epoch, self._recovery.begun(COLD)
+        epoch = self._tier_health.tiers[COLD].breaker.epoch
+        shrinks = self._recovery.begun(COLD)
         due += max(0, self._bytes_in_flight + size_bytes - BATCH_BYTES) / SLOWEST_BYTES_PER_S
         self._in_flight[self._token] = _Sent(finish, due, kind, epoch, shrinks, size_bytes)
         return self._token
@@ -180,7 +181,9 @@ class ColdQueue:
             if self._reading and self._bytes_in_flight >= WINDOW_BYTES:
                 return
             batch = [first := queued.popleft()]
-            numbers, ordinals, size = [*first.numbers], [*first.ordinals], first.size_bytes
+            numbers = [*first.numbers]
+            ordinals = [*first.ordinals]
+            size = first.size_bytes
             while queued and queued[0].heads == first.heads and size < BATCH_BYTES:
                 if len(numbers) + len(queued[0].numbers) > BATCH:
                     break

@@ -27,7 +27,9 @@ STEP_KEYS = 16  # between two yields
 
 def defragment(store: EntryStore) -> Iterator[None]:
     """One round over hot, the index and warm, in steps of well under a millisecond."""
-    copier, by_slot, packed = _Copier(), store.directory.rows, store.packed
+    copier = _Copier()
+    by_slot = store.directory.rows
+    packed = store.packed
     for slot in range(SLOTS):
         keys = list(by_slot[slot])
         while keys:
@@ -48,7 +50,8 @@ def defragment(store: EntryStore) -> Iterator[None]:
 
 
 def _move(store: EntryStore, key: bytes, slot: int, copier: _Copier) -> None:
-    hot, rows = store.hot, store.directory.rows[slot]
+    hot = store.hot
+    rows = store.directory.rows[slot]
     if row := rows.pop(key, 0):
         key, row = copier.copy(key), row + 0  # a sum is a new object
         rows[key], hot.values[row] = row, copier.copy(hot.values[row])
@@ -66,7 +69,8 @@ class _Copier:
             return old
         if size > SMALL:
             if self._held_bytes > HELD_BYTES:
-                self._held, self._held_bytes = [], 0
+                self._held = []
+                self._held_bytes = 0
             self._held.append(old)
             self._held_bytes += size
         return b"".join((old, b""))  # a slice or a sum would be the same object

@@ -87,8 +87,10 @@ class Lookup:
 
     def run(self, query: Query, now: float) -> Answer | None:
         """The result of ``act``; None if the answer follows as an effect."""
-        store, fetched = self._store, query.fetched
-        find, most = store.find, store.unpacked_bytes + AT_ONCE_BYTES
+        store = self._store
+        fetched = query.fetched
+        find = store.find
+        most = store.unpacked_bytes + AT_ONCE_BYTES
         results = [
             find(key, slot, now, fetched, store.unpacked_bytes < most) for key, slot in query.keys
         ]
@@ -122,7 +124,8 @@ class Lookup:
         return self._replicas.get(keys, query, again, now)
 
     def _again(self, query: Query, now: float) -> None:
-        origin, owned = query.origin, self._store.directory.owned
+        origin = query.origin
+        owned = self._store.directory.owned
         # A write passed the gate before its wait:
         # 1. A CAS on x waits for the disk. Meanwhile the slot moves, and this node is its replica.
         # 2. The new owner accepts another CAS on the same version.

@@ -48,7 +48,8 @@ class PackedEntries:
     def locate(self, address: int) -> tuple[int, int, int]:
         """The entry's place (WARM, COLD or GONE), its block's serial (0: it is in memory), and the
         block's unpacked size."""
-        number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
+        number = address // MAX_ENTRIES
+        bit = 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number):
             return WARM if block.live & bit else GONE, 0, block.raw_bytes
         if block := self.leaving.by_number.get(number):
@@ -96,7 +97,8 @@ class PackedEntries:
 
     def mark(self, address: int) -> bool:
         """Note a read of the entry; True if it was read before."""
-        number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
+        number = address // MAX_ENTRIES
+        bit = 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number) or self.leaving.by_number.get(number):
             before, block.read = block.read, block.read | bit
         elif (row := self._log.row_of(number)) >= 0:

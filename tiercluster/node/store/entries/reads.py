@@ -70,7 +70,8 @@ class ReadCounts:
         first = min(keys)
         prefix = first[: 1 + first[0]]
         if max(keys).startswith(prefix):  # then so do all between them
-            counts, misses = self._counts.get(prefix) or self._admit(prefix), sizes.count(MISS)
+            counts = self._counts.get(prefix) or self._admit(prefix)
+            misses = sizes.count(MISS)
             counts[0] += len(keys) - misses - sizes.count(LEFT_OUT)
             counts[1] += misses
             return
@@ -95,7 +96,8 @@ class ReadCounts:
             if self._is_crowded:
                 self._retire_quiet()
             self._totals = {prefix: sum(counts) for prefix, counts in self._counts.items()}
-            self._look_at, self._is_crowded = now + QUIET_S, False
+            self._look_at = now + QUIET_S
+            self._is_crowded = False
 
     def _retire_quiet(self) -> None:
         for prefix, total in self._totals.items():
@@ -128,9 +130,12 @@ class HotKeys:
     ``skip``: the reads before the next sample."""
 
     def __init__(self) -> None:
-        self.skip, self._gap, self._dice = 0, 1, 1
+        self.skip = 0
+        self._gap = 1
+        self._dice = 1
         self._reads = 0  # in this window
-        self._window, self._before = Counter[bytes](), Counter[bytes]()
+        self._window = Counter[bytes]()
+        self._before = Counter[bytes]()
         self._began: tuple[float, ...] = ()  # the window before, if any, and this one
 
     def sample(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
@@ -150,7 +155,9 @@ class HotKeys:
         if not self._began or now >= self._began[-1] + WINDOW_S:
             self._began = *self._began[-1:], now
             self._before, self._window = self._window, Counter()
-            self.skip, self._gap, self._reads = 0, 1, 0
+            self.skip = 0
+            self._gap = 1
+            self._reads = 0
 
     def rates(self, now: float) -> list[tuple[bytes, float]]:
         """Keys with their reads a second, the most read first."""
@@ -183,9 +190,11 @@ class RecentReads:
 
     def pop(self, now: float, is_wanted: bool) -> Counter[bytes]:
         """How often each key was read. Unless the counts are wanted, they are just forgotten."""
-        sampled, slow = self._sampled, self._slow[:SAMPLED_READS]
+        sampled = self._sampled
+        slow = self._slow[:SAMPLED_READS]
         del self._slow[:SAMPLED_READS]
-        self._sampled, self.room = [], SAMPLED_READS
+        self._sampled = []
+        self.room = SAMPLED_READS
         counts = Counter(sampled) | Counter(slow) if is_wanted else Counter[bytes]()
         self._due = now + max(SHARE_EACH_S, len(counts) / SHARED_KEYS_A_S)
         return counts

@@ -35,7 +35,8 @@ PLACES_AN_ENTRY = 2  # miss history cells per entry that the tiers hold
 PAGE_PLACES = 2**11  # allocated lazily: allocating all at once would stall a large node
 DUEL_KEYS = 1024  # in each miniature
 LEAD_SHARE = 8  # the lead is capped at keys / LEAD_SHARE hits, so that it can reverse quickly
-_AGAIN, _FINGERPRINT = 1, 0xFFFE
+_AGAIN = 1
+_FINGERPRINT = 0xFFFE
 _ALL = 1 << 64
 
 
@@ -153,7 +154,8 @@ class Duel:
         self.lead = 0
 
     def read(self, digest: int) -> None:
-        plain, selective = self._plain, self._selective
+        plain = self._plain
+        selective = self._selective
         most = self._keys // LEAD_SHARE + 1
         self.lead = max(-most, min(self.lead + (digest in selective) - (digest in plain), most))
         self._use(plain, digest)

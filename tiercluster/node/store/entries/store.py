@@ -152,8 +152,10 @@ class EntryStore:
     ) -> list[int]:
         """Each key's row in hot; 0 unless it is alive ``at`` that time, of this generation of the
         tier, and from after its slot's last gap. Every judgement of a hot entry begins here."""
-        by_slot, min_epochs = self.directory.rows, self.directory.min_epochs
-        stamps, expires = self.hot.stamps, self.hot.expires
+        by_slot = self.directory.rows
+        min_epochs = self.directory.min_epochs
+        stamps = self.hot.stamps
+        expires = self.hot.expires
         rows = []
         for key, slot in zip(keys, slots):  # noqa: B905 - the keyword costs as much as a lookup
             row = by_slot[slot].get(key, 0)
@@ -202,9 +204,12 @@ class EntryStore:
         """The size, flags and value of each key, counted as a hit. MISS, 0 and b"" for a key that
         is left to `find`: one that is not visible in hot, or any while a fault is injected."""
         hot = self.hot
-        freq, all_flags, all_values = hot.policy.freq, hot.flags, hot.values
+        freq = hot.policy.freq
+        all_flags = hot.flags
+        all_values = hot.values
         rows = [0] * len(keys) if hot.faults.is_on else self.visible_rows(keys, slots, now)
-        flags, values = [], []
+        flags = []
+        values = []
         for row in rows:
             if freq[row] < MAX_FREQ and row:
                 freq[row] += 1
@@ -464,7 +469,10 @@ class EntryStore:
     def put_hot(self, batch: Batch, is_promotion: bool = False) -> Failure | None:
         """Store all of these entries in hot, or none. Each replaces its key's entry in any tier;
         one in hot keeps its rank. A promotion changes no value, so near caches keep theirs."""
-        hot, packed, directory, ledger = self.hot, self.packed, self.directory, self.ledger
+        hot = self.hot
+        packed = self.packed
+        directory = self.directory
+        ledger = self.ledger
         slots, keys, versions, flags, expiries, values = batch
         if failure := hot.check_write(values):
             return failure
@@ -497,7 +505,8 @@ class EntryStore:
         return None
 
     def _charge_hot(self, batch: Batch, is_promotion: bool) -> None:
-        rows, keys = self.directory.rows, zip(batch.keys, batch.slots, strict=True)
+        rows = self.directory.rows
+        keys = zip(batch.keys, batch.slots, strict=True)
         self.accounts.note_used([rows[slot][key] for key, slot in keys])
         if not is_promotion:
             self.accounts.charge(batch.keys, batch.values)
@@ -671,7 +680,8 @@ class Directory:
     __slots__ = ("_hot", "_ledger", "epoch", "min_epochs", "kept", "owned", "rows", "version")
 
     def __init__(self, hot: HotTier, ledger: LedgerTable) -> None:
-        self._hot, self._ledger = hot, ledger
+        self._hot = hot
+        self._ledger = ledger
         self.rows: list[dict[bytes, int]] = [{} for _ in range(SLOTS)]
         self.min_epochs: list[int] = [0] * SLOTS
         self.kept: list[int] = []
@@ -706,7 +716,8 @@ class Directory:
 
     def was_read(self, key: bytes, slot: int) -> bool:
         """Whether the key's entry is here, and has been read."""
-        row, policy = self.rows[slot].get(key, 0), self._hot.policy
+        row = self.rows[slot].get(key, 0)
+        policy = self._hot.policy
         return row > 0 and (policy.freq[row] > 0 or not policy.is_new(row))
 
     def remove(self, key: bytes, slot: int) -> None:

@@ -39,7 +39,8 @@ class ExpirySweep:
 
     def __init__(self, store: EntryStore) -> None:
         self._store = store
-        self._slot, self._unswept = -1, list[bytes]()
+        self._slot = -1
+        self._unswept = list[bytes]()
         self._due = self._index_due = self._now = 0.0
         self._tidy_at = 0.0
         self._pruning = self._prune()
@@ -47,7 +48,8 @@ class ExpirySweep:
 
     def tick(self, now: float) -> None:
         """Sweep the slots of hot, and the leaves of the index, that are due."""
-        self._due, self._now = max(self._due, now - LATEST_S), now
+        self._due = max(self._due, now - LATEST_S)
+        self._now = now
         if now >= self._tidy_at:
             self._tidy_at = now + TIDY_S
             tidy_crowded(self._store.directory.rows, self._store.hashes.word_of, now)
@@ -86,7 +88,9 @@ class ExpirySweep:
     def _prune(self) -> Iterator[int]:
         """Go round the index for ever, and yield the cost of each leaf. Only leaves with an expired
         row are read, or all if blocks have gone since the last round began."""
-        packed, index, oldest = self._store.packed, self._store.packed.index, 0
+        packed = self._store.packed
+        index = self._store.packed.index
+        oldest = 0
         while True:
             log = self._store.log
             dropped_from = packed.dropped_from
@@ -95,7 +99,8 @@ class ExpirySweep:
             oldest = log.oldest
             for slot in list(index.leaves):
                 for leaf in index.leaves.get(slot, [])[:]:
-                    before, rows = self._store.expired_before(slot, self._now), 0
+                    before = self._store.expired_before(slot, self._now)
+                    rows = 0
                     is_due = has_lost or leaf.earliest + index.shift_s <= before
                     if is_due and leaf in index.leaves.get(slot, ()):
                         end = min(dropped_from, packed.numbers.last + 1)
@@ -142,7 +147,8 @@ class Purge:
     def clear(self, prefix: bytes, slots: Sequence[int], version: int, now: float) -> Mark:
         """Delete the entries with this prefix in these slots, up to this version, at once."""
         mark = Mark(prefix, bytearray(SLOTS), version)
-        index, words = self._store.packed.index, self._store.hashes.words_of(prefix)
+        index = self._store.packed.index
+        words = self._store.hashes.words_of(prefix)
         is_whole = prefix == mark.namespace and self._store.trusts_hashes
         for slot in slots:
             mark.slots[slot] = 1
@@ -191,7 +197,8 @@ class Purge:
 
     def _release(self, mark: Mark, now: float) -> int:
         """Release some rows that were cut from the index; return how many were alive."""
-        packed, index = self._store.packed, self._store.packed.index
+        packed = self._store.packed
+        index = self._store.packed.index
         count = rows = 0
         while mark.ledger_cut and rows < STEP_ROWS:
             rows += len(mark.ledger_cut[-1].leaf.words)
@@ -204,7 +211,8 @@ class Purge:
         return count
 
     def _remove(self, namespace: bytes, listing: Listing, now: float) -> None:
-        store, job = self._store, self._jobs[namespace]
+        store = self._store
+        job = self._jobs[namespace]
         for slot, entry in listing.hot:
             if store.is_cleared(entry.key, slot, entry.version):
                 store.clean(entry.key, slot, now)
@@ -224,11 +232,13 @@ class Purge:
             store.give_up_unloaded(listing.unloaded)
         elif listing.unloaded:
             job.has_read_all = False
-        job.position, self._is_reading = listing.end, False
+        job.position = listing.end
+        self._is_reading = False
         if listing.end == END:
             del self._jobs[namespace]
             for mark in job.marks:
-                mark.is_counted, mark.due = True, now + AGAIN_S
+                mark.is_counted = True
+                mark.due = now + AGAIN_S
             store.clears.remove(set(job.marks) if job.has_read_all else ())
             self._begin(now)
         self._notify(now)

@@ -108,7 +108,8 @@ class Tiering:
     @property
     def room_bytes(self) -> tuple[int, int]:
         """The bytes left for entries in hot and in warm, after charging the index."""
-        hot, warm = self._store.hot, self._packed.warm
+        hot = self._store.hot
+        warm = self._packed.warm
         return hot.capacity - self._index_in_hot, warm.capacity - self._index_in_warm
 
     def _charge_index(self) -> None:
@@ -165,7 +166,8 @@ class Tiering:
 
     def place_own(self, record: Record, slot: int, expires: float, now: float) -> int:
         """`place` for a client's write. While the disk is out, replicas alone may keep it."""
-        store, size = self._store, len(record.value)
+        store = self._store
+        size = len(record.value)
         needs_disk = size > max(store.hot.largest, self._packed.warm.largest)
         if needs_disk and size > store.budget.largest:
             self._forget(record.key, slot)
@@ -201,9 +203,12 @@ class Tiering:
 
     def make_room(self, now: float) -> bool:
         """Bring every memory tier below its limit, or have the disk do so. Returns `is_full`."""
-        store, leaving = self._store, self._packed.leaving
-        hot, admission = store.hot, self.retention.admission
-        policy, room = hot.policy, hot.capacity - self._index_in_hot
+        store = self._store
+        leaving = self._packed.leaving
+        hot = store.hot
+        admission = self.retention.admission
+        policy = hot.policy
+        room = hot.capacity - self._index_in_hot
         while policy.size_bytes > room and self._may_demote and (row := policy.victim()):
             victim = hot.entry(row)
             self._may_demote = max(self._may_demote - 1 - len(victim.value) // DEMOTED_BYTES, 0)
@@ -245,7 +250,8 @@ class Tiering:
         return warm.blocks.size_bytes + self._index_in_warm - warm.capacity + spare
 
     def _drop_overflow(self, allowed_bytes: int, reason: str) -> None:
-        blocks, count = self._packed.warm.blocks, 0
+        blocks = self._packed.warm.blocks
+        count = 0
         while blocks.size_bytes and self._above() > allowed_bytes:
             count += self._packed.drop(blocks, (blocks.first,))
         self._store.lose(None, reason, count)
@@ -348,7 +354,8 @@ class Tiering:
     @property
     def pressure(self) -> int:
         """What this node cannot take now, as `Pressure` flags."""
-        writable, leaving = self._tier_health.writable, self._packed.leaving.size_bytes
+        writable = self._tier_health.writable
+        leaving = self._packed.leaving.size_bytes
         flags = Pressure.MARKS * (self._store.clears.count >= 2 * MAX_MARKS)
         waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
         ledger = self._store.ledger
@@ -367,7 +374,8 @@ class Tiering:
     @property
     def _takes_backfills_without_disk(self) -> bool:
         """Whether a backfill into memory alone is of any use."""
-        store, health = self._store, self._tier_health
+        store = self._store
+        health = self._tier_health
         # A disk that is out with its entries either returns or gets stand-ins. Meanwhile:
         # 1. A backfill brings x, which replaces the row of x on the disk.
         # 2. Memory drops x. When the disk returns, x has to be sent once more.
@@ -378,7 +386,8 @@ class Tiering:
 
     def _has_room(self, size_bytes: int = 0) -> bool:
         """Whether memory takes a copy. Half of a tier is kept for writes and what is on its way."""
-        writable, warm = self._tier_health.writable, self._packed.warm
+        writable = self._tier_health.writable
+        warm = self._packed.warm
         in_hot = HOT in writable and 2 * self._store.hot.size_bytes < self.room_bytes[HOT]
         return in_hot or (WARM in writable and self._above(2) < 0 and size_bytes <= warm.largest)
 
@@ -400,7 +409,9 @@ class Tiering:
             store.hot.policy.pin(row, FOR_WORK)
 
     def _move_up(self, key: bytes, slot: int, found: Found, now: float) -> None:
-        store, hot, writable = self._store, self._store.hot, self._tier_health.writable
+        store = self._store
+        hot = self._store.hot
+        writable = self._tier_health.writable
         has_room = COLD in writable or self._has_room(hot.largest)
         if HOT not in writable or len(found.value) > hot.largest or not has_room:
             return
@@ -436,7 +447,8 @@ class SecondChance:
         self._queue = queue
         self._writer = writer
         self._is_reading = self.is_stopped = False
-        self._credit, self._credited = 0.0, 0
+        self._credit = 0.0
+        self._credited = 0
         self._compacts_until = 0
         self.kept = self.compacted = 0
 
@@ -473,7 +485,8 @@ class SecondChance:
             self._writer.make_way_for_files(now)
         if self._due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
             return
-        written, self._credited = self._writer.written - self._credited, self._writer.written
+        written = self._writer.written - self._credited
+        self._credited = self._writer.written
         self._credit = min(self._credit + MAX_KEPT_SHARE * written, MAX_CREDIT)
         if log.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
             return
@@ -529,7 +542,8 @@ class SecondChance:
     def _keep(
         self, record: Record, serial: int, ordinal: int, is_crowded: bool, now: float
     ) -> None:
-        store, slot = self._store, slot_of(record.key)
+        store = self._store
+        slot = slot_of(record.key)
         address, expires = store.packed.index.find(record.key, slot) or (0, 0.0)
         if store.packed.locate(address)[1] != serial or address % MAX_ENTRIES != ordinal:
             return

@@ -184,7 +184,9 @@ class Verbs:
         """Answer a GET. Most reads end in hot; the remaining keys are looked up in all tiers."""
         count = len(slots)
         if args.meta:
-            sizes, flags, values = [MISS] * count, [0] * count, [b""] * count
+            sizes = [MISS] * count
+            flags = [0] * count
+            values = [b""] * count
         else:
             sizes, flags, values = self._store.read_hot(args.keys, slots, now)
             misses = sizes.count(MISS)
@@ -201,7 +203,9 @@ class Verbs:
             # 3. We find {t}y = 2, and would answer with half of that transaction.
             if 0 < misses < count == slots.count(slots[0]):
                 self.hits[HOT] -= count - misses
-                sizes, flags, values = [MISS] * count, [0] * count, [b""] * count
+                sizes = [MISS] * count
+                flags = [0] * count
+                values = [b""] * count
         return self._gather(Gathering(args.meta, sizes, flags, values), args, slots, origin, now)
 
     def _gather(
@@ -227,7 +231,8 @@ class Verbs:
             self.reads.note(args.keys, gathering.sizes)
             return answered
 
-        until, rounds = (now + until_of(origin, now)) / 2, 0 if args.at_once else MAX_ROUNDS
+        until = (now + until_of(origin, now)) / 2
+        rounds = 0 if args.at_once else MAX_ROUNDS
         query = Query(wanted, answer, origin, until, rounds=rounds, max_bytes=MAX_READ_BYTES)
         return self._lookup.run(query, now)
 
@@ -266,7 +271,8 @@ class Verbs:
             if LATER in outcomes:
                 return NOT_NOW
             found = [one if isinstance(one, Found) else _NOTHING for one in outcomes]
-            versions, flags = tuple(one.version for one in found), bytes(one.flags for one in found)
+            versions = tuple(one.version for one in found)
+            flags = bytes(one.flags for one in found)
             ttls = tuple(seconds_left(one.expires, now) for one in found)
             if args.is_at:
                 ttls = self._wall.unix_times(ttls, now)
@@ -284,7 +290,8 @@ class Verbs:
         self, keys: Sequence[bytes], slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
         """Answer a `WatchGet` that wants no values."""
-        store, wanted = self._store, list(zip(keys, slots, strict=True))
+        store = self._store
+        wanted = list(zip(keys, slots, strict=True))
         gathering = Gathering(True, [LEFT_OUT] * len(keys), [0] * len(keys), [b""] * len(keys))
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
@@ -306,7 +313,8 @@ class Verbs:
 
         Large values depend on the entries whose values are asked for, so those return to hot, or
         get a second chance."""
-        store, keys = self._store, list(zip(args.keys, slots, strict=True))
+        store = self._store
+        keys = list(zip(args.keys, slots, strict=True))
         gathering = Gathering(args.heads, [0] * len(keys), [0] * len(keys), [b""] * len(keys))
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
@@ -371,7 +379,8 @@ class Verbs:
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
         """Whether writes must be refused for now, by this node or a replica."""
-        tiering, replication = self._tiering, self._replication
+        tiering = self._tiering
+        replication = self._replication
         if self._store.ledger.deferred and self._store.refuses_changes(slots):
             return True
         if not (tiering.was_full or replication.is_pressed):
@@ -380,8 +389,10 @@ class Verbs:
 
     def _batch_of(self, args: Store, slots: Sequence[int], body: bytes, now: float) -> Batch:
         """The request's entries, with new versions."""
-        count, ttls = len(slots), self._wall.ttls(args.ttls, now) if args.is_at else args.ttls
-        versions, values = self._store.directory.next_versions(count), values_of(body, args.sizes)
+        count = len(slots)
+        ttls = self._wall.ttls(args.ttls, now) if args.is_at else args.ttls
+        versions = self._store.directory.next_versions(count)
+        values = values_of(body, args.sizes)
         if len(ttls) == 1:  # for all keys
             expiries = [expires_at(ttls[0], now)] * count
         else:
@@ -432,7 +443,9 @@ class Verbs:
     def _write(self, batch: Batch, answer: Stores, origin: Origin, now: float) -> Answer | None:
         """Store and replicate the entries. ``answer`` gets their versions, NOT_STORED for those
         that found no place."""
-        replication, places, is_full = self._replication, [], False
+        replication = self._replication
+        places = []
+        is_full = False
         idempotency_key = idempotency_key_of(origin, now) if replication.is_on else None
         if len(batch.keys) > ROOM_EACH:
             self._tiering.spend(STORED_US * len(batch.keys))
@@ -477,10 +490,14 @@ class Verbs:
     ) -> Answer | None:
         """Hold back the answer, and so the client's next write, until the disks have caught up. A
         value that only cold took is not stored if the disk goes out before it has it."""
-        store, tiering, replication = self._store, self._tiering, self._replication
+        store = self._store
+        tiering = self._tiering
+        replication = self._replication
         versions = [NOT_STORED if p == GONE else batch.versions[at] for at, p in enumerate(places)]
         on_disk = [at for at, place in enumerate(places) if place == COLD]
-        keys, slots, newest = batch.keys, batch.slots, store.packed.numbers.last
+        keys = batch.keys
+        slots = batch.slots
+        newest = store.packed.numbers.last
 
         def is_blocked() -> bool:
             if tiering.is_full or (on_disk and store.packed.leaving.first <= newest):
@@ -658,7 +675,8 @@ class Verbs:
             [one.expires for _, one in new],
             [one.value for _, one in new],
         )
-        replication, body = self._replication, answer[2]
+        replication = self._replication
+        body = answer[2]
         self.watches.changed(changes)
         with replication.together(slot):
             places = (
@@ -668,7 +686,9 @@ class Verbs:
             )
             # The old values cannot be put back: they are overwritten, and no tier may take them.
             if GONE in places:
-                changes, places, body = dict.fromkeys(changes), [GONE] * len(places), b""
+                changes = dict.fromkeys(changes)
+                places = [GONE] * len(places)
+                body = b""
             for key, one in [*changes.items(), *dict.fromkeys(absent).items()]:
                 if one is None:
                     self._remove(key, slot)
@@ -701,10 +721,12 @@ class Verbs:
             if found.flags & ENCODING != COUNTER_FLAGS or not _INTEGER.fullmatch(found.value):
                 return OK, Counter(True, False, 0, found.version), b""
             self._store.directory.hit(args.key, slot)
-            total, expires = int(found.value) + args.delta, found.expires
+            total = int(found.value) + args.delta
+            expires = found.expires
             flags |= found.flags
         elif args.initial is not None:
-            total, expires = args.initial + args.delta, expires_at(args.ttl, now)
+            total = args.initial + args.delta
+            expires = expires_at(args.ttl, now)
         else:
             self._remove(args.key, slot)
             return _ABSENT
@@ -766,7 +788,8 @@ class Verbs:
         returns, count them, a page at a time. Entries that cannot be read are not counted."""
         if args.cursor:
             return self._count(args, origin, now) if args.cursor > 0 else _NO_CURSOR
-        store, slots = self._store, self._owned(args.prefix)
+        store = self._store
+        slots = self._owned(args.prefix)
         has_room = store.clears.has_room(application)
         if not has_room or self._replication.pressure(slots) & Pressure.MARKS:
             return _MANY_MARKS
@@ -805,7 +828,9 @@ class Gathering:
 
     def __init__(self, meta: bool, sizes: list[int], flags: list[int], values: list[bytes]) -> None:
         self.meta = meta
-        self.sizes, self.flags, self.values = sizes, flags, values
+        self.sizes = sizes
+        self.flags = flags
+        self.values = values
         self.entries: dict[int, Found] = {}
 
     def fill(self, index: int, found: Found) -> None:
@@ -819,13 +844,16 @@ class Gathering:
         """Values beyond ``max_bytes``, which is at least the largest value, are left out."""
         for index, total in enumerate(accumulate(map(len, self.values))):
             if total > max_bytes and self.sizes[index] > 0:
-                self.sizes[index], self.values[index] = LEFT_OUT, b""
+                self.sizes[index] = LEFT_OUT
+                self.values[index] = b""
         body = b"".join(self.values)
-        sizes, flags = tuple(self.sizes), bytes(self.flags)
+        sizes = tuple(self.sizes)
+        flags = bytes(self.flags)
         if not self.meta:
             return OK, Values(sizes, flags.translate(TO_ENCODINGS)), body
         found = [self.entries.get(i, _NOTHING) for i in range(len(sizes))]
-        versions, places = tuple(one.version for one in found), bytes(one.place for one in found)
+        versions = tuple(one.version for one in found)
+        places = bytes(one.place for one in found)
         ttls = tuple(seconds_left(one.expires, now) for one in found)
         return OK, Values(sizes, flags, versions, ttls, places), body
 

@@ -82,11 +82,13 @@ class Versions:
             for word, address, _ in packed.index.rows(slot, words):
                 if word != last and (max(rows, heads) >= PAGE or size_bytes >= BATCH_BYTES):
                     return slot << WORD_BITS | word, counts, size_bytes
-                rows, last = rows + 1, word
+                rows = rows + 1
+                last = word
                 _, serial, block_bytes = packed.locate(address)
                 if serial and serial not in counts and not log.knows_versions(serial):
                     counts[serial] = log.counts[serial - log.first]
-                    heads, size_bytes = heads + counts[serial], size_bytes + block_bytes
+                    heads = heads + counts[serial]
+                    size_bytes = size_bytes + block_bytes
             if ledger.versions:
                 rows += sum([len(leaf.words) for leaf in ledger.index.leaves.get(slot, ())])
         return until, counts, size_bytes

@@ -87,16 +87,22 @@ class Walk:
         self._reads.start(Reading(unread, listing.fetched, arrived, until, listing.heads), now)
 
     def _choose(self, listing: Listing, now: float) -> None:
-        store, prefix = self._store, listing.prefix
-        words, word_of = store.hashes.words_of(prefix), store.hashes.word_of
-        listing.hot, listing.below, listing.unloaded, listing.end = [], [], [], END
+        store = self._store
+        prefix = listing.prefix
+        words = store.hashes.words_of(prefix)
+        word_of = store.hashes.word_of
+        listing.hot = []
+        listing.below = []
+        listing.unloaded = []
+        listing.end = END
         ledger = store.ledger
         with_copied = listing.with_copied or store.tier_health.live[HOT] == NOT_LIVE
         # A backfill's page is limited by its values, which the owner is about to ask for.
         counts_keys_only = listing.heads and bool(prefix)
         count = size_bytes = checked = 0
         for slot in listing.slots:
-            base, rows = slot << WORD_BITS, store.directory.rows[slot]
+            base = slot << WORD_BITS
+            rows = store.directory.rows[slot]
             is_unloaded = slot in ledger.unloaded or slot in ledger.restoring
             is_below = (
                 slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
@@ -108,7 +114,8 @@ class Walk:
                 listing.end = base
                 return
             listing.unloaded += [slot] * is_unloaded
-            start, last = max(words.start, listing.first - base), -1
+            start = max(words.start, listing.first - base)
+            last = -1
             keys, span = bucket_of(store.directory.rows, slot, range(start, words.stop), word_of)
             checked += len(keys)
             hot: list[_Row] = [(word_of(key), key, 0.0) for key in keys if key.startswith(prefix)]
@@ -124,7 +131,8 @@ class Walk:
                     return
                 if which in listing.skips:
                     continue
-                count, last = count + 1, word
+                count = count + 1
+                last = word
                 if isinstance(which, bytes):
                     listing.hot.append((slot, entry := store.hot.entry(rows[which])))
                     size_bytes += 0 if listing.heads else len(entry.value)
@@ -158,7 +166,8 @@ class Walk:
 
             def joined(theirs: tuple[list[bytes], int] | None, now: float) -> None:
                 if theirs is not None:
-                    end, keys = min(listing.end, theirs[1]), dict.fromkeys(mine + theirs[0])
+                    end = min(listing.end, theirs[1])
+                    keys = dict.fromkeys(mine + theirs[0])
                     theirs = [key for key in keys if self._store.hashes.position_of(key) < end], end
                 finish(theirs, now)
 
@@ -186,7 +195,8 @@ class Walk:
         # 2. Meanwhile a backfill brings x, and completes the slot.
         # 3. By the state of the slot then, no replica would be asked, and x would be on no page.
         completeness = self._store.completeness
-        incomplete, ticket = set(completeness.incomplete), completeness.ticket
+        incomplete = set(completeness.incomplete)
+        ticket = completeness.ticket
         self.read(listing, arrived, now)
 
     def _note_deletion(self, listing: Listing, is_final: bool) -> None:
@@ -199,7 +209,8 @@ class Walk:
         """A scan gives up the entries in a tier that is out. Else they could return with it, after
         a delete of all that the scan found. Persistent ones go only if that is its purpose
         (``is_final``). A backfill, which has no prefix, only passes over them."""
-        store, keys = self._store, []
+        store = self._store
+        keys = []
         is_hot_out = listing.hot and store.tier_health.live[HOT] == NOT_LIVE
         if not listing.gives_up and (is_hot_out or OUT in listing.fetched.values()):
             return None
@@ -210,7 +221,8 @@ class Walk:
             store.give_up_unloaded(listing.unloaded)
         elif not listing.prefix:
             listing.hidden.update(listing.unloaded)
-        slots, hot_keys = [slot for slot, _ in listing.hot], [one.key for _, one in listing.hot]
+        slots = [slot for slot, _ in listing.hot]
+        hot_keys = [one.key for _, one in listing.hot]
         rows = store.visible_rows(hot_keys, slots, now)
         for (slot, entry), row in zip(listing.hot, rows, strict=True):
             # Only its place now counts. While the page was read, the entry may have got a new

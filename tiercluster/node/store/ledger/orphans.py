@@ -62,14 +62,18 @@ class Orphans:
         collector: Collector,
         peers: PeerRequests,
     ) -> None:
-        self._node, self._store, self._reads = node, store, reads
-        self._collector, self._peers = collector, peers
+        self._node = node
+        self._store = store
+        self._reads = reads
+        self._collector = collector
+        self._peers = peers
         self._task = Task()
         self._is_reading = False
         # The slot and word at which the next page begins. If each process began at the first slot,
         # the later ones would never have their turn on a node that is restarted often.
         self._position = xxh32_intdigest(token.encode()) % SLOTS, 0
-        self._commit, self._changed_at = 0, -inf
+        self._commit = 0
+        self._changed_at = -inf
         self._retired = 0
         self._last_retired = 0  # by the last round
 
@@ -81,7 +85,8 @@ class Orphans:
         if not store.ledger.index.count or self._is_reading or not self._task.is_idle:
             return
         if self._commit != store.ledger.commit:
-            self._commit, self._changed_at = store.ledger.commit, now
+            self._commit = store.ledger.commit
+            self._changed_at = now
         is_readable = store.tier_health.tiers[COLD].is_readable and not store.is_sealed
         has_all_rows = bool(store.directory.kept) and not store.ledger.unloaded
         if is_readable and has_all_rows and now >= self._task.now + self._pause_s(now):
@@ -96,7 +101,8 @@ class Orphans:
     # --- reading ----------------------------------------------------------------------------------
 
     def _next_page(self, now: float) -> list[NeedsFetch]:
-        ledger, in_catalog = self._store.ledger, self._store.hashes.words_of(_CATALOG)
+        ledger = self._store.ledger
+        in_catalog = self._store.hashes.words_of(_CATALOG)
         page: list[NeedsFetch] = []
         size_bytes = 0
         for checks, (slot, word, address, expires) in enumerate(self._rows()):
@@ -111,7 +117,8 @@ class Orphans:
 
     def _rows(self) -> Iterator[tuple[int, int, int, float]]:
         """Slot, word, address and expiry of the rows from the position on."""
-        ledger, owned = self._store.ledger, self._store.directory.owned
+        ledger = self._store.ledger
+        owned = self._store.directory.owned
         first_slot, first_word = self._position
         for slot in range(first_slot, SLOTS):
             if owned[slot] and slot in ledger.index.leaves:

@@ -385,7 +385,8 @@ class LedgerWriter:
 
     def tick(self, now: float) -> None:
         """Release the answers that need not wait any longer, and send the next command."""
-        table, health = self._table, self._store.tier_health
+        table = self._table
+        health = self._store.tier_health
         table.is_used |= self._view.map.has_ledgers
         if table.is_used:
             self._enforce_limits()
@@ -428,7 +429,8 @@ class LedgerWriter:
             table.awaited = 0
 
     def _is_commit_due(self, now: float) -> bool:
-        table, result = self._table, self._result
+        table = self._table
+        result = self._result
         most_bytes = min(MAX_LAG_BYTES, self._max_put_bytes)
         has_many = len(table.pending) > table.max_rows or len(table.expiries) > PORTION
         is_behind = has_many or table.pending_bytes > most_bytes
@@ -495,7 +497,8 @@ class LedgerWriter:
         return min(self._budget.limit // share + 1, 2 * MAX_PENDING_BYTES)
 
     def _commit(self, now: float) -> None:
-        table, parts = self._table, self._store.parts
+        table = self._table
+        parts = self._store.parts
         if not self._exists:
             parts.begin_records(())
         ranking = self._budget.ranking
@@ -530,7 +533,8 @@ class LedgerWriter:
         table.is_evicting |= bool(commit.yielding)
         self._sent_at = now
         self._offset_s = self._wall.offset_s
-        rows, data = len(puts) + len(commit.expiries) + len(commit.read), cbor2.dumps(commit)
+        rows = len(puts) + len(commit.expiries) + len(commit.read)
+        data = cbor2.dumps(commit)
         more_s = rows * ROW_S + len(data) / SLOWEST_BYTES_PER_S
         self._send(partial(ColdCommit, data=data), commit.number, now, more_s)
 
@@ -579,7 +583,8 @@ class LedgerWriter:
         more_s: float,
     ) -> None:
         """``commit``: its number; 0 for a load."""
-        table, breaker = self._table, self._store.tier_health.tiers[COLD].breaker
+        table = self._table
+        breaker = self._store.tier_health.tiers[COLD].breaker
         operation = FailedOperation(commit > 0, breaker.epoch, self._recovery.begun(COLD), True)
         lifetime = table.lifetime
         self._is_busy = True
@@ -617,7 +622,8 @@ class LedgerWriter:
             self._recovery.failed(COLD, failure, now, operation)
 
     def _committed(self, number: int, result: Committed, now: float) -> None:
-        store, table = self._store, self._table
+        store = self._store
+        table = self._table
         table.stands_in = self._stands_in
         self._lifetime = table.lifetime
         self.commits += 1
@@ -641,7 +647,9 @@ class LedgerWriter:
         """Take note of an evicted row. Return its key, if this node has lost a live entry with it.
         A disk that is short of space takes nothing from hot, and an entry that is being read there
         gets a new row. ``yielded``: the ids of extra copies, which are no loss."""
-        store, policy, slot = self._store, self._store.hot.policy, id >> ROW_BITS
+        store = self._store
+        policy = self._store.hot.policy
+        slot = id >> ROW_BITS
         worth = self._table.worths.get(id)
         expires, copied = self._table.removed(id, word)
         row = store.directory.rows[slot].get(copied, 0)
@@ -685,7 +693,8 @@ class LedgerWriter:
                 displaced[key] = hits
 
     def _bring_home(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
-        store, table = self._store, self._table
+        store = self._store
+        table = self._table
         self._is_fetching = False
         for (key, slot), one in zip(keys, outcomes, strict=True):
             hits = table.displaced.pop(key)

@@ -67,10 +67,15 @@ class Collector:
         missing: Missing,
     ) -> None:
         self._missing = missing
-        self._table, self._files, self._replicator = table, files, replicator
-        self._peers, self._owner_of = peers, owner_of
-        self._routine, self._hurried = Task(), Task()
-        self._changes, self._changed_at = 0, -inf
+        self._table = table
+        self._files = files
+        self._replicator = replicator
+        self._peers = peers
+        self._owner_of = owner_of
+        self._routine = Task()
+        self._hurried = Task()
+        self._changes = 0
+        self._changed_at = -inf
         self._clean_since = -inf
         self._hurried_at = 0.0  # when the last hurried round began
 
@@ -79,7 +84,8 @@ class Collector:
         for value in [one for one in table.ended if now >= one.read_at + READER_S]:
             table.remove_value(value)
         if self._changes != table.changes:
-            self._changes, self._changed_at = table.changes, now
+            self._changes = table.changes
+            self._changed_at = now
         pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_S else QUIET_PAUSE_S
         if self._routine.is_idle and table.values and now >= self._routine.now + pause_s:
             self._routine.start(self._routine_round(), now)

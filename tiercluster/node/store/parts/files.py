@@ -40,7 +40,8 @@ from .tasks import Done
 
 # The cold process itself notices a read or write that hangs, and a peer that is idle. These are
 # only for a process that has stopped answering.
-DIRECTORY_S, TRANSFER_S = 30.0, 3600.0
+DIRECTORY_S = 30.0
+TRANSFER_S = 3600.0
 LISTING_AGAIN_S = 5.0
 LISTED_NAMES = 1024  # compared with the table in one turn
 SYNCED_PARTS = 16  # by one command
@@ -72,11 +73,16 @@ class PartFiles:
         recovery: Recovery,
         is_starting: Callable[[], bool],
     ) -> None:
-        self._view, self._store, self._queue, self._recovery = view, store, queue, recovery
-        self._table, self._tier = store.parts, store.tier_health.tiers[COLD]
+        self._view = view
+        self._store = store
+        self._queue = queue
+        self._recovery = recovery
+        self._table = store.parts
+        self._tier = store.tier_health.tiers[COLD]
         self.is_starting = is_starting
         self._placement: Placement | None = None
-        self._list_at, self._is_syncing = 0.0, False
+        self._list_at = 0.0
+        self._is_syncing = False
         self._listed: Iterator[re.Match[bytes]] | None = None  # names that are not compared yet
         self.needs_check = False
         self.on_damage: Callable[[list[bytes]], None] = lambda ids: None
@@ -151,7 +157,8 @@ class PartFiles:
         now: float,
         sender: Sender,
     ) -> None:
-        epoch, shrinks = self._tier.breaker.epoch, self._recovery.begun(COLD)
+        epoch = self._tier.breaker.epoch
+        shrinks = self._recovery.begun(COLD)
         operation = FailedOperation(is_write, epoch, shrinks, isinstance(order, ColdCreatePart))
 
         def finish(outcome: ColdResult, now: float) -> None:
@@ -179,7 +186,8 @@ class PartFiles:
         operation: FailedOperation,
         now: float,
     ) -> None:
-        is_write, held.has_file = operation.is_write, True
+        is_write = operation.is_write
+        held.has_file = True
         # A disk that creates files and then cannot write them must not look half healthy.
         if isinstance(order, ColdCreatePart):
             self._recovery.succeeded(COLD, is_write, now)
@@ -225,7 +233,8 @@ class PartFiles:
             self._listed = None
             table.needs_listing = True
         elif table.needs_listing and now >= self._list_at and not self.is_starting():
-            table.needs_listing, self._list_at = False, now + LISTING_AGAIN_S
+            table.needs_listing = False
+            self._list_at = now + LISTING_AGAIN_S
             self._list(now)
         elif self.is_listing:
             self._remove_strays()
@@ -249,7 +258,8 @@ class PartFiles:
         table = self._table
         if self._is_syncing or not table.unsynced or not self.is_readable:
             return
-        some, self._is_syncing = [*islice(table.unsynced, SYNCED_PARTS)], True
+        some = [*islice(table.unsynced, SYNCED_PARTS)]
+        self._is_syncing = True
         operation = FailedOperation(True, self._tier.breaker.epoch, self._recovery.begun(COLD))
 
         def finish(outcome: ColdResult, now: float) -> None:

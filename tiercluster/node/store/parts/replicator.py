@@ -146,10 +146,14 @@ class Replicator:
         rule: SecondCopies,
         background: BackgroundBudget,
     ) -> None:
-        self._view, self._table, self._files, self._peers = view, table, files, peers
+        self._view = view
+        self._table = table
+        self._files = files
+        self._peers = peers
         self._usual_holders = usual_holders
         self._rule = rule
-        self._task, self._round_at = Task(), 0.0
+        self._task = Task()
+        self._round_at = 0.0
         self._copiers = [Task() for _ in range(MAX_COPIES)]
         self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}
         self._to_mark: Iterator[HeldPart | None] = iter(())  # as unverified, since the last map
@@ -167,7 +171,8 @@ class Replicator:
         self._progress = background.progress
         self._pass = _Pass()
         self._rests_until = 0.0  # as the receivers of copies have asked
-        self._version, self._ticked_at = 0, 0.0
+        self._version = 0
+        self._ticked_at = 0.0
 
     # --- what others want to know -----------------------------------------------------------------
 
@@ -201,7 +206,8 @@ class Replicator:
     @property
     def missing(self) -> int:
         """The parts that may lack a copy, apart from those whose writers have just brought them."""
-        unverified, newest = self._table.unverified, self._ticked_at - NEW_S
+        unverified = self._table.unverified
+        newest = self._ticked_at - NEW_S
         recent = islice(reversed(unverified), MAX_FOUND_PARTS)
         return self._unverified - sum(
             [held.written_at > max(newest, self._view.applied_at) for held in recent]
@@ -301,7 +307,8 @@ class Replicator:
         is_copying = self._to_copy or not all(copier.is_idle for copier in self._copiers)
         if is_copying or not self._task.is_idle or now < max(self._round_at, self._lane.due):
             return
-        table, self._round_at = self._table, now + RETRY_S
+        table = self._table
+        self._round_at = now + RETRY_S
         if not self._view.others_up and not self._is_leaving:
             table.unverified.clear()
         due = (held for held in table.unverified if not held.is_active(now, WRITER_S))
@@ -309,7 +316,8 @@ class Replicator:
         # 1. A full member says BUSY, and looks for ended values before it evicts or refuses.
         # 2. We offer it all our other parts, and it forgets that this one has waited (`POLL_S`).
         # 3. It says BUSY again, for ever.
-        queues, self._deferred = (self._deferred, due, self._rechecks), {}
+        queues = (self._deferred, due, self._rechecks)
+        self._deferred = {}
         batch = dict.fromkeys(held for queue in queues for held in islice(queue, ROUND_PARTS))
         if batch and self._view.incarnation and not self._view.map.is_stopped:
             self._lane.spend(work_of(entries=len(batch)), now)
@@ -338,7 +346,8 @@ class Replicator:
     def find(self, asked: Iterable[tuple[str, Part]], placement: Placement) -> Steps[States]:
         """Ask these members for these parts. Only answers under the placement's map count, and only
         while that is ours. A member that lacks a part and would not take it says NO_DISK."""
-        by_node, table = defaultdict[str, list[Part]](list), self._table
+        by_node = defaultdict[str, list[Part]](list)
+        table = self._table
         for node, part in asked:
             by_node[node].append(part)
         me = self._view.node
@@ -368,7 +377,9 @@ class Replicator:
         return FindParts(tuple(map(Part.pack, parts)), Use.NONE, hits)
 
     def _verify(self, batch: list[HeldPart]) -> Steps[None]:
-        table, placement, states = self._table, self._files.placement, States()
+        table = self._table
+        placement = self._files.placement
+        states = States()
         for held in batch:
             if held in table.unverified:  # to the end, so that one silent member holds up no others
                 table.unverified[held] = table.unverified.pop(held)
@@ -417,7 +428,8 @@ class Replicator:
     def _to_ask(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
         """The targets. If they lack a valuable part, also the members that its writer may have
         given it to instead."""
-        targets, part = self._targets(held, placement, states), held.part
+        targets = self._targets(held, placement, states)
+        part = held.part
         are_asked = all((node, part) in states for node in targets)
         is_valuable = self._table.values.get(part.id) in self._table.valuable
         if are_asked and is_valuable and self._is_short(part, placement, states):
@@ -437,7 +449,8 @@ class Replicator:
 
     def _count_copies(self, held: HeldPart, placement: Placement, states: States) -> None:
         """Note whether the part has too few copies. An answer that will change tells nothing."""
-        part, targets = held.part, self._targets(held, placement, states)
+        part = held.part
+        targets = self._targets(held, placement, states)
         said = {states[node, part] for node in targets}
         is_new = PartState.ABSENT in said and held.is_active(self._task.now, NEW_S)
         if not self._is_short(part, placement, states):
@@ -461,7 +474,8 @@ class Replicator:
 
     def _order_copies(self, held: HeldPart, placement: Placement, states: States) -> bool:
         """Order the copies that the part lacks. True if nothing more is to be done for it here."""
-        part, targets = held.part, self._targets(held, placement, states)
+        part = held.part
+        targets = self._targets(held, placement, states)
         lacking = [node for node in targets if states[node, part] != PartState.STORED]
         is_last = self._is_leaving and lacking == targets
         repair = self._repair_of(held)
@@ -515,7 +529,8 @@ class Replicator:
     def _copy_all(self, task: Task) -> Steps[None]:
         while self._to_copy and task.now >= max(self._lane.due, self._rests_until):
             node, held = next(iter(self._to_copy))
-            evicts, version = self._to_copy.pop((node, held)), self._view.version
+            evicts = self._to_copy.pop((node, held))
+            version = self._view.version
             state = yield from self._copy(task, node, held, evicts)
             if state == PartState.STORED:
                 self._copied.add(held.part.size_bytes, task.now)
@@ -544,7 +559,8 @@ class Replicator:
         """Write the part to a member as a client would, and return its `PartState` there."""
         if held not in self._table:
             return PartState.ABSENT
-        packed, size_bytes = held.part.pack(), held.part.size_bytes
+        packed = held.part.pack()
+        size_bytes = held.part.size_bytes
         value = self._table.values[held.part.id]
         hits = min(value.hits, MAX_SENT_HITS)
 
@@ -574,7 +590,8 @@ class Replicator:
                 return answer.state
             if (state := (yield from self._send(task, node, held, answer.ticket))) is not None:
                 return state
-        answer, end = (yield from write(0, 0, Via.RELAY)), 0
+        answer = yield from write(0, 0, Via.RELAY)
+        end = 0
         while answer.state == PartState.READY and end <= (start := answer.written) < size_bytes:
             end = min(start + bytes_of(1), size_bytes)
             (read,) = yield [partial(self._files.move, held, ColdMovePart(0, packed, start, end))]
@@ -586,7 +603,9 @@ class Replicator:
 
     def _send(self, task: Task, node: str, held: HeldPart, ticket: bytes) -> Steps[int | None]:
         """Have the cold process send the part over a channel; None if none could be opened."""
-        part, member, sent = held.part, self._view.members.get(node), None
+        part = held.part
+        member = self._view.members.get(node)
+        sent = None
         if ticket and member is not None:
             order = ColdMovePart(
                 0, part.pack(), 0, part.size_bytes, ticket=ticket, to=member.address

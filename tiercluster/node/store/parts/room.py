@@ -66,11 +66,14 @@ class Room:
         extras: ExtraCopies,
     ) -> None:
         self._extras = extras
-        self._view, self._collector, self._outbox = view, collector, outbox
+        self._view = view
+        self._collector = collector
+        self._outbox = outbox
         self._table = store.parts
         self._budget = store.budget
         self._full_bytes = full_bytes
-        self._store, self._are_moving = store, are_moving
+        self._store = store
+        self._are_moving = are_moving
         # The times of the first and the last request for room; None stands for the log.
         self._waiting = OrderedDict[Part | None, tuple[float, float]]()
         self._wanted_until = self._loading_at = 0.0
@@ -243,11 +246,13 @@ class Room:
         for upload in uploads:
             reserved[upload.writer] += upload.size_bytes
         wanted = value.size_bytes + needed
-        victims, row = table.victims(excess, now, True, value, needed), self._lowest_row
+        victims = table.victims(excess, now, True, value, needed)
+        row = self._lowest_row
         if not may_take(
             reserved, value.writer, max_bytes + needed + self._budget.ledger_bytes, wanted
         ):
-            victims, row = [one for one in victims if one.writer == value.writer], LAST
+            victims = [one for one in victims if one.writer == value.writer]
+            row = LAST
         if _size_of(victims) >= excess or row != LAST:
             return victims, row
         larger = holding_more(reserved, value.writer, wanted)
@@ -309,7 +314,8 @@ class Room:
         self, account: Account, value: LargeValue, part: Part, evicts: int, now: float
     ) -> PartState | None:
         """Evict values of the part's namespace until it fits the share, or say why not."""
-        held, needed = self._table.bytes_by_namespace, room_for(part)
+        held = self._table.bytes_by_namespace
+        needed = room_for(part)
         max_bytes = account.max_part_bytes(value.size_bytes + needed) - needed
         values = self._live_values(account) if held[account.name] > max_bytes else []
         # Later parts always count, or a writer could fill this node with those of other slots.
@@ -368,7 +374,8 @@ class Room:
     ) -> int:
         """Evict the first of these values until ``excess`` is free, and return their bytes.
         ``newcomer``: the priority of the value that needs the room."""
-        victims, freed = [], 0
+        victims = []
+        freed = 0
         for value, size_bytes in sizes.items():
             if freed < excess:
                 victims.append(value)

@@ -101,7 +101,10 @@ class PartService:
         rule: SecondCopies,
         background: BackgroundBudget,
     ) -> None:
-        self._settings, self._store, self._files, self._outbox = settings, store, files, outbox
+        self._settings = settings
+        self._store = store
+        self._files = files
+        self._outbox = outbox
         self._table = table = store.parts
         self.replicator = Replicator(view, table, files, peers, usual_holders, rule, background)
         self._background = background
@@ -132,7 +135,8 @@ class PartService:
 
     def use_offer(self, offer: ChannelOffer) -> None:
         """Earlier tickets become void, because their holders' credentials may have been revoked."""
-        self._offer, self._tickets = offer, {}
+        self._offer = offer
+        self._tickets = {}
 
     def keep_only(self, admitted: Admitted, now: float) -> None:
         """End the transfers and the uploads that these credentials could not begin."""
@@ -249,7 +253,8 @@ class PartService:
 
     def _checked(self, args: MovePart, body: bytes) -> Part:
         """The request's part; SerializationError if no client of ours would send this."""
-        part, size_bytes = read_part(args.part), args.end - args.start
+        part = read_part(args.part)
+        size_bytes = args.end - args.start
         is_relayed = args.via == Via.RELAY
         if not part.has_range(args.start, args.end) or (
             is_relayed and size_bytes > bytes_of(RELAYED_PIECES)
@@ -268,7 +273,8 @@ class PartService:
     def _move(
         self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
     ) -> Answer | None:
-        state, held = self._files.state_of(part), self._table.held.get(part)
+        state = self._files.state_of(part)
+        held = self._table.held.get(part)
         if not args.is_copy:
             self._background.note_request(now, work_of(args.end - args.start))
         if args.is_write:
@@ -297,7 +303,8 @@ class PartService:
     def _reserve(
         self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
     ) -> Answer | None:
-        value, counts = self._table.value_for(part, args.cost, args.hits), self._table.counts
+        value = self._table.value_for(part, args.cost, args.hits)
+        counts = self._table.counts
         _note_writer(value, sender)
         if self._room.exceeds_limit(value, args.value_bytes):
             return _moved(PartState.OVER_QUOTA)
@@ -374,7 +381,8 @@ class PartService:
         return may_take(places, sender.application, MAX_TRANSFERS)
 
     def _ticket(self, held: HeldPart, order: ColdMovePart, sender: Sender, now: float) -> bytes:
-        offer, self._issued = self._offer, self._issued + 1
+        offer = self._offer
+        self._issued = self._issued + 1
         if not offer.port:
             return b""
         drawn = hmac.digest(offer.secret, b"%d" % self._issued, "sha256")

@@ -19,14 +19,16 @@ from xxhash import xxh3_64_intdigest
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.values.keys import CATALOG, UPLOADS, namespaced_key
 
-WORD_BITS, TAG_BITS = 63, 24
+WORD_BITS = 63
+TAG_BITS = 24
 ALL_WORDS = range(1 << WORD_BITS)
 MAX_NAMESPACES = 1024  # whose hashes are remembered
 
 # All namespaces have entries in these, which the index cannot tell apart.
 SHARED = namespaced_key(CATALOG, b""), namespaced_key(UPLOADS, b"")
 
-_TAG_MASK, _TAG_SHIFT = (1 << TAG_BITS) - 1, 64 - TAG_BITS
+_TAG_MASK = (1 << TAG_BITS) - 1
+_TAG_SHIFT = 64 - TAG_BITS
 
 
 class KeyHashes:

@@ -50,7 +50,8 @@ MIN_ROWS = 16  # see `max_rows`
 KEY_BYTES = 110  # of memory for a copy, a displaced key or a version
 
 # The last bits of a row's number say how large it is at most: 512 B, 2 KiB, and so on to 8 MiB.
-_SIZE_BITS, _SMALLEST_BITS = 3, 9
+_SIZE_BITS = 3
+_SMALLEST_BITS = 9
 _SIZE_MASK = (1 << _SIZE_BITS) - 1
 
 
@@ -126,7 +127,8 @@ class LedgerTable:
         self._budget = budget
         self._hashes = hashes
         self.is_used = self.is_open = self.is_evicting = False
-        self.commit, self.lifetime = 1, 0
+        self.commit = 1
+        self.lifetime = 0
         self.last_row = self.last_sent = self.hidden_in = 0
         self.durable = self.awaited = 0
         self.unlisted_in = self.resumed_in = 0
@@ -161,7 +163,9 @@ class LedgerTable:
 
     def adopt(self, found: FoundLedger, count: int, shift_s: float) -> None:
         """Take over an earlier process's ledger of about so many rows."""
-        self.is_used, self._found_count, self.index.shift_s = True, count, shift_s
+        self.is_used = True
+        self._found_count = count
+        self.index.shift_s = shift_s
         self.commit = found.commit + 1
         self._budget.ledger_bytes = found.size_bytes
         self.last_row = self.last_sent = found.last_row
@@ -187,7 +191,8 @@ class LedgerTable:
             if self.unloaded and self._budget.ranking.lowest_row != LAST:
                 self.missing.custody.forget(self.unloaded)
             self._rows.left_bytes = self._budget.ledger_bytes
-            self.former, self.is_open = self.former or self._rows, False
+            self.former = self.former or self._rows
+            self.is_open = False
             self.lifetime, self.hidden_in = self.lifetime + 1, self.commit
             self._begin()
 
@@ -423,7 +428,8 @@ class LedgerTable:
         """A mark now hides the keys with this prefix; the next header will have it. If they are a
         whole namespace, their rows leave the index at once, to be given to `release`."""
         self.missing.note_cleared(prefix, slots)
-        words, cuts = self._hashes.words_of(prefix), list[Cut]()
+        words = self._hashes.words_of(prefix)
+        cuts = list[Cut]()
         if any(rows and rows.may_have_any(words, slots) for rows in (self._rows, self.former)):
             self.cleared[prefix] = self.commit
         for slot in self.index.leaves.keys() & slots if is_whole else ():

@@ -123,9 +123,13 @@ class LogTable:
     def add(self, number: int, serial: int, block: Block) -> None:
         """The block has been written."""
         row = serial - self.first
-        self.live[row], self.read[row], self.counts[row] = block.live, block.read, block.count
-        self.raw_kib[row], self.versions[row] = block.raw_bytes // 1024 + 1, block.version
-        self.large[row], self.large_shares[row] = block.large, block.large_share
+        self.live[row] = block.live
+        self.read[row] = block.read
+        self.counts[row] = block.count
+        self.raw_kib[row] = block.raw_bytes // 1024 + 1
+        self.versions[row] = block.version
+        self.large[row] = block.large
+        self.large_shares[row] = block.large_share
         self._count(row, block.live, 1)
         run = bisect_right(self.run_numbers, number)
         if run and row and self.row_of(number - 1) == row - 1:
@@ -173,7 +177,8 @@ class LogTable:
 
     def _count(self, row: int, bits: int, sign: int) -> None:
         """A block's large entries count as equally large, and so do its others."""
-        large, in_large = self.large[row], self.stored[row] * self.large_shares[row] // 256
+        large = self.large[row]
+        in_large = self.stored[row] * self.large_shares[row] // 256
         each = (self.stored[row] - in_large) // (self.counts[row] - large.bit_count())
         self.count += sign * bits.bit_count()
         size_bytes = (bits & ~large).bit_count() * each
@@ -202,7 +207,8 @@ class LogTable:
         return count
 
     def _trim(self, with_rows: bool) -> None:
-        runs, count = zip(self.run_serials, self.run_sizes, strict=True), len(self.run_sizes)
+        runs = zip(self.run_serials, self.run_sizes, strict=True)
+        count = len(self.run_sizes)
         over = next((at for at, run in enumerate(runs) if sum(run) > self.oldest), count)
         for column in self._runs:
             del column[:over]

@@ -77,7 +77,8 @@ class PackedIndex:
     the stored expiries, which may be from an earlier process, to this one's clock."""
 
     def __init__(self, numbers: Numbers, hashes: KeyHashes) -> None:
-        self._numbers, self._hashes = numbers, hashes
+        self._numbers = numbers
+        self._hashes = hashes
         self.leaves: dict[int, list[Leaf]] = {}
         self.count = 0
         self.shift_s = 0.0
@@ -115,7 +116,8 @@ class PackedIndex:
         """Add the key's row, or change its address and its expiry."""
         leaves = self.leaves.get(slot) or self.leaves.setdefault(slot, [Leaf()])
         leaf, at, word, check, is_there = self._search(leaves, key)
-        location, expires = check << ADDRESS_BITS | address & _ADDRESS_MASK, expires - self.shift_s
+        location = check << ADDRESS_BITS | address & _ADDRESS_MASK
+        expires = expires - self.shift_s
         leaf.earliest = min(leaf.earliest, expires)
         if is_there:
             leaf.locations[at] = location
@@ -264,7 +266,8 @@ class PackedIndex:
         """Remove the rows that expired ``before`` or are dead, and return their addresses. Those in
         the blocks ``sure`` are known not to be dead."""
         before -= self.shift_s
-        first, size = sure.start * MAX_ENTRIES, len(sure) * MAX_ENTRIES
+        first = sure.start * MAX_ENTRIES
+        size = len(sure) * MAX_ENTRIES
         rows = enumerate(zip(leaf.locations, leaf.expiries, strict=True))
         gone = [
             at

@@ -348,7 +348,8 @@ class PartTable:
 
     def reserve(self, value: LargeValue, part: Part, now: float) -> HeldPart:
         if value.id not in self.values:
-            self.values[value.id], self._newest[value.key] = value, value.id
+            self.values[value.id] = value
+            self._newest[value.key] = value.id
             self.unfinished[value] = None
         value.parts[part.number] = self.held[part] = held = HeldPart(part, now)
         self.arriving[held] = None
@@ -366,7 +367,8 @@ class PartTable:
             del self.arriving[held]
             self.unverified[held] = None
             if self._is_recorded:
-                self.unrecorded[held.part], self.unsynced[held] = 0, None
+                self.unrecorded[held.part] = 0
+                self.unsynced[held] = None
 
     def note_finished(self, value: LargeValue) -> None:
         value.is_finished = True
@@ -416,7 +418,8 @@ class PartTable:
     def remove(self, held: HeldPart) -> None:
         if held not in self:
             return
-        part, value = held.part, self.values[held.part.id]
+        part = held.part
+        value = self.values[held.part.id]
         self.note_copies(held, is_short=False)
         del self.held[part], value.parts[part.number]
         self.arriving.pop(held, None)

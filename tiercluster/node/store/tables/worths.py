@@ -35,7 +35,8 @@ MAX_WORTH = 0xFFFF
 
 _LACKS_COPY = MAX_WORTH + 1
 _IS_MANIFEST = MANIFEST_BIT << WORTH_BITS
-_HITS_BITS, _SIZE_SHIFT = MAX_HITS.bit_length(), 8
+_HITS_BITS = MAX_HITS.bit_length()
+_SIZE_SHIFT = 8
 _DRAW_MASK = 0xFFFF
 
 
@@ -126,7 +127,8 @@ class RowWorths:
             yield slot << ROW_BITS | row >> WORTH_BITS, row & MAX_WORTH
 
     def _search(self, id: int) -> tuple[array[int], int]:
-        rows, number = self._slots.get(id >> ROW_BITS, _NO_ROWS), id & ROW_MASK
+        rows = self._slots.get(id >> ROW_BITS, _NO_ROWS)
+        number = id & ROW_MASK
         at = bisect_left(rows, number << WORTH_BITS)
         return rows, at if at < len(rows) and rows[at] >> WORTH_BITS == number else -1
 

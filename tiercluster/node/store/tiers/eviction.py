@@ -12,7 +12,8 @@ SMALL_SHARE = 0.1  # the small queue's initial share of a tier's bytes
 MIN_SHARE, MAX_SHARE = 0.05, 0.9  # the limits of the learned share
 MORE_ROWS = 64  # allocated at a time
 GHOST_SHARE = 0.9  # remembered keys, as a share of the number of entries
-MIN_GHOSTS, MAX_GHOSTS = 1 << 10, 1 << 20
+MIN_GHOSTS = 1 << 10
+MAX_GHOSTS = 1 << 20
 WAYS = 4  # associativity of the ghost table
 _TIME_MASK = 2**32 - 1
 
@@ -38,7 +39,8 @@ class Ghosts:
         """Remove the key; True if it was here."""
         if not self._reach:
             return False
-        tag, table = xxh3_64_intdigest(key) >> 32, self._table
+        tag = xxh3_64_intdigest(key) >> 32
+        table = self._table
         first = tag * WAYS & len(table) - 1
         for place in range(first, first + WAYS):
             if table[place] >> 32 == tag and self._age(table[place]) < self._reach:
@@ -65,13 +67,16 @@ class Ghosts:
 
     def _put(self, word: int) -> None:
         """Replace the oldest ghost in the word's set."""
-        table, now = self._table, self._now
+        table = self._table
+        now = self._now
         first = (word >> 32) * WAYS & len(table) - 1
-        oldest, highest = first, -1
+        oldest = first
+        highest = -1
         for place in range(first, first + WAYS):
             age = now - table[place] & _TIME_MASK
             if age > highest:
-                oldest, highest = place, age
+                oldest = place
+                highest = age
         table[oldest] = word
 
 
@@ -114,7 +119,8 @@ class S3Fifo:
         self.freq = bytearray(_QUEUES)
         self._queues = bytearray(_QUEUES)
         self._costs = array("I", (0,)) * _QUEUES
-        self._older, self._newer = list(range(_QUEUES)), list(range(_QUEUES))
+        self._older = list(range(_QUEUES))
+        self._newer = list(range(_QUEUES))
         self.pinned: dict[int, int] = {}  # by row: the cost with which it was pinned
         self._pinned_bytes = dict.fromkeys(_PINNED, 0)
         self._free = array("I")  # rows
@@ -126,14 +132,17 @@ class S3Fifo:
         if not self._free:
             self._grow()
         row = self._free.pop()
-        self.keys[row], self._costs[row], self.freq[row] = key, cost, 0
+        self.keys[row] = key
+        self._costs[row] = cost
+        self.freq[row] = 0
         self._push(row, _MAIN if self._was_here(key) or proven else _SMALL)
         self.count += 1
         self.size_bytes += cost
         return row
 
     def _grow(self) -> None:
-        first, zeros = len(self.keys), [0] * MORE_ROWS
+        first = len(self.keys)
+        zeros = [0] * MORE_ROWS
         self.keys += [b""] * MORE_ROWS
         for column in (self.freq, self._queues, self._costs, self._older, self._newer):
             column.extend(zeros)
@@ -198,7 +207,8 @@ class S3Fifo:
 
     def victim(self) -> int:
         """The row to evict, which the caller must `remove` or `pin` next; 0 if there is none."""
-        newer, freq = self._newer, self.freq
+        newer = self._newer
+        freq = self.freq
         # Each turn moves an entry from small to main, or uses up one of its second chances.
         while self.count:
             is_small = newer[_MAIN] == _MAIN or self._small_bytes > self._share * self.size_bytes
@@ -222,16 +232,19 @@ class S3Fifo:
         return queue
 
     def _push(self, row: int, queue: int) -> None:
-        older, newer = self._older, self._newer
+        older = self._older
+        newer = self._newer
         last = older[queue]
-        older[row], newer[row] = last, queue
+        older[row] = last
+        newer[row] = queue
         older[queue] = newer[last] = row
         self._queues[row] = queue
         if queue == _SMALL:
             self._small_bytes += self._costs[row]
 
     def _unlink(self, row: int) -> None:
-        before, after = self._older[row], self._newer[row]
+        before = self._older[row]
+        after = self._newer[row]
         self._newer[before], self._older[after] = after, before
         if self._queues[row] == _SMALL:
             self._small_bytes -= self._costs[row]

@@ -56,7 +56,9 @@ class HotTier:
         self.policy = S3Fifo()
         self.faults = MemoryFaults(settings.deadline_s)
         self.values: list[bytes] = []
-        self.versions, self.flags, self.expires = array("Q"), bytearray(), array("d")
+        self.versions = array("Q")
+        self.flags = bytearray()
+        self.expires = array("d")
         self.stamps: list[Stamp] = []
         self._stamp = 0, 0  # the latest
         self._grow(1)
@@ -71,7 +73,8 @@ class HotTier:
         return max(0, len(self.values) - self.policy.count - FREE_ROWS) * ROW_BYTES
 
     def entry(self, row: int) -> Entry:
-        key, version = self.policy.keys[row], self.versions[row]
+        key = self.policy.keys[row]
+        version = self.versions[row]
         fields = key, version, self.flags[row], self.expires[row], self.values[row]
         return tuple.__new__(Entry, fields)  # half the time of a named tuple's own constructor
 
@@ -109,7 +112,9 @@ class HotTier:
         elif more_bytes := len(value) - len(values[row]):
             self.policy.resize(row, more_bytes)
         values[row] = value
-        self.versions[row], self.flags[row], self.expires[row] = version, flags, expires
+        self.versions[row] = version
+        self.flags[row] = flags
+        self.expires[row] = expires
         self.stamps[row] = stamp
         return row
 
@@ -143,7 +148,8 @@ class CrowdedRows(dict[bytes, int]):
         self._buckets: list[dict[bytes, None]] = []
         self._firsts: list[int] = []  # the word at which each bucket begins
         self._undealt: list[bytes] = []
-        self._is_used, self._kept_until = False, 0.0
+        self._is_used = False
+        self._kept_until = 0.0
         # A young collection would walk all keys, however many they are by then. This makes the dict
         # old while it is small, once for each slot.
         gc.collect(1)
@@ -177,7 +183,8 @@ class CrowdedRows(dict[bytes, int]):
 
     def tidy(self, now: float) -> None:
         if self._is_used:
-            self._is_used, self._kept_until = False, now + KEPT_S
+            self._is_used = False
+            self._kept_until = now + KEPT_S
         elif self._buckets and now >= self._kept_until:
             self._buckets = []
             self._firsts = []

@@ -64,13 +64,15 @@ class Blocks:
         """Add an entry; return its address."""
         size = len(record.key) + len(record.value)
         if size >= self._block_bytes:
-            records, number = [], self._numbers.next()
+            records = []
+            number = self._numbers.next()
         else:
             records = self._open
             number = self._number = self._number or self._numbers.next()
         if not records:
             self.by_number[number] = Block()
-        block, ordinal = self.by_number[number], len(records)
+        block = self.by_number[number]
+        ordinal = len(records)
         records.append(record)
         block.live |= 1 << ordinal
         block.count += 1
@@ -89,7 +91,8 @@ class Blocks:
         if self._open:
             block = self.by_number[self._number]
             records = [one if block.live >> at & 1 else _NONE for at, one in enumerate(self._open)]
-            self._open, self._number = [], 0
+            self._open = []
+            self._number = 0
             self._pack(block, records)
 
     def _pack(self, block: Block, records: list[Record]) -> None:
@@ -115,12 +118,14 @@ class Blocks:
         if isinstance(plain, Failure):
             return plain
         if not (heads and front_bytes(data)):
-            self._last_read, self._last_plain = number, plain
+            self._last_read = number
+            self._last_plain = plain
         return record_at(plain, ordinal)
 
     def release(self, address: int) -> bool:
         """Count an entry as dead; False if it was already. A block goes with its last entry."""
-        number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
+        number = address // MAX_ENTRIES
+        bit = 1 << address % MAX_ENTRIES
         block = self.by_number[number]
         if not block.live & bit:
             return False
@@ -133,9 +138,11 @@ class Blocks:
     def remove(self, number: int) -> Block:
         block = self.by_number.pop(number)
         if number == self._number:
-            self._open, self._number = [], 0
+            self._open = []
+            self._number = 0
         if number == self._last_read:
-            self._last_read, self._last_plain = 0, b""
+            self._last_read = 0
+            self._last_plain = b""
         self.count -= block.count
         self.live -= block.live.bit_count()
         self.size_bytes -= _size_of(block)
