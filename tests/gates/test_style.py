@@ -1,0 +1,41 @@
+import pytest
+
+from tests.gates.style import findings, main
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "a, b = x, y",
+        "self.a, self.b = a, b",
+        "for row in rows if is_ready else (): pass",
+        "[row for row in (rows if is_ready else ())]",
+        "[one for one in rows]",
+        "lambda it: it",
+        'def f(a):\n    """``a``: a thing."""',
+        'class C:\n    """``a`` and ``b``: things."""',
+    ],
+)
+def test_a_violation_is_found(source):
+    assert [line for line, _ in findings(source)] == [1]
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "a, b = b, a",
+        "taken, self.queue = self.queue, []",
+        "a, b = pair",
+        "first, *rest = *items, None",
+        'def f(a):\n    """Return ``a``: the argument."""',
+    ],
+)
+def test_swaps_and_unpacking_are_allowed(source):
+    assert not list(findings(source))
+
+
+def test_a_violation_is_printed_and_fails_the_check(tmp_path, capsys):
+    assert main([tmp_path]) == 0
+    (tmp_path / "a.py").write_text("a, b = 1, 2")
+    assert main([tmp_path]) == 1
+    assert capsys.readouterr().out == f"{tmp_path / 'a.py'}:1: write one assignment a line\n"
