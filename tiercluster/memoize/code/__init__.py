@@ -1,6 +1,7 @@
 """Facts about code, without running it.
 
-bytecode   what a code object does, and which variables it uses
-origins    whether it is the user's or a library's
-projects   the project that a script belongs to
+bytecode     what a code object does, and which variables it uses
+file_names   which strings may name files
+origins      whether code is the user's or a library's
+projects     the project that a script belongs to
 """

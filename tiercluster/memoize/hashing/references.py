@@ -11,11 +11,11 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
+from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.origins import is_installed
 
-MAX_NAME_CHARS: Final = 4096  # a longer string refers to nothing
+MAX_TEXT_CHARS: Final = 4096  # a longer string refers to nothing
 
-_SUFFIX = re.compile(r"\w\.\w+/?$")
 _PLACEHOLDER = re.compile(r"\$\{([^}]*)|\$(\w+)")
 
 
@@ -32,17 +32,22 @@ def texts_in(items: Iterable[Any]) -> list[str]:
         one
         for one in items
         if type(one) is str and ("." in one or "/" in one or "$" in one)
-        if len(one) <= MAX_NAME_CHARS
+        if len(one) <= MAX_TEXT_CHARS
     ]
 
 
 def path_in(text: str) -> DataPath | None:
-    """A directory needs a suffix, as in ``a.zarr``. Any other is mostly the place of the output."""
-    path = text.removeprefix("file://")
-    if is_installed(path) or path.startswith("/usr/share/"):  # like libraries, these count by name
-        return None
-    if os.path.isfile(path) or (_SUFFIX.search(path) and os.path.isdir(path)):
-        return DataPath(path)
+    """Return the existing file or data directory that a string names, if any.
+
+    A directory needs a suffix, as in ``a.zarr``, since any other is usually a place for output.
+    The files of installed libraries are left out, like the libraries' code.
+    """
+    for path in file_names_in([text]):
+        is_data = os.path.isfile(path) or (
+            os.path.splitext(path.rstrip("/"))[1] and os.path.isdir(path)
+        )
+        if is_data and not is_installed(path):
+            return DataPath(path)
     return None
 
 

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import PARAMETER
+from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, may_name_file
 from tiercluster.memoize.code.origins import is_users
 from tiercluster.values.classes import attributes
 
@@ -27,7 +28,6 @@ from . import environment
 from .files import MAX_FILES, Listing, is_searchable
 
 MAX_SEARCHED: Final = 1000  # items of a value that may be names, and places that may be directories
-MAX_NAME_CHARS: Final = 1024
 MIN_SECRET_CHARS: Final = 8  # a shorter secret may be a part of a name by chance
 MAX_GUESSED: Final = 100  # matches of a helper's f-string; of more, the call's arguments choose
 
@@ -59,7 +59,6 @@ _WRITER = lazy_pattern(
 _OF_DIRECTORY = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute"))
 _OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))  # these are seen
 _EXISTENCE_TESTS = frozenset(("exists", "isfile", "is_file"))
-_FILE_NAME = lazy_pattern(r"[^\n\0]*[^\n\0/.]\.[A-Za-z\d][\w-]{0,11}|[^\s\0]*/[^\s\0]+")
 _PLAIN_PATH = lazy_pattern(r"[\w./@-]+")
 _USUAL_SUFFIXES = (
     *NATIVE_SUFFIXES,
@@ -71,12 +70,6 @@ _SUFFIX = lazy_pattern(r"(\.\w{1,11}){1,2}")
 _QUOTED = lazy_pattern(r"""['"]([^'"\n]{1,255})['"]""")  # as a file in a query
 _VARIABLE = lazy_pattern(r"\b[A-Z][A-Z0-9_]{1,63}\b")
 _FIELD = lazy_pattern(rf"\{{(?:{PARAMETER}(\w+):)?([^{{}}]*)\}}|%\d*[sd]")
-
-
-def may_name_file(text: str) -> bool:
-    """Whether a string looks like the name of a file, or like a pattern for such names."""
-    is_likely = ("." in text or "/" in text) and "\n" not in text and "://" not in text
-    return is_likely and bool(_FILE_NAME().fullmatch(text))
 
 
 def strings_in(value: Any) -> list[str]:

@@ -25,9 +25,10 @@ from weakref import WeakValueDictionary
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import cpu_time
 from tiercluster.errors import SerializationError
+from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
 from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.files import Listing
-from tiercluster.memoize.inputs.named_files import MAX_NAME_CHARS, NATIVE_SUFFIXES
+from tiercluster.memoize.inputs.named_files import NATIVE_SUFFIXES
 from tiercluster.memoize.inputs.traces import SIGNATURE_BYTES, Input, Kind, Trace, unpacked
 from tiercluster.store.steps import FileWork, Procedure
 from tiercluster.values.keys import encode_key

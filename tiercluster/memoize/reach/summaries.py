@@ -27,11 +27,12 @@ from typing import Any, Final
 
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.bytecode import analyze, digest_of
+from tiercluster.memoize.code.file_names import may_name_file
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_users_package, module_name
 from tiercluster.memoize.hashing.columns import LEAVES, SCALARS
 from tiercluster.memoize.hashing.fingerprints import StandsFor, own_attribute
 from tiercluster.memoize.hashing.models import is_model
-from tiercluster.memoize.inputs.named_files import may_name_file, strings_in
+from tiercluster.memoize.inputs.named_files import strings_in
 from tiercluster.values.classes import attributes, module_of
 from tiercluster.values.shapes import library_name
 

@@ -1,0 +1,32 @@
+"""Recognizes the strings that may name files, in code, in arguments and in the state of objects."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from tiercluster.common.patterns import lazy_pattern
+
+MAX_NAME_CHARS: Final = 1024
+
+_SUFFIX = lazy_pattern(r"\.[A-Za-z\d][\w-]{0,11}$")
+_SEPARATOR = lazy_pattern(r"/(?<!\s/)(?!\s)")  # "a / b" is prose
+
+
+def may_name_file(text: str) -> bool:
+    """Return whether a string has the form of a local path, or of a pattern for such paths.
+
+    It must have a suffix or a directory, as ``sales.csv``, ``.env`` and ``my data/2026`` do. A
+    ``file://`` URL is accepted, and other URLs are not. The disk is not looked at.
+    """
+    if ("." not in text and "/" not in text) or len(text) > MAX_NAME_CHARS:
+        return False
+    path = text.removeprefix("file://")
+    if "\n" in path or "\0" in path or "://" in path or not path.strip("./"):
+        return False
+    return bool(_SUFFIX().search(path) or _SEPARATOR().search(path))
+
+
+def file_names_in(texts: Iterable[str]) -> list[str]:
+    """Return the strings that `may_name_file` accepts, with ``file://`` URLs turned into paths."""
+    return [text.removeprefix("file://") for text in texts if may_name_file(text)]
