@@ -51,6 +51,22 @@ def is_installed(path: str) -> bool:
     return path.startswith((STANDARD_LIBRARY, THIS_LIBRARY)) or any(p in path for p in _INSTALLED)
 
 
+def is_in_library(path: str) -> bool:
+    """Return whether a file is installed, and is not part of a package of the user's."""
+    return is_installed(path) and not is_in_adopted_package(path)
+
+
+def is_in_adopted_package(path: str) -> bool:
+    """Return whether a file is in an installed package that `adopt_package` has made the user's."""
+    return path.rpartition("-packages/")[2].partition("/")[0] in _adopted
+
+
+def directories_of(package: str) -> list[str]:
+    """Return the directories of a loaded package of the user's; none for any other string."""
+    known = globals_in(sys.modules.get(package))
+    return list(known.get("__path__", ())) if known and _is_users_module(known) else []
+
+
 def is_users(thing: FunctionType | type | ModuleType) -> bool:
     """Whether this is the user's own code, which counts by its contents and not by its name."""
     if issubclass(type(thing), ModuleType):  # first: `isinstance` would load a lazy module

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from tiercluster.memoize.code.file_names import file_names_in
-from tiercluster.memoize.code.origins import is_installed
+from tiercluster.memoize.code.origins import is_in_library
 
 MAX_TEXT_CHARS: Final = 4096  # a longer string refers to nothing
 
@@ -46,7 +46,7 @@ def path_in(text: str) -> DataPath | None:
         is_data = os.path.isfile(path) or (
             os.path.splitext(path.rstrip("/"))[1] and os.path.isdir(path)
         )
-        if is_data and not is_installed(path):
+        if is_data and not is_in_library(path):
             return DataPath(path)
     return None
 

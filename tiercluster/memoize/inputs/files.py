@@ -21,6 +21,7 @@ from blake3 import blake3
 
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.origins import is_in_adopted_package
 
 from .depends_on import NoValidator
 from .environment import dotenv_digest, is_dotenv
@@ -33,10 +34,12 @@ MAX_DOTENV_BYTES: Final = 2**20
 DIRECTORY: Final = b"directory"
 ABSENT: Final = b""
 EMPTY: Final = blake3().digest(DIGEST_BYTES)
+EXISTENCE_TESTS: Final = frozenset(("exists", "lexists", "isfile", "is_file", "isdir", "is_dir"))
 
 _NO_DATA = re.compile(r"__pycache__|\.git|\.ipynb_checkpoints|tiercluster-\d+")
 _KERNEL = ("/proc/", "/sys/", "/dev/")
 _SYSTEM = ("/etc/", "/run/", "/bin/", "/sbin/", "/lib/", "/System/", "/Library/")
+_MOUNTS = ("/run/media/", "/System/Volumes/")  # data disks, below those directories
 _SOFTWARE = tuple(
     f"{prefix}/{folder}/"
     for prefix in ("/usr", "/usr/local", sys.prefix, sys.base_prefix)
@@ -244,6 +247,8 @@ def is_of_kernel(path: str) -> bool:
 
 def is_of_system(path: str) -> bool:
     """Whether this absolute path belongs to the machine or its software."""
+    if path.startswith(_MOUNTS) or is_in_adopted_package(path):
+        return False
     return is_of_kernel(path) or path.startswith(_SYSTEM + _SOFTWARE)
 
 
@@ -252,4 +257,5 @@ def is_of_libraries(path: str, directory: str) -> bool:
     working directory, which may itself lie in such a place."""
     hidden = os.path.expanduser("~/.")
     is_at_work = directory.startswith(hidden) and path.startswith(f"{directory}/")
-    return (path.startswith(hidden) and not is_at_work) or bool(_CODE.search(path))
+    is_users = is_at_work or is_in_adopted_package(path)
+    return (path.startswith(hidden) and not is_users) or bool(_CODE.search(path))

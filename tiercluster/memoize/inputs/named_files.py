@@ -25,7 +25,7 @@ from tiercluster.memoize.code.origins import is_users
 from tiercluster.values.classes import attributes
 
 from . import environment
-from .files import MAX_FILES, Listing, is_searchable
+from .files import EXISTENCE_TESTS, MAX_FILES, Listing, is_searchable
 
 MAX_SEARCHED: Final = 1000  # items of a value that may be names, and places that may be directories
 MIN_SECRET_CHARS: Final = 8  # a shorter secret may be a part of a name by chance
@@ -58,7 +58,7 @@ _WRITER = lazy_pattern(
 )
 _OF_DIRECTORY = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute"))
 _OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))  # these are seen
-_EXISTENCE_TESTS = frozenset(("exists", "isfile", "is_file"))
+_FAILED_READ = lazy_pattern(r"(FileNotFound|OS|\w*IO)Error|(IO)?Exception")
 _PLAIN_PATH = lazy_pattern(r"[\w./@-]+")
 _USUAL_SUFFIXES = (
     *NATIVE_SUFFIXES,
@@ -206,11 +206,24 @@ class Names:
 
     @cached_property
     def tests_existence(self) -> bool:
-        return not _EXISTENCE_TESTS.isdisjoint(self.words)
+        return not EXISTENCE_TESTS.isdisjoint(self.words)
+
+    @cached_property
+    def survives_failed_read(self) -> bool:
+        """Whether the code may catch the error of a native reader that has found no file."""
+        return self.may_read and any(map(_FAILED_READ().fullmatch, self.words))
 
     def covers(self, path: str) -> bool:
-        """Whether a string names this absolute path, or a directory above it."""
-        return self.spells_out(path) or bool(self.directory_above(path))
+        """Return whether a string names this absolute path, its start, or a directory above it."""
+        is_below = self.directory_above(path) or f"{path}/".startswith(self._starts_of_patterns)
+        return self.spells_out(path) or bool(is_below)
+
+    @cached_property
+    def _starts_of_patterns(self) -> tuple[str, ...]:
+        """The absolute directories with which its f-strings and wildcard patterns begin."""
+        pieces = (re.split(r"[{*%]", _expanded(text)) for text in self._written if "/" in text)
+        starts = (os.path.dirname(head) for head, *rest in pieces if rest and os.path.isabs(head))
+        return tuple(f"{start}/" for start in starts if _is_specific(start))
 
     def directory_above(self, path: str) -> str:
         """The nearest named directory that is or holds this absolute path, with a final slash.
@@ -228,6 +241,15 @@ class Names:
     def is_in_code(self, path: str) -> bool:
         """Whether the code or a global spells out the name of this file."""
         return os.path.basename(path) in self._names_in_code
+
+    def is_only_in_record(self, path: str) -> bool:
+        """Return whether only a field of an argument names this file, as in a configuration."""
+        return os.path.basename(path) in self._names_in_records
+
+    @cached_property
+    def _names_in_records(self) -> set[str]:
+        nested = self._given.difference(map(_text_of, self._arguments.values()))
+        return set(map(os.path.basename, nested)) - self._names_in_code
 
     @cached_property
     def _names_in_code(self) -> set[str]:
@@ -262,14 +284,7 @@ class Names:
     def directories(self) -> list[str]:
         """The places but those that hold the program, which all paths begin with, and the one that
         all programs share."""
-        homes = (os.path.abspath(""), os.path.expanduser("~"), "/tmp", *filter(None, sys.path[:1]))
-        starts = {one: os.path.join(os.path.abspath(one), "") for one in self._places}
-        return [
-            place
-            for place, start in starts.items()
-            if not any(f"{home}/".startswith(start) for home in homes)
-            and not os.path.exists(f"{start}pyproject.toml")
-        ]
+        return list(filter(_is_specific, self._places[1:]))
 
     def can_search(self, directory: str) -> bool:
         """Whether a guess may go through everything below it, as each hit then does."""
@@ -340,8 +355,8 @@ class Names:
     def _exactly(self, name: str) -> Guess:
         paths = self._in_places(name)
         found = list(filter(os.path.isfile, paths))
-        may_be_missed = not found and self.tests_existence and _is_clearly_path(name)
-        return Guess(Extent.ONE, found, absent=paths if may_be_missed else ())
+        is_absent = not found and _is_clearly_path(name)
+        return Guess(Extent.ONE, found, absent=paths if is_absent else ())
 
     def _in_places(self, name: str) -> list[str]:
         name = _expanded(name)
@@ -362,6 +377,8 @@ class Names:
     def _matching(self, pattern: str) -> Guess:
         found = {listing: listing.paths() for listing in self._listings(pattern)}
         listings = [one for one, paths in found.items() if paths]
+        if not listings and self.survives_failed_read:
+            listings = list(found)
         paths = filter(os.path.isfile, chain.from_iterable(found.values()))
         return Guess(Extent.ALL, list(paths), listings)
 
@@ -375,7 +392,7 @@ class Names:
     def shows_secret(self, name: str) -> bool:
         """Whether this name holds a credential, as when code accepts a key or the path of one."""
         rest = _missing_part(name)
-        if _has_usual_name(rest) and rest in self._names_in_code:
+        if has_usual_name(rest) and rest in self._names_in_code:
             return False
         if name.startswith(self._logins) or _URL_OR_DOCUMENT().search(rest):
             return True
@@ -438,6 +455,19 @@ class Names:
         return {path.partition("/")[0] for path in paths} - {"", ".."}
 
 
+def _is_specific(directory: str) -> bool:
+    """Return False for a directory that holds the program, the home or the temporary files."""
+    start = os.path.join(os.path.abspath(directory), "")
+    homes = (os.path.abspath(""), os.path.expanduser("~"), "/tmp", *filter(None, sys.path[:1]))
+    holds_home = any(f"{home}/".startswith(start) for home in homes)
+    return not holds_home and not os.path.exists(f"{start}pyproject.toml")
+
+
+def uses_files(words: Iterable[str]) -> bool:
+    """Return whether code with these attributes and globals may locate or natively read a file."""
+    return any(word == "__file__" or _READER().fullmatch(word) for word in words)
+
+
 def _of_long_list(value: Any) -> Guess:
     """`strings_in` sees only its start, which tells whether it is a list of files."""
     is_long = type(value) in (list, tuple) and len(value) >= MAX_SEARCHED
@@ -464,10 +494,10 @@ def read_natively(paths: Iterable[str], *, only_weights: bool = False) -> dict[s
 def _is_clearly_path(text: str) -> bool:
     """Whether its directory exists or its form is a file's, so that it is no credential."""
     path = _expanded(text)
-    return _has_usual_name(path) or os.path.isdir(os.path.dirname(path).rstrip("/"))
+    return has_usual_name(path) or os.path.isdir(os.path.dirname(path).rstrip("/"))
 
 
-def _has_usual_name(text: str) -> bool:
+def has_usual_name(text: str) -> bool:
     return text.endswith(_USUAL_SUFFIXES) and bool(_PLAIN_PATH().fullmatch(text))
 
 

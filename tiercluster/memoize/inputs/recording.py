@@ -22,6 +22,7 @@ from .named_files import (
     Extent,
     Guess,
     Names,
+    has_usual_name,
     is_table,
     names_of_file,
     names_of_item,
@@ -183,24 +184,37 @@ class Recording:
             self._add_side_files(self._files[path])
 
     def _add_absent(self) -> None:
-        """Add what the run has looked for in vain, and has not made since.
-
-        A library looks for its own files, and tries whether a text that it gets is a path."""
-        for name, reader in list(self._watch.absent.items()):
+        """Add the files and directories that the run has not found, and has not made since."""
+        lookups = dict(self._watch.absent)
+        for read in list(self._watch.read.values()):
+            if read.status is None:
+                lookups[read.name] = max(read.reader, lookups.get(read.name, read.reader))
+        named = {self._absolute(name) for name in self._named_absent}
+        for name, reader in lookups.items():
             path = self._real(self._absolute(name))
-            if reader is Reader.USER or (self._is_near(path) and self._names.is_in_code(name)):
+            is_named = self._absolute(name) in named
+            if reader is Reader.USER or is_named or self._may_be_setting(path, name):
                 self._add_if_absent(path, name)
         for name in filter(self._may_have_missed, self._named_absent):
             self._add_if_absent(self._real(self._absolute(name)), name)
 
-    def _may_have_missed(self, name: str) -> bool:
-        """Whether to record an absent file that the call names.
+    def _may_be_setting(self, path: str, name: str) -> bool:
+        """Return whether a library has looked for a file of the project, such as ``.env``.
 
-        A name in the code counts, since a worker may have tested for it unseen. One from the
-        arguments may be private, so it counts only if a lookup of it has really failed."""
-        if self._names.is_in_code(name):
-            return True
-        return name in self._watch.absent or self._absolute(name) in self._watch.absent
+        A library also looks for its own files, and tries whether a private text is a path.
+        """
+        is_file_name = self._names.is_in_code(name) or has_usual_name(os.path.basename(name))
+        return self._is_near(path) and is_file_name
+
+    def _may_have_missed(self, name: str) -> bool:
+        """Return whether native code or a worker may have looked in vain for a named file.
+
+        An argument may be private, so a test for some file is not enough to store it. A
+        configuration also names the files that later steps of the program will write.
+        """
+        names = self._names
+        is_tested = names.tests_existence and names.is_in_code(name)
+        return is_tested or (names.survives_failed_read and not names.is_only_in_record(name))
 
     def _add_if_absent(self, path: str, name: str) -> None:
         is_own = os.path.exists(path) or path in self._watch.written or path in self._watch.made
@@ -254,7 +268,8 @@ class Recording:
         listed = [
             one for one, seen in list(self._watch.listings.items()) if seen.reader is Reader.USER
         ]
-        guesses = list(self._names.guesses(list(self._watch.commands), listed))
+        words = [word for word in list(self._watch.commands) if not files.is_of_system(word)]
+        guesses = list(self._names.guesses(words, listed))
         exact = {
             self._real(path) for one in guesses if one.extent is Extent.ONE for path in one.files
         }
@@ -349,7 +364,7 @@ class Recording:
 
     def _counts(self, path: str) -> bool:
         is_own = path in self._keyed or (self._is_made(path) and os.path.exists(path))
-        return not (is_own or files.is_of_system(f"{path}/") or self._watch.leaves_out(path))
+        return not (is_own or files.is_of_kernel(f"{path}/") or self._watch.leaves_out(path))
 
     def _is_output(self, path: str) -> bool:
         """Native code writes unseen. Without a sign of that, a changed file is a changed input."""

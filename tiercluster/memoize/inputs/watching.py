@@ -30,7 +30,7 @@ from tiercluster.memoize.code.origins import (
     MAX_MODULES,
     STANDARD_LIBRARY,
     THIS_LIBRARY,
-    is_installed,
+    is_in_library,
     is_users_frame,
 )
 
@@ -306,6 +306,11 @@ def _reader_at(frame: FrameType | None, above: int = 0) -> Reader | None:
     return reader or Reader.USER  # as in ``asyncio.to_thread(path.read_text)``
 
 
+def _reader_of(name: str, frame: FrameType | None) -> Reader | None:
+    """Return `_reader_at` for a file, or None if a library is reading an installed file."""
+    return _reader_at(frame, Reader.LIBRARY if is_in_library(name) else 0)
+
+
 @lru_cache(MAX_MODULES)
 def _role_of(file: str) -> Literal["cache", "loop", "machinery", "standard", "reader"]:
     if file.startswith(THIS_LIBRARY):
@@ -334,7 +339,10 @@ def _is_within(frame: FrameType | None, functions: Sequence[str]) -> bool:
 
 
 def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
-    if is_installed(name := os.fsdecode(path)) or not (reader := _reader_at(frame)):
+    # A loader also reads the data files of a package, for `pkgutil.get_data`.
+    opener = frame.f_back if frame.f_code.co_qualname == "FileLoader.get_data" else frame
+    name = os.fsdecode(path)
+    if not (reader := _reader_of(name, opener)):
         return
     for watch in watches_of_file(name):
         if flags & (os.O_TRUNC | os.O_EXCL):
@@ -387,9 +395,7 @@ def _on_path_rglob(frame: FrameType, directory: Any, pattern: Any) -> None:
 
 
 def _note_listing(frame: FrameType, listing: Listing) -> None:
-    if is_installed(f"{listing.directory}/") or not (reader := _reader_at(frame)):
-        return
-    if reader is Reader.USER or not files.is_of_system(f"{listing.directory}/"):
+    if reader := _reader_of(f"{listing.directory}/", frame):
         for watch in watches_of_file(listing.directory):
             watch.note_listing(listing, reader)
 
@@ -524,7 +530,7 @@ class _WatchedLookup:
 
 
 def _on_absent(frame: FrameType, name: str, descriptor: int | None) -> None:
-    if is_installed(name) or _is_within(frame, _GLOBS + _RESOLVERS):
+    if is_in_library(name) or _is_within(frame, _GLOBS + _RESOLVERS):
         return
     if descriptor is not None and not os.path.isabs(name):
         directory = _opened_as(descriptor)

@@ -33,6 +33,7 @@ from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import (
     checkout_of,
+    directories_of,
     globals_in,
     innermost,
     is_users,
@@ -302,6 +303,8 @@ class DefaultKeys:
         code = getattr(innermost(self.function), "__code__", None)
         paths = {path for reach in call.reaches for path in reach.paths | reach.directories}
         written = {text for reach in call.reaches for text in reach.strings}
+        for package in written & sys.modules.keys():  # as in `importlib.resources.files("shop")`
+            paths.update(directories_of(package))
         written.update(one for one in call.absent if "*" in one or one[:1] == "~")  # readers expand
         values = (*others, *(one.value for one in call.arguments))
         given = {text for value in values for text in strings_in(value)}

@@ -692,6 +692,9 @@ class _Walk:
         assert summary is not None
         self._follow(label, context)
         self._found.strings |= summary.strings
+        self._found.words |= summary.words
+        if "__file__" in summary.words and (file := file_of(variable.known)):
+            self._found.directories.add(os.path.dirname(file))
         for package in summary.packages:
             self._add_sources(package)
         return summary.links | dict(imported_by(summary, sources, self._guards))
@@ -875,7 +878,7 @@ class _Walk:
         getter = partial(known.get, use.name, MISSING)
         if module_name(known) == SCRIPT:
             self._scripts.add(id(known))
-        if use.name == "__file__" and (file := file_of(known)):
+        if use.name in ("__file__", "__package__") and (file := file_of(known)):
             self._found.directories.add(os.path.dirname(file))
         if use.name in _MODULE_NOTES or _is_untracked(context, name, getter()):
             return None

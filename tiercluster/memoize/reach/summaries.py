@@ -32,7 +32,7 @@ from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_users_p
 from tiercluster.memoize.hashing.columns import LEAVES, SCALARS
 from tiercluster.memoize.hashing.fingerprints import StandsFor, own_attribute
 from tiercluster.memoize.hashing.models import is_model
-from tiercluster.memoize.inputs.named_files import strings_in
+from tiercluster.memoize.inputs.named_files import strings_in, uses_files
 from tiercluster.values.classes import attributes, module_of
 from tiercluster.values.shapes import library_name
 
@@ -68,6 +68,7 @@ class Summary:
         others: What has to be read exactly: the user's other code, tables, models and paths.
         skipped: Caches and libraries' objects, by the name of what holds them.
         strings: Those that may name files, which native code opens unseen.
+        words: The attributes and globals of the functions that may use files.
         bindings: The values of the variables that it has read, by place.
         guards: While these and the ``bindings`` hold, so does all of the above.
     """
@@ -76,6 +77,7 @@ class Summary:
         self.links: dict[str, Global] = {}
         self.imports: list[tuple[str, Collection[str]]] = []
         self.computes_imports = False
+        self.words = set[str]()
         self.packages = set[str]()
         self.others: list[Any] = []
         self.skipped: list[tuple[str, Any]] = []
@@ -264,7 +266,12 @@ class Summary:
     def _function(self, function: FunctionType, levels: int) -> Any:
         held = vars(function)
         names = set[str]()
+        known_strings = len(self.strings)
         outline = self._outline(function.__code__, function.__globals__, names)
+        if len(self.strings) > known_strings or uses_files(names):  # worth an exact analysis
+            code = analyze(function.__code__)
+            self.strings |= code.strings
+            self.words |= code.words
         self._link(function.__globals__, names or {""})
         self.computes_imports |= not names.isdisjoint(("import_module", "__import__"))
         if "IPython" in sys.modules:  # whose ``%autoreload`` replaces code in place
