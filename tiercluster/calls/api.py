@@ -280,10 +280,11 @@ class Api:
                     del valid[index]
         metadata = {index: one.metadata for index, one in valid.items() if one.flags != MANIFEST}
         for index in metadata:
-            read.put(index, valid[index].data, valid[index].flags)
+            _, data, flags = valid[index]
+            read.put(index, self.values.with_trace(data, flags, metadata[index].trace), flags)
         for index in [index for index in valid if index not in metadata]:
             began = monotonic()
-            if (yield from self._download(read, index, valid[index].data)):
+            if (yield from self._download(read, index, valid[index])):
                 metadata[index] = valid[index].metadata
                 if self.on_download is not None:
                     self.on_download(monotonic() - began, metadata[index].cost_s)
@@ -291,12 +292,12 @@ class Api:
                 metadata |= yield from self._read_again(read, index, sealed[index], tries - 1)
         return metadata
 
-    def _download(self, read: GetOp, index: int, data: bytes) -> Procedure[bool]:
+    def _download(self, read: GetOp, index: int, entry: Envelope) -> Procedure[bool]:
         """Replace a manifest in ``read`` by its large value; False if a part is gone."""
         try:
-            manifest = read_manifest(data)
+            manifest = read_manifest(entry.data)
         except SerializationError:  # it is raised on decoding, and spoils no other value
-            read.put(index, data, MANIFEST)
+            read.put(index, entry.data, MANIFEST)
             return True
         download = self.store.download(read, read.keys[index], manifest)
         is_writable = manifest.flags in IN_SECTIONS or self.values.signs
@@ -306,7 +307,8 @@ class Api:
             return False
         except MemoryError:
             raise out_of_memory(manifest.size_bytes) from None
-        read.put(index, whole, manifest.flags)
+        data = self.values.with_trace(whole, manifest.flags, entry.metadata.trace)
+        read.put(index, data, manifest.flags)
         return True
 
     def _read_again(

@@ -417,6 +417,10 @@ class ValueCodec:
             raise CannotWrite(f"{self.name} returned {type(data).__name__} instead of bytes")
         return data
 
+    def with_trace(self, data: Buffer, flags: int, trace: bytes) -> Any:
+        """Return what `decode` is to get for a stored value whose trace has been accepted."""
+        return data
+
     def decode(self, data: Buffer, flags: int, encoded_key: bytes = b"") -> Any:
         """The value; SerializationError if the bytes do not match the flags, or need a serializer
         that this client does not have.

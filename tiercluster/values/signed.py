@@ -1,10 +1,10 @@
 """The stored form of a signed pickle, and the secret that signs it. It is in `sections`:
 
-    signature | salt and tag of the arrays | notes | the pickle | an array | ...
+    signature | salt and tag of the arrays | the pickle | an array | ...
 
-The signature is an HMAC-SHA256 of the key with its namespace, and of the next three sections. The
-arrays may be gigabytes, so their tag is a GMAC (NIST SP 800-38D), which is several times as fast.
-Its key is derived from the secret and the salt, and is used for one value only.
+The signature is an HMAC-SHA256 of the key with its namespace, of the result's trace, and of the
+next two sections. The arrays may be gigabytes, so their tag is a GMAC (NIST SP 800-38D), which is
+several times as fast. Its key is derived from the secret and the salt, and serves one value only.
 
 The reasons: docs/decisions/0082-signed-pickles.md.
 """
@@ -32,7 +32,7 @@ HmacKey = str | bytes | Sequence[str | bytes]
 
 # An adapter may sign bytes of a stranger with the same secret. Its messages begin with a digit, so
 # none of its signatures is valid here.
-_SIGNING = b"signed pickle 1"
+_SIGNING = b"signed pickle 2"
 _DERIVING = b"key of the arrays 1"
 _ARRAYS = struct.Struct(">Q32s16s")  # their number, the salt and the tag
 _NO_ARRAYS = _ARRAYS.pack(0, b"", b"")
@@ -80,27 +80,38 @@ def secret_of(
 
 
 class Pickled(NamedTuple):
-    """A value as a pickle of protocol 5. ``notes``: what must still be true to load it."""
+    """A value as a pickle of protocol 5."""
 
-    notes: bytes
     stream: bytes
     arrays: Sequence[Buffer]
 
 
-def sign(pickled: Pickled, secret: Secret, encoded_key: bytes) -> list[Buffer]:
+class Binding(NamedTuple):
+    """What a pickle is signed for. Under any other key or trace, it is not loaded.
+
+    Attributes:
+        encoded_key: The key of its entry, with the namespace.
+        trace: The trace in its envelope, which says what must still be true to load it.
+    """
+
+    encoded_key: bytes
+    trace: bytes
+
+
+def sign(pickled: Pickled, secret: Secret, binding: Binding) -> list[Buffer]:
     """The buffers to store. The arrays are not copied."""
     key = secret.keys()[0]
     of_arrays = _NO_ARRAYS
     if pickled.arrays:
         salt = os.urandom(32)
         of_arrays = _ARRAYS.pack(len(pickled.arrays), salt, _tag(key, salt, pickled.arrays))
-    signed = (of_arrays, pickled.notes, pickled.stream)
-    signature = _hmac(key, (_SIGNING, encoded_key, *signed))
+    signed = (of_arrays, pickled.stream)
+    signature = _hmac(key, (_SIGNING, *binding, *signed))
     return sections.join([one] for one in (signature, *signed, *pickled.arrays))
 
 
-def verified(data: Buffer, secret: Secret, encoded_key: bytes) -> Pickled:
-    """SerializationError unless `sign` has made ``data`` for this key. The arrays are within
+def verified(data: Buffer, secret: Secret, binding: Binding) -> Pickled:
+    """SerializationError unless `sign` has made ``data`` for this binding. The arrays are within
     ``data``, if that is writable."""
     # The pickle is copied before it is checked. Otherwise:
     # 1. We map a file, and find the signature valid.
@@ -108,8 +119,8 @@ def verified(data: Buffer, secret: Secret, encoded_key: bytes) -> Pickled:
     # 3. We load the pickle of that process.
     found = sections.split(data)
     try:
-        signature, of_arrays, notes, stream = [bytes(next(found)) for _ in range(4)]
-        message = (_SIGNING, encoded_key, of_arrays, notes, stream)
+        signature, of_arrays, stream = [bytes(next(found)) for _ in range(3)]
+        message = (_SIGNING, *binding, of_arrays, stream)
         key = _signer(secret.keys(), message, signature)
         count, salt, tag = _ARRAYS.unpack(of_arrays)
         arrays = [next(found) for _ in range(count)]
@@ -117,27 +128,27 @@ def verified(data: Buffer, secret: Secret, encoded_key: bytes) -> Pickled:
         raise SerializationError(_FORGED) from None
     if arrays and not hmac.compare_digest(tag, _tag(key, salt, arrays)):
         raise SerializationError(_FORGED)
-    return Pickled(notes, stream, arrays)
+    return Pickled(stream, arrays)
 
 
 def signed_anew(
-    data: Sliceable, origin: tuple[Iterable[bytes], bytes] | None, key: bytes, encoded_key: bytes
+    data: Sliceable, origin: tuple[Iterable[bytes], Binding] | None, key: bytes, binding: Binding
 ) -> bytes:
-    """What must replace the first bytes of ``data`` to sign it with ``key`` for ``encoded_key``.
+    """What must replace the first bytes of ``data`` to sign it with ``key`` for ``binding``.
     ``data`` is read in steps, and is not unpickled.
 
-    ``origin``: some keys, and an encoded key. SerializationError unless one of those has signed
+    ``origin``: some keys, and a binding. SerializationError unless one of those has signed
     ``data`` for that. With None, any pickle is signed."""
     # Each byte is read once, for the check and for the new signature. Otherwise another process
     # could let us check one pickle, and sign another.
-    signers, signed_for = origin or ((), b"")
+    signers, signed_for = origin or ((), binding)
     found = sections.spans(data)
     keys = [key, *signers]
     salt = os.urandom(32)
     try:
         signature = _small_section(data, next(found), 32)
         of_arrays = _small_section(data, next(found), _ARRAYS.size)
-        notes_and_stream = [next(found), next(found)]
+        stream = next(found)
         count, old_salt, old_tag = _ARRAYS.unpack(of_arrays)
         gmacs = [_gmac(key, salt), *(_gmac(one, old_salt) for one in keys[1:])] if count else []
         arrays = (next(found) for _ in range(count))
@@ -146,9 +157,9 @@ def signed_anew(
         raise SerializationError(_FORGED) from None
     tag, *old_tags = [_tag_of(one) for one in gmacs] or [old_tag] * len(keys)
     new_of_arrays = _ARRAYS.pack(count, salt, tag) if count else _NO_ARRAYS
-    new = _begin_hmac(key, (_SIGNING, encoded_key, new_of_arrays))
-    olds = [_begin_hmac(one, (_SIGNING, signed_for, of_arrays)) for one in keys[1:]]
-    _feed([one.update for one in (new, *olds)], data, notes_and_stream)
+    new = _begin_hmac(key, (_SIGNING, *binding, new_of_arrays))
+    olds = [_begin_hmac(one, (_SIGNING, *signed_for, of_arrays)) for one in keys[1:]]
+    _feed([one.update for one in (new, *olds)], data, [stream])
     proofs = (one.digest() + its_tag for one, its_tag in zip(olds, old_tags, strict=True))
     if origin and not any(hmac.compare_digest(signature + old_tag, one) for one in proofs):
         raise SerializationError(_FORGED)

@@ -366,10 +366,10 @@ def test_no_change_to_a_signed_pickle_gets_a_signature(connect: Connect, file: P
     data = entry.value
     assert isinstance(data, bytes)
     assert entry.encoding == SIGNED
-    # The lengths, the signature, the count, salt and tag of the arrays, notes, pickle and array.
+    # The lengths, the signature, the count, salt and tag of the arrays, pickle and array.
     places = (7, 64, 103, 128, 135, 140, 170, 191, 260, data.index(b"Box"), len(data) - 1)
     changed = [data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in places]
-    forged = [replace(entry, key=b"another key")]
+    forged = [replace(entry, key=b"another key"), replace(entry, trace=b"")]
     forged += [replace(entry, value=value) for value in (*changed, data[:-1], b"")]
     for one in forged:
         write(file, replace(batch, entries=(one,)))

@@ -8,6 +8,7 @@ import multiprocessing
 import os
 import pickle
 import sqlite3
+import sys
 import threading
 import uuid
 import weakref
@@ -30,15 +31,25 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, register_type
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.pickles import pickle_notes
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.inputs import outputs
+from tiercluster.memoize.inputs.traces import Input, Kind, Root, Trace
 from tiercluster.store.operations import GetOp
 from tiercluster.values import signed
 from tiercluster.values.classes import attributes
-from tiercluster.values.serialization import SIGNED, Encoding
+from tiercluster.values.serialization import (
+    ENVELOPE,
+    SIGNED,
+    Encoding,
+    Envelope,
+    Metadata,
+    in_envelope,
+)
 
 Patch = pytest.MonkeyPatch
 Log = pytest.LogCaptureFixture
 SECRET = "what only the team knows"
+BINDING = signed.Binding(b"key", b"trace")
 MISSING = object()
 LOADED: list[str] = []
 
@@ -97,16 +108,20 @@ def other_client(served: ServedCluster, cache: Client, **options: Any) -> Client
     return Client(served.address, namespace=cache.namespace, timeout=WAIT_TIMEOUT_S, **options)
 
 
-def stored(cache: Client, key: str = "k") -> bytes:
+def stored(cache: Client, key: str = "k") -> Envelope:
     read = GetOp((api_of(cache).space.encode_key(key),), meta=True)
-    entry = runner_of(cache)(api_of(cache).head(read))
+    entry: Envelope = runner_of(cache)(api_of(cache).head(read))
     assert entry.flags == SIGNED
-    return bytes(entry.data)
+    return entry
 
 
 def plant(cache: Client, data: bytes, flags: int = SIGNED) -> None:
     api = api_of(cache)
     assert runner_of(cache)(api.put_entry(api.space.encode_key("k"), None, flags, data))
+
+
+def plant_entry(cache: Client, entry: Envelope) -> None:
+    plant(cache, in_envelope(entry.data, SIGNED, Metadata(trace=entry.metadata.trace)), ENVELOPE)
 
 
 # --- what is stored -------------------------------------------------------------------------------
@@ -215,15 +230,32 @@ def test_an_unsigned_pickle_is_replaced(cache: Client, flags: int, options: dict
 
 def test_a_pickle_of_another_key_is_replaced(cache: Client) -> None:
     cache.cached(key="other")(lambda: Canary())()
-    plant(cache, stored(cache, "other"))
+    plant_entry(cache, stored(cache, "other"))
     assert_not_loaded(cache)
 
 
 def test_a_pickle_of_another_namespace_is_replaced(cache: Client) -> None:
     other = cache.namespaced(f"{cache.namespace}2")
     Counted(other, Canary).call()
-    plant(cache, stored(other))
+    plant_entry(cache, stored(other))
     assert_not_loaded(cache)
+
+
+@pytest.mark.parametrize("trace", [None, b"", Trace(caveats=(Caveat("is"),)).packed() + bytes(16)])
+def test_a_pickle_without_its_own_trace_is_replaced(cache: Client, trace: bytes | None) -> None:
+    Counted(cache, Canary).call()
+    if trace is None:
+        plant(cache, stored(cache).data)
+    else:
+        plant_entry(cache, stored(cache)._replace(metadata=Metadata(trace=trace)))
+    assert_not_loaded(cache)
+
+
+def test_a_strangers_trace_imports_no_library(cache: Client) -> None:
+    trace = Trace((Input(Kind.PICKLED, Root.NONE, b"this"),)).packed() + bytes(16)
+    plant_entry(cache, Envelope(Metadata(trace=trace), b"", SIGNED))
+    Counted(cache, Box).hit()
+    assert "this" not in sys.modules
 
 
 def test_a_near_cache_that_reads_pickles_is_bypassed(served: ServedCluster, cache: Client) -> None:
@@ -249,13 +281,13 @@ def test_only_the_function_loads_its_pickle(served: ServedCluster, cache: Client
 def test_each_byte_of_a_pickle_and_its_arrays_is_signed(monkeypatch: Patch) -> None:
     monkeypatch.setattr(signed, "STEP_BYTES", 2)
     secret = signed.Secret((SECRET.encode(),))
-    pickled = signed.Pickled(b"notes", b"stream", [b"first", b"second"])
-    data = b"".join(signed.sign(pickled, secret, b"key"))
+    pickled = signed.Pickled(b"stream", [b"first", b"second"])
+    data = b"".join(signed.sign(pickled, secret, BINDING))
     accepted = []
     for at in range(len(data)):
         for changed in (data[:at], data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :]):
             try:
-                accepted.append(signed.verified(changed, secret, b"key"))
+                accepted.append(signed.verified(changed, secret, BINDING))
             except SerializationError:
                 continue
     assert accepted  # with another byte in the padding
@@ -264,11 +296,11 @@ def test_each_byte_of_a_pickle_and_its_arrays_is_signed(monkeypatch: Patch) -> N
 
 def test_a_mapped_file_that_changes_after_the_check_does_not_change_the_pickle() -> None:
     secret = signed.Secret((SECRET.encode(),))
-    pickled = signed.Pickled(b"notes", b"stream", [b"array"])
-    mapped = bytearray(b"".join(signed.sign(pickled, secret, b"key")))
-    found = signed.verified(mapped, secret, b"key")
+    pickled = signed.Pickled(b"stream", [b"array"])
+    mapped = bytearray(b"".join(signed.sign(pickled, secret, BINDING)))
+    found = signed.verified(mapped, secret, BINDING)
     mapped[:] = bytes(len(mapped))
-    assert found == (b"notes", b"stream", [bytes(5)])
+    assert found == (b"stream", [bytes(5)])
 
 
 # --- what would be lost ---------------------------------------------------------------------------
@@ -448,7 +480,7 @@ def test_a_result_is_good_while_the_files_that_it_has_written_are_intact(
     function = Counted(cache, lambda: refer(write("out/today/rows.csv", 1)))
     function.hit()
     write("out/today/rows.csv", 77)
-    assert "rows.csv, which has changed" in function.call.explain().detail
+    assert function.call.explain().changed == ("size or time of the file out/today/rows.csv",)
     function.call()
     assert Path("out/today/rows.csv").read_text() == "a\n1\n"
 
@@ -457,7 +489,7 @@ def test_a_result_is_good_while_the_files_that_it_has_written_are_intact(
 def test_the_search_for_files_has_limits(
     cache: Client, monkeypatch: Patch, tmp_path: Path, limit: str
 ) -> None:
-    monkeypatch.setattr(pickle_notes, limit, 0)
+    monkeypatch.setattr(outputs, limit, 0)
     function = Counted(cache, lambda: Box(Path(write(f"{tmp_path}/rows.csv", 1)).parent))
     function.call()
     write(f"{tmp_path}/rows.csv", 77)
@@ -484,9 +516,7 @@ def test_another_version_of_a_library_is_a_quiet_miss(project: Project, caplog: 
     with_library(project, SHELF)()
     assert with_library(project, SHELF).explain()
     upgraded = with_library(project, SHELF.replace("1.0", "2.0"))
-    assert str(upgraded.explain()) == (
-        "app.f: miss, unreadable: it was pickled with shelf 1.0, and this is 2.0"
-    )
+    assert str(upgraded.explain()) == ("app.f: miss, changed: version of shelf (from 1.0 to 2.0)")
     upgraded()
     assert (upgraded.explain().reason, caplog.text) == ("hit", "")
 

@@ -28,6 +28,8 @@ from tiercluster.errors import AccessDenied, SerializationError, Unavailable, Va
 from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.records import Record, unpacked
+from tiercluster.memoize.inputs.traces import SIGNATURE_BYTES
+from tiercluster.memoize.keys.trust import signed_trace
 from tiercluster.store.interface import NotKept
 from tiercluster.store.operations import UNSTORED, Attachment, Mode, OnceStoreOp
 from tiercluster.store.parts import PIECE_BYTES
@@ -263,14 +265,15 @@ class Import:
             keys = secret.keys()
         except SerializationError as error:
             return self._refuse(arrival, Fate.UNTRUSTED, f"{error}; set {signed.VARIABLE}")
-        origin = (
-            None
-            if self._trusts
-            else ({*keys, *self._users_keys}, source.encode_key(arrival.entry.key))
-        )
-        value = self._archive.value_of(arrival.entry)
+        entry = arrival.entry
+        old = signed.Binding(source.encode_key(entry.key), entry.trace)
+        origin = None if self._trusts else ({*keys, *self._users_keys}, old)
+        # The pickle's signature vouches for its trace, so the new readers may follow that, too.
+        trace = signed_trace(keys[0], entry.key, entry.trace[:-SIGNATURE_BYTES])
+        new = signed.Binding(arrival.encoded_key, trace)
         try:
-            arrival.head = signed.signed_anew(value, origin, keys[0], arrival.encoded_key)
+            arrival.head = signed.signed_anew(self._archive.value_of(entry), origin, keys[0], new)
+            arrival.entry = replace(entry, trace=trace)
         except SerializationError:
             self._refuse(arrival, Fate.UNTRUSTED, OTHER_SECRET)
         return None

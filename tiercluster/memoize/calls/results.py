@@ -23,6 +23,7 @@ from tiercluster.memoize.inputs.traces import holds_path
 from tiercluster.memoize.keys.default_keys import Call, ChangedArgument
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
+from tiercluster.memoize.pickles.result_codec import draft_of
 from tiercluster.store.steps import Procedure
 from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metadata
 
@@ -179,15 +180,17 @@ class Load:
         api = self._api
         results = self._results
         value, call, metadata = result
-        data, flags = api.values.encode(value, claim.encoded_key)
-        buffers = data.buffers if isinstance(data, Large) else [data]
-        if not (claim.is_far or results.is_batched):  # each file takes round trips of its own
-            data, flags = api.quickest_form(data, flags, metadata)
+        buffers, inputs, finish = draft_of(api.values, value, claim.encoded_key)
         trace = metadata.trace
+        if inputs:
+            trace = results.keys.scheme.surroundings.extended(trace, inputs)
         if holds_path(self._checkout, value, buffers):
             trace = results.keys.scheme.surroundings.tied(trace)
         if trace:
             metadata = metadata._replace(trace=results.trust.signed(call, trace))
+        data, flags = finish(metadata.trace)
+        if not (claim.is_far or results.is_batched):  # each file takes round trips of its own
+            data, flags = api.quickest_form(data, flags, metadata)
         data, flags = api.entry(data, flags, metadata)
         return _Encoded(at, result, data, flags, sum(map(len, buffers)))
 

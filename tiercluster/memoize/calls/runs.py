@@ -159,7 +159,8 @@ class Run:
         self._keys.caveats.add(*self._caveats)
         caveats = tuple(dict.fromkeys(self._caveats))[:MAX_CAVEATS]
         options = [
-            Input(Kind.UNTRACKED, Root.NONE, os.fsencode(one)) for one in sorted(self._untracked)
+            surroundings.as_it_is(Input(Kind.UNTRACKED, Root.NONE, os.fsencode(pattern)))
+            for pattern in sorted(self._untracked)
         ]
         place = default.surroundings.place() if any(inputs) else b""
         packed = {}

@@ -3,6 +3,7 @@
 watching      what Python is seen to read during a run
 named_files   the files that its strings name, which native code may read unseen
 environment   which environment variables matter
+outputs       the written files that its result names
 recording     which of all those are inputs
 traces        the inputs as they are stored with the result, and checked at a hit
 files         the state of a path, by way of `file_hashes` and `hashing_process`

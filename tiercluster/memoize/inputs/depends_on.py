@@ -8,18 +8,18 @@ import os
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from functools import lru_cache, partial
+from functools import partial
 from types import ModuleType
 from typing import Any, Final
 
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.bugs import unshielded
+from tiercluster.memoize.code.libraries import distribution_version, library_version
 from tiercluster.memoize.code.origins import is_users
 
 Dependency = str | os.PathLike[str] | Callable[..., Any] | ModuleType
 
 URL_TIMEOUT_S: Final = 10.0
-MAX_PACKAGES: Final = 256  # whose version is remembered
 _URL_SECRETS = re.compile(r"(?<=//)[^/]*@|[?#].*")
 
 
@@ -63,8 +63,9 @@ class Outside:
             case "env", ":", name:
                 self._probes.append((f"environment variable {name}", partial(os.getenv, name), ()))
             case "package", ":", name:
-                _version(name)
-                self._probes.append((f"package {name}", partial(_version, name), ()))
+                if not (version := distribution_version(name)):
+                    raise ValueError(f"depends_on names {name!r}, which pip has not installed")
+                self._probes.append((f"package {name}", lambda: version, ()))
             case "http" | "https", ":", _:
                 self._urls.append(text)
             case scheme, ":", rest if rest.startswith("//"):
@@ -78,7 +79,7 @@ class Outside:
         """Its code is not followed, so its version stands for that."""
         name = module.partition(".")[0]
         if name not in sys.stdlib_module_names:
-            version = str(getattr(sys.modules.get(name), "__version__", "") or _version(name))
+            version = str(library_version(name))
             self._probes.append((f"package {name}", lambda: version, ()))
 
     def _add_function(self, function: Callable[..., Any], parameters: Collection[str]) -> None:
@@ -117,17 +118,6 @@ class Outside:
         for url in self._urls:
             label = f"URL {_URL_SECRETS.sub('', url)}"
             yield label, _validator(url, label)
-
-
-@lru_cache(MAX_PACKAGES)
-def _version(package: str) -> str:
-    """Read once, because an upgrade does not change the code that this process has imported."""
-    from importlib import metadata  # noqa: PLC0415 - slow to import
-
-    try:
-        return metadata.version(package)
-    except metadata.PackageNotFoundError:
-        raise ValueError(f"depends_on names {package!r}, which pip has not installed") from None
 
 
 def _validator(url: str, label: str) -> str:

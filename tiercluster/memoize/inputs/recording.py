@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from tiercluster.common.file_stamps import TICK_NS, stamp_of
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.file_names import may_name_file
 
 from . import environment, files
 from .files import ABSENT, EMPTY, Listing
@@ -29,6 +30,7 @@ from .named_files import (
     read_natively,
     strings_in,
 )
+from .outputs import named_outputs
 from .traces import STATE_BYTES, Input, Kind, Root, Surroundings, settings_digest
 from .watching import Read, Reader, Watch
 
@@ -391,21 +393,21 @@ class Recording:
             for path, name in list(self._watch.read_back.items()):
                 if self._names.covers(self._absolute(name)) and os.path.isfile(path):
                     outputs[path] = File(name, (ABSENT,))
-        for name in strings_in(result):
-            if ("/" in name or "." in name) and self._is_written(name):
+        # A bare word may be a directory, but is worth a lookup only if something was written.
+        if names := [
+            text for text in strings_in(result) if self._watch.written or may_name_file(text)
+        ]:
+            for name in named_outputs(names, self._is_written, self._written_below):
                 outputs[self._real(name)] = File(name)
-            elif self._watch.written and os.path.isdir(name):
-                outputs.update(self._written_below(name))
         self._outputs = outputs.keys() - self._keyed - self._files.keys()
         self._files.update((path, outputs[path]) for path in sorted(self._outputs))
 
-    def _written_below(self, directory: str) -> Iterator[tuple[str, File]]:
-        start = os.path.join(self._real(directory), "")
-        if f"{self._watch.directory}/".startswith(start):  # such a string names nothing of the run
-            return
-        for path in self._watch.written - self._watch.appended:
-            if path.startswith(start) and os.path.isfile(path):
-                yield path, File(os.path.join(directory, path.removeprefix(start)))
+    def _written_below(self, directories: Iterable[str]) -> Iterator[str]:
+        for directory in directories:
+            start = os.path.join(self._real(directory), "")
+            for path in self._watch.written - self._watch.appended:
+                if path.startswith(start):
+                    yield os.path.join(directory, path.removeprefix(start))
 
     def _is_written(self, name: str) -> bool:
         if not os.path.isfile(name) or self._watch.leaves_out(path := self._real(name)):

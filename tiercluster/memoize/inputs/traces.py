@@ -14,11 +14,13 @@ import glob
 import os
 import platform
 import zlib
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from functools import lru_cache
+from importlib import import_module
 from typing import Annotated, Any, Final, NamedTuple, assert_never
 
 from tiercluster.common import codec
@@ -26,6 +28,7 @@ from tiercluster.common.codec import Size
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.libraries import PYTHON, library_version
 from tiercluster.values.classes import class_named
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer
@@ -58,6 +61,10 @@ class Kind(StrEnum):
     SETTINGS = "environment variables"  # see `environment.named_settings`
     CHECKOUT = "location of the checkout"  # the result holds a path there
     UNTRACKED = "option untracked"  # a pattern in it that has left something out of this trace
+    PICKLED = "version of"  # Python, or a library whose objects are in the result's pickle
+
+
+ON_DISK: Final = frozenset((Kind.FILE, Kind.OUTLINE, Kind.LISTING))
 
 
 class Root(StrEnum):
@@ -70,21 +77,54 @@ class Root(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Input:
-    """``name``: a path or a name, encoded like a file's. ``pattern``: that of a `Listing`.
-    ``states``: the beginnings of the hashes with which the result is still right."""
+    """One thing that a result depends on.
+
+    Attributes:
+        name: A path or a name, encoded like a file's.
+        pattern: That of a `Listing`, or the distributions of a library.
+        states: The beginnings of the hashes with which the result is still right.
+        version: That of a library, for messages.
+    """
 
     kind: Kind
     root: Root
     name: bytes
     pattern: bytes = b""
     states: tuple[Annotated[bytes, Size(STATE_BYTES)], ...] = ()
+    version: str = ""
+
+    def present_version(self) -> str:
+        """Return the version of this library here; empty if it is not installed."""
+        return str(library_version(os.fsdecode(self.name), os.fsdecode(self.pattern)))
+
+    @property
+    def change(self) -> str:
+        """The label, for a library with its old and its new version."""
+        if not self.version:
+            return self.label
+        return f"{self.label} (from {self.version} to {self.present_version() or 'none'})"
 
     @property
     def label(self) -> str:
         name = os.path.join(self.root, os.fsdecode(self.name))
-        if self.pattern:
+        if self.pattern and self.kind in ON_DISK:
             name = os.path.join(name, os.fsdecode(self.pattern))
         return f"{self.kind} {name}".rstrip()
+
+
+def version_input(kind: Kind, package: str) -> Input:
+    """Return the present version of a library, or of `PYTHON`, as an input."""
+    version = library_version(package)
+    states = (digest_of(str(version))[:STATE_BYTES],)
+    distributions = os.fsencode(version.distributions)
+    return Input(kind, Root.NONE, os.fsencode(package), distributions, states, str(version))
+
+
+def _can_import(package: str) -> bool:
+    """Import a library that a pickle needs anyway, so that its loaded version is compared."""
+    with suppress(Exception):  # raised by the library
+        return package == PYTHON or bool(import_module(package))
+    return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +165,12 @@ def _parsed(data: bytes) -> Trace | None:
 _kept = lru_cache(MAX_KEPT)(_parsed)
 
 
+@lru_cache(2)  # the items of a batch mostly have the same, and each is extended at most twice
+def _extended(data: bytes, inputs: tuple[Input, ...], place: bytes) -> bytes:
+    trace = unpacked(data) or Trace()
+    return replace(trace, inputs=(*trace.inputs, *inputs), place=place).packed()
+
+
 class Surroundings(NamedTuple):
     """Where a function's inputs are, in this process.
 
@@ -154,10 +200,11 @@ class Surroundings(NamedTuple):
 
         Keys and inputs have such paths in a relative form, but a colleague who got that result
         would go on to use the files of this checkout."""
-        trace = unpacked(data) or Trace()
-        state = digest_of(self.project)[:STATE_BYTES]
-        inputs = (*trace.inputs, Input(Kind.CHECKOUT, Root.NONE, b"", states=(state,)))
-        return replace(trace, inputs=inputs, place=self.place()).packed()
+        return self.extended(data, (self.as_it_is(Input(Kind.CHECKOUT, Root.NONE, b"")),))
+
+    def extended(self, data: bytes, inputs: tuple[Input, ...]) -> bytes:
+        """Add inputs to a packed trace, which may be empty."""
+        return _extended(data, inputs, self.place())
 
     def untracked_by(self, thing: str) -> str:
         """The pattern in ``untracked`` that matches an absolute path or ``env:NAME``, if any."""
@@ -176,31 +223,36 @@ class Surroundings(NamedTuple):
         )
 
     def changed(self, inputs: Sequence[Input]) -> list[Input]:
-        """Those that are not as the run has found them. This reads files."""
-        paths = [self.path_of(one) if one.kind is Kind.FILE else "" for one in inputs]
-        try:
-            hashes = files.states([path for path in paths if path])
-        except NoValidator:
-            hashes = {}
+        """Return the inputs that are not as the run has found them, or cannot be checked."""
         return [
-            one
-            for one, path in zip(inputs, paths, strict=True)
-            if hashes.get(path, b"?")[:STATE_BYTES] not in one.states and not self._holds(one)
+            recorded
+            for recorded, state in zip(inputs, self.states(inputs), strict=True)
+            if state not in recorded.states and not self._is_left_out(recorded)
         ]
 
-    def _holds(self, one: Input) -> bool:
-        """``untracked`` may have been extended since the run. `changed` compares the files."""
-        name = os.fsdecode(one.name)
-        may_be_left_out = self.untracked and one.kind not in (Kind.CHECKOUT, Kind.UNTRACKED)
-        if may_be_left_out and self._is_left_out(one):
-            return True
-        match one.kind:
+    def as_it_is(self, wanted: Input) -> Input:
+        """Return an input with its present state."""
+        (state,) = self.states([wanted])
+        return replace(wanted, states=() if state is None else (state,))
+
+    def states(self, inputs: Sequence[Input]) -> list[bytes | None]:
+        """Return the present state of each input, or None if it is unknown. This reads files."""
+        hashes: dict[str, bytes] = {}
+        if paths := [self.path_of(file) for file in inputs if file.kind is Kind.FILE]:
+            with suppress(NoValidator):
+                hashes = files.states(paths)  # together, since they are hashed in parallel
+        found = [self._state(wanted, hashes) for wanted in inputs]
+        return [state and state[:STATE_BYTES] for state in found]
+
+    def _state(self, wanted: Input, hashes: Mapping[str, bytes]) -> bytes | None:
+        name = os.fsdecode(wanted.name)
+        match wanted.kind:
             case Kind.FILE:
-                return False
+                state = hashes.get(self.path_of(wanted))
             case Kind.OUTLINE:
-                state = files.outline(self.path_of(one))
+                state = files.outline(self.path_of(wanted))
             case Kind.LISTING:
-                state = digest_of(self._listing(one).names())
+                state = digest_of(self._listing(wanted).names())
             case Kind.VARIABLE:
                 state = environment.value_digest(os.environ.get(name))
             case Kind.SETTINGS:
@@ -208,15 +260,21 @@ class Surroundings(NamedTuple):
             case Kind.CHECKOUT:
                 state = digest_of(self.project)
             case Kind.UNTRACKED:
-                return name in self.untracked
+                state = digest_of(name in self.untracked)
+            case Kind.PICKLED:
+                state = digest_of(wanted.present_version()) if _can_import(name) else None
             case _:
-                assert_never(one.kind)
-        return state[:STATE_BYTES] in one.states
+                assert_never(wanted.kind)
+        return state
 
-    def _is_left_out(self, one: Input) -> bool:
-        if one.kind in (Kind.VARIABLE, Kind.SETTINGS):
-            return bool(self.untracked_by(f"env:{os.fsdecode(one.name)}"))
-        return bool(self.untracked_by(os.path.abspath(self.path_of(one))))
+    def _is_left_out(self, recorded: Input) -> bool:
+        """Return whether ``untracked``, which may have grown since the run, names an input."""
+        if not self.untracked:
+            return False
+        if recorded.kind in ON_DISK:
+            return bool(self.untracked_by(os.path.abspath(self.path_of(recorded))))
+        is_variable = recorded.kind in (Kind.VARIABLE, Kind.SETTINGS)
+        return is_variable and bool(self.untracked_by(f"env:{os.fsdecode(recorded.name)}"))
 
     def path_of(self, one: Input) -> str:
         if one.root is Root.NONE:
@@ -244,10 +302,13 @@ class Surroundings(NamedTuple):
                         watch.note_variable(name, os.environ.get(name), Reader.USER)
                 case Kind.SETTINGS:
                     watching.note_copy()
-                case Kind.CHECKOUT | Kind.UNTRACKED:
+                case Kind.CHECKOUT | Kind.UNTRACKED | Kind.PICKLED:
                     pass
                 case _:
                     assert_never(one.kind)
+
+
+ANYWHERE: Final = Surroundings("", frozenset(), dict)  # without a checkout or options
 
 
 def holds_path(starts: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:

@@ -26,7 +26,7 @@ from tiercluster.memoize.caveats import Caveats
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
-from tiercluster.memoize.inputs.traces import Surroundings
+from tiercluster.memoize.inputs.traces import ANYWHERE, Surroundings
 from tiercluster.memoize.reach.reach import Tracking, fingerprint
 from tiercluster.values.classes import module_of
 from tiercluster.values.keys import Key, decode_text, encode_key, encode_text
@@ -162,7 +162,7 @@ class CustomKeys:
     Such a key is complete at once, and has no group, version, variants or imports."""
 
     has_outdated = False
-    surroundings = Surroundings("", frozenset(), dict)
+    surroundings = ANYWHERE
 
     def __init__(
         self, name: str, key: str | Callable[..., Key], arguments: _TemplateArguments, suffix: str
@@ -194,6 +194,9 @@ class CustomKeys:
             return callable(self._key) or self._key_for(call.args, call.kwargs) == call.key
         except SerializationError:
             return False
+
+    def surroundings_of(self, call: Call) -> Surroundings:
+        return self.surroundings
 
     def complete(self, call: Call) -> Call:
         return call

@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import cached_property, partial
+from itertools import filterfalse
 from typing import Final, assert_never
 from weakref import WeakValueDictionary
 
@@ -26,10 +27,11 @@ from tiercluster.calls.api import Api
 from tiercluster.common.clock import cpu_time
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
+from tiercluster.memoize.code.libraries import PYTHON
 from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.files import Listing
 from tiercluster.memoize.inputs.named_files import NATIVE_SUFFIXES
-from tiercluster.memoize.inputs.traces import SIGNATURE_BYTES, Input, Kind, Trace, unpacked
+from tiercluster.memoize.inputs.traces import ON_DISK, SIGNATURE_BYTES, Input, Kind, Trace, unpacked
 from tiercluster.store.steps import FileWork, Procedure
 from tiercluster.values.keys import encode_key
 from tiercluster.values.signed import VARIABLE
@@ -43,6 +45,7 @@ MAX_REPEATS: Final = 8  # of one file or listing, which a run may record under s
 
 _OF_PROCESS = secrets.token_bytes()  # the secret of a user who cannot keep one
 _OF_ANY_DIRECTORY = frozenset(f"*{suffix}" for suffix in ("", *NATIVE_SUFFIXES))
+_OF_ANY_PICKLE = (Kind.PICKLED, PYTHON.encode())  # default keys show that version anyway
 _OF_FILES = (Kind.FILE, Kind.OUTLINE)
 # The standard library reads these public tables for the user's code.
 _TIME_ZONES = tuple(os.path.join(directory, "") for directory in zoneinfo.TZPATH)
@@ -60,41 +63,51 @@ class Trust:
 
     def signed(self, call: Call, data: bytes) -> bytes:
         """A packed trace with its signature, which `unpacked` passes over."""
-        return data + _signature(self._secrets[0], call, data)
+        return signed_trace(self._secrets[0], encode_key(call.key), data)
 
     def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
         """Whether a result with this trace is a hit. If so, do what its run would have done: warn,
         and let the enclosing runs see its inputs."""
-        default = self._keys.scheme
-        if not isinstance(default, DefaultKeys) or (trace := unpacked(data)) is None:
+        scheme = self._keys.scheme
+        if (trace := unpacked(data[:-SIGNATURE_BYTES])) is None:
             return False
         if trace.inputs:
-            call = self._call_at(default, encoded_key)
-            if call is None or (yield FileWork(partial(self.objections, call, data, trace))):
-                default.has_outdated = True
+            if not (yield from self._holds(encoded_key, data, trace)):
+                scheme.has_outdated = True
                 return False
-        default.surroundings.pass_on(trace.inputs)
-        untracked = default.surroundings.untracked
+            scheme.surroundings.pass_on(trace.inputs)
+        untracked = scheme.surroundings.untracked
         self._keys.caveats.add(*(one for one in trace.caveats if one.name not in untracked))
         return True
 
     def objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
         """The labels of the inputs that make a result miss. ``data``: the stored form of its trace.
         This reads files."""
-        default = self._keys.scheme
-        if not isinstance(default, DefaultKeys):
-            return ["the kind of its key"]
-        if not self._is_signed(call, data):
-            named = _Named(default, call, trace.inputs)
-            for one in sorted(trace.inputs, key=lambda one: one.kind is not Kind.LISTING):
-                if not named.allows(one):
-                    return [f"{one.label} (unchecked: the writer does not share your {VARIABLE})"]
+        if not self._is_signed(call, data) and (refused := self._refused(call, trace.inputs)):
+            return [f"{refused.label} (unchecked: the writer does not share your {VARIABLE})"]
         began = cpu_time()
-        changed = default.surroundings_of(call).changed(trace.inputs)
+        changed = self._keys.scheme.surroundings_of(call).changed(trace.inputs)
         call.add_file_time(cpu_time() - began)
-        return list(dict.fromkeys(one.label for one in changed))
+        return list(dict.fromkeys(recorded.change for recorded in changed))
 
-    def _call_at(self, default: DefaultKeys, encoded_key: bytes) -> Call | None:
+    def _holds(self, encoded_key: bytes, data: bytes, trace: Trace) -> Procedure[bool]:
+        if (call := self._call_at(encoded_key)) is None:
+            return False
+        check = partial(self.objections, call, data, trace)
+        reads_files = any(recorded.kind in ON_DISK for recorded in trace.inputs)
+        return not ((yield FileWork(check)) if reads_files else check())
+
+    def _refused(self, call: Call, inputs: Sequence[Input]) -> Input | None:
+        """Return an input that a stranger may not ask about. A custom key names none."""
+        asked = [wanted for wanted in inputs if (wanted.kind, wanted.name) != _OF_ANY_PICKLE]
+        asked.sort(key=lambda wanted: wanted.kind is not Kind.LISTING)
+        if not asked or not isinstance(default := self._keys.scheme, DefaultKeys):
+            return next(iter(asked), None)
+        return next(filterfalse(_Named(default, call, asked).allows, asked), None)
+
+    def _call_at(self, encoded_key: bytes) -> Call | None:
+        if not isinstance(default := self._keys.scheme, DefaultKeys):
+            return Call((), {}, encoded_key.removeprefix(self._api.space.prefix))
         if call := self._calls.get(encoded_key):
             return call
         alive = filter(None, (one() for one in default.calls.copy()))
@@ -103,8 +116,9 @@ class Trust:
         return calls.get(encoded_key)
 
     def _is_signed(self, call: Call, data: bytes) -> bool:
-        right = (_signature(one, call, data[:-SIGNATURE_BYTES]) for one in self._secrets)
-        return any(hmac.compare_digest(one, data[-SIGNATURE_BYTES:]) for one in right)
+        key = encode_key(call.key)
+        right = (signed_trace(secret, key, data[:-SIGNATURE_BYTES]) for secret in self._secrets)
+        return any(hmac.compare_digest(signed, data) for signed in right)
 
     @cached_property
     def _secrets(self) -> tuple[bytes, ...]:
@@ -121,11 +135,10 @@ class Trust:
         return (_OF_PROCESS,)
 
 
-def _signature(secret: bytes, call: Call, data: bytes) -> bytes:
+def signed_trace(secret: bytes, key: bytes, data: bytes) -> bytes:
     """Sign a trace for a key. The namespace is left out, since an import may choose another."""
-    key = encode_key(call.key)
     message = b"trace %d %b%b" % (len(key), key, data)
-    return hmac.digest(secret, message, "sha256")[:SIGNATURE_BYTES]
+    return data + hmac.digest(secret, message, "sha256")[:SIGNATURE_BYTES]
 
 
 class _Named:
@@ -162,6 +175,8 @@ class _Named:
                 return self._kinds[one.kind] == 1
             case Kind.UNTRACKED:
                 return True
+            case Kind.PICKLED:  # its check imports the library
+                return False
             case _:
                 assert_never(one.kind)
 

@@ -2,6 +2,5 @@
 
 result_codec   chooses between the two
 pickling       pickles a result so that it comes back the same, or refuses it
-pickle_notes   what must still be true to load it
 credentials    finds secrets in it
 """

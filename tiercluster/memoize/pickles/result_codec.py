@@ -5,41 +5,89 @@ Only cached functions have this codec. To any other reader, a signed pickle is a
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
-from typing import Any, Final
+from stat import S_ISDIR, S_ISREG
+from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api, Unlogged
+from tiercluster.common.patterns import lazy_pattern
 from tiercluster.common.recent import Recent
 from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.memoize.caveats import Caveat, Caveats
+from tiercluster.memoize.code.file_names import may_name_file
+from tiercluster.memoize.code.libraries import PYTHON, is_library
 from tiercluster.memoize.code.origins import is_users
+from tiercluster.memoize.inputs.files import status_of
+from tiercluster.memoize.inputs.outputs import named_outputs
+from tiercluster.memoize.inputs.traces import ANYWHERE, Input, Kind, Root, version_input
 from tiercluster.values import signed
 from tiercluster.values.classes import WouldBeLost, current_scope, module_of
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import SIGNED, Large, ValueCodec, as_entry
-from tiercluster.values.signed import VARIABLE, Pickled, Secret
+from tiercluster.values.signed import VARIABLE, Binding, Pickled, Secret
 
-from . import pickle_notes, pickling
+from . import pickling
 from .credentials import credential_in
 
 MAX_FAILURES: Final = 100  # of reads, which are remembered for explanations
 MAX_REASON_CHARS: Final = 400
+MAX_SEARCHED_BYTES: Final = 64 * 1024  # for paths, at each end of a native object's state
+CLOCK_LAG_S: Final = 0.02  # the times of files come from a coarser clock
 
 _SET_SECRET = f"set {VARIABLE} to a secret that all its readers share, or pass hmac_key="
 _RETURN_DATA = (
     "which every reader of the cache would get. Return only the data, such as response.json(), "
     "without the request, session or client"
 )
+_READABLE = lazy_pattern(r"[\w ./*+=@,~()-]{3,}")
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
 class _NotStored(CannotWrite, Unlogged):
     """A caveat has told the user."""
+
+
+class Draft(NamedTuple):
+    """An encoded result whose trace is not complete yet.
+
+    Attributes:
+        buffers: Its encoded form.
+        inputs: What must still be true to decode it, which belongs in its trace.
+        finish: Takes the signed trace, and returns the bytes and flags to store.
+    """
+
+    buffers: Sequence[Buffer]
+    inputs: tuple[Input, ...]
+    finish: Callable[[bytes], tuple[bytes | Large, int]]
+
+
+class _Traced(NamedTuple):
+    """A stored pickle, and the trace with which it was read."""
+
+    data: Buffer
+    trace: bytes
+
+
+def draft_of(values: ValueCodec, value: Any, encoded_key: bytes) -> Draft:
+    """Encode a result.
+
+    Raises:
+        SerializationError: It cannot be stored.
+    """
+    if isinstance(values, ResultCodec):
+        return values.draft(value, encoded_key)
+    return _plain_draft(*values.encode(value, encoded_key))
+
+
+def _plain_draft(data: bytes | Large, flags: int) -> Draft:
+    return Draft(data.buffers if isinstance(data, Large) else [data], (), lambda _: (data, flags))
 
 
 def api_for_results(api: Api, caveats: Caveats) -> Api:
@@ -66,7 +114,8 @@ class ResultCodec(ValueCodec):
         self._is_guarded = is_guarded
         self._failures = Recent[bytes, str](MAX_FAILURES)
 
-    def encode(self, value: Any, encoded_key: bytes = b"") -> tuple[bytes | Large, int]:
+    def draft(self, value: Any, encoded_key: bytes) -> Draft:
+        """Encode a result for `draft_of`. Unlike `encode`, this may pickle it."""
         self.take_failure(encoded_key)
         try:
             if self._is_guarded:
@@ -77,10 +126,10 @@ class ResultCodec(ValueCodec):
             self._caveats.add(Caveat("returns a result that is not cached: {}", why))
             raise _NotStored(why) from error
 
-    def _safe_or_pickled(self, value: Any, encoded_key: bytes) -> tuple[bytes | Large, int]:
+    def _safe_or_pickled(self, value: Any, encoded_key: bytes) -> Draft:
         has_late_class = _watch_for_late_classes()
         try:
-            encoded = super().encode(value)
+            encoded = self.encode(value)
         except CannotWrite as error:
             if self._secret is not None:
                 return self._pickled(value, encoded_key)
@@ -91,14 +140,13 @@ class ResultCodec(ValueCodec):
         if self._secret is not None and has_late_class():
             with suppress(SerializationError):
                 return self._pickled(value, encoded_key)
-        return encoded
+        return _plain_draft(*encoded)
 
-    def _pickled(self, value: Any, encoded_key: bytes) -> tuple[bytes | Large, int]:
+    def _pickled(self, value: Any, encoded_key: bytes) -> Draft:
         secret = self._usable_secret()
-        scope = current_scope.get()
         try:
             dump = pickling.dump(value, is_guarded=self._is_guarded)
-            notes = pickle_notes.notes_of(dump, scope.began_at if scope else time.time())
+            inputs = tuple(_inputs_of(dump))
         except WouldBeLost as error:
             raise CannotWrite(str(error)) from error
         except Exception as error:  # raised by the value's own classes
@@ -107,8 +155,13 @@ class ResultCodec(ValueCodec):
             ) from error
         if credential := credential_in(dump):
             raise CannotWrite(f"it holds {credential}, {_RETURN_DATA}")
-        buffers = signed.sign(Pickled(notes, dump.stream, dump.arrays), secret, encoded_key)
-        return as_entry(buffers, SIGNED, self.max_entry_bytes)
+        pickled = Pickled(dump.stream, dump.arrays)
+
+        def sign(trace: bytes) -> tuple[bytes | Large, int]:
+            buffers = signed.sign(pickled, secret, Binding(encoded_key, trace))
+            return as_entry(buffers, SIGNED, self.max_entry_bytes)
+
+        return Draft([dump.stream, *dump.arrays], inputs, sign)
 
     def _usable_secret(self) -> Secret:
         if self._secret is None:
@@ -119,11 +172,16 @@ class ResultCodec(ValueCodec):
             raise Unlogged(f"{error}; mend that, or set {VARIABLE}") from None
         return self._secret
 
-    def decode(self, data: Buffer, flags: int, encoded_key: bytes = b"") -> Any:
+    def with_trace(self, data: Buffer, flags: int, trace: bytes) -> Buffer | _Traced:
+        return _Traced(data, trace) if flags == SIGNED else data
+
+    def decode(self, data: Any, flags: int, encoded_key: bytes = b"") -> Any:
         try:
             if flags != SIGNED:
                 return super().decode(data, flags)
-            return _loaded(signed.verified(data, self._usable_secret(), encoded_key))
+            stored, trace = data if isinstance(data, _Traced) else (data, b"")
+            binding = Binding(encoded_key, trace)
+            return _loaded(signed.verified(stored, self._usable_secret(), binding))
         except SerializationError as error:
             self._failures.put(encoded_key, str(error))
             raise
@@ -137,12 +195,42 @@ class ResultCodec(ValueCodec):
 
 def _loaded(pickled: Pickled) -> Any:
     try:
-        if not (objection := pickle_notes.objection(pickled.notes)):
-            return pickling.load(pickled.stream, pickled.arrays)
+        return pickling.load(pickled.stream, pickled.arrays)
     except Exception as error:  # raised by the value's own classes, or by an import
         why = f"{type(error).__name__}: {error}"
         raise SerializationError(f"its pickle cannot be loaded: {why}") from error
-    raise Unlogged(objection)  # an upgrade is no fault
+
+
+def _inputs_of(dump: pickling.Dump) -> Iterator[Input]:
+    """Yield the versions that a pickle needs, and the files that it names and its call wrote."""
+    loaded = sorted(filter(sys.modules.__contains__, dump.packages))  # native classes invent some
+    for name in (PYTHON, *filter(is_library, loaded)):
+        yield version_input(Kind.PICKLED, name)
+    scope = current_scope.get()
+    since = (scope.began_at if scope else time.time()) - CLOCK_LAG_S
+    names = filter(may_name_file, _strings_in(dump.texts))
+    for path in named_outputs(names, partial(_has_changed, since)):
+        # Hashing a file here would block an event loop.
+        kind = Kind.FILE if os.path.isdir(path) else Kind.OUTLINE
+        yield ANYWHERE.as_it_is(Input(kind, Root.NONE, os.fsencode(path)))
+
+
+def _strings_in(texts: Iterable[str | bytes]) -> Iterator[str]:
+    """Yield a pickle's strings, also those in the state of native objects, such as a query plan."""
+    for text in texts:
+        if isinstance(text, str):
+            yield text
+            continue
+        ends = {text[:MAX_SEARCHED_BYTES], text[-MAX_SEARCHED_BYTES:]}
+        for run in _READABLE().findall(b"\0".join(ends).decode(errors="replace")):
+            yield from (run, run[1:])  # the byte with its length may be a letter
+
+
+def _has_changed(since: float, path: str) -> bool:
+    status = status_of(path)
+    if status is None or max(status.st_ctime, status.st_mtime) < since:
+        return False
+    return S_ISREG(status.st_mode) or S_ISDIR(status.st_mode)
 
 
 def _watch_for_late_classes() -> Callable[[], bool]:

@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
-from importlib.util import find_spec
 from itertools import takewhile
 from types import FunctionType, ModuleType
 from typing import Any, Final
@@ -22,6 +21,7 @@ from typing import Any, Final
 from blake3 import blake3
 
 from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.libraries import locations_of
 from tiercluster.memoize.code.origins import MAX_MODULES, file_of, globals_in, is_users, module_name
 from tiercluster.values.classes import SCRIPT, module_of
 
@@ -226,15 +226,6 @@ def _stamp(path: str) -> tuple[int, int, int]:
 @lru_cache(MAX_MODULES)
 def _size_bytes(locations: tuple[str, ...]) -> int:
     return sum(_stamp(path)[0] for _, path in _files(locations))
-
-
-def locations_of(package: str) -> tuple[str, ...]:
-    """The directories of a top-level package, or the file of a module, without importing it."""
-    if known := globals_in(sys.modules.get(package)):
-        return tuple(filter(None, known.get("__path__") or [known.get("__file__")]))
-    if package in sys.modules or (spec := find_spec(package)) is None:
-        return ()
-    return tuple(spec.submodule_search_locations or filter(None, [spec.origin]))
 
 
 def _files(locations: Collection[str]) -> Iterator[tuple[str, str]]:

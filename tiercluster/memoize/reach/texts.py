@@ -15,11 +15,10 @@ from types import FunctionType, ModuleType
 from typing import Any, get_args
 
 from tiercluster.memoize.code.bytecode import Import, Use, analyze
+from tiercluster.memoize.code.libraries import locations_of
 from tiercluster.memoize.code.origins import globals_in, is_users_package, module_name
 from tiercluster.memoize.hashing.fingerprints import own_attribute
 from tiercluster.memoize.hashing.states import is_proxy
-
-from .packages import locations_of
 
 _NAME = re.compile(r"(?<![\w.])[^\W\d]\w*(?:\.\w+)*")
 _TABLE = r'"?\w+"?(?:\s+(?:as\s+)?\w+)?'  # with its alias

@@ -1,0 +1,54 @@
+"""Finds the files that a run has written and that its result names.
+
+A result may only name its data, as a path or a lazy table does. A hit would not write such a file
+again, so the result is good only while the file is as the run has left it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+from typing import Final
+
+from .files import working_directory
+
+MAX_NAMES: Final = 10_000  # of a result's strings, so many are looked up
+MAX_ENTRIES: Final = 10_000  # that are looked at below the directories which a result names
+
+
+def _entries_below(directories: Iterable[str]) -> Iterator[str]:
+    walk = chain.from_iterable(map(os.walk, directories))
+    paths = (os.path.join(top, name) for top, folders, names in walk for name in (*names, *folders))
+    return islice(paths, MAX_ENTRIES)
+
+
+def named_outputs(
+    names: Iterable[str],
+    is_written: Callable[[str], bool],
+    below: Callable[[Iterable[str]], Iterable[str]] = _entries_below,
+) -> list[str]:
+    """Return the written paths among those that a result names.
+
+    Args:
+        names: Strings of the result. A directory stands for all that is in it, and a pattern for
+            the directory before its first wildcard.
+        is_written: Tells whether the run has written a path.
+        below: Gives the paths in some directories that the run may have written.
+    """
+    named = list(filter(_is_specific, dict.fromkeys(map(_fixed_part, islice(names, MAX_NAMES)))))
+    inside = below(filter(os.path.isdir, named))
+    return list(filter(is_written, dict.fromkeys(chain(named, inside))))
+
+
+def _fixed_part(name: str) -> str:
+    start, wildcard, _ = name.removeprefix("file://").partition("*")
+    return os.path.dirname(start) if wildcard else start
+
+
+def _is_specific(path: str) -> bool:
+    """Return whether a path exists, and is no directory such as ``/`` that holds the project."""
+    if not os.path.exists(path):
+        return False
+    start = os.path.join(os.path.realpath(path), "")
+    return not os.path.join(working_directory(), "").startswith(start)
