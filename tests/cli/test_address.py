@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.cli.invocation import split_list
+from tiercluster.cli.addresses import split_list
 from tiercluster.common import addresses
 
 

@@ -5,14 +5,11 @@ Unlike `connections`, this imports nothing of a cluster, so commands with --loca
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from pathlib import Path
 
 from tiercluster import Client, local
-from tiercluster.embedded.store import EmbeddedStore
 
 from .exit_codes import Code, Stop
 from .invocation import ClientLike, Invocation
@@ -44,14 +41,3 @@ def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterato
         yield client
     finally:
         client.close()
-
-
-def find_local(given: Path | None, *, creates: bool) -> Path:
-    """Return the directory that --local means. Unless the command ``creates`` a cache, it stops if
-    there is none, because the path is probably mistyped."""
-    directory = EmbeddedStore.of(given).directory
-    if not creates and not os.path.lexists(directory.name):
-        advice = "pass the directory that was given to tiercluster.local(), as in --local DIR"
-        why = directory.foreign_cache() or advice
-        raise Stop(Code.NOT_FOUND, f"no local cache found in {directory.parent}: {why}")
-    return directory.parent

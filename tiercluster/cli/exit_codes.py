@@ -12,7 +12,7 @@ import click
 from tiercluster import errors
 from tiercluster.memoize.catalog.reports import visible
 
-from .invocation import DEFAULT_CLUSTER
+from .addresses import DEFAULT_CLUSTER
 
 
 class Code(IntEnum):

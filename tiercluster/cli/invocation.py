@@ -5,16 +5,17 @@ Tests replace the connections: an invocation may carry its own functions to open
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
-from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 import click
 
-from tiercluster.common.addresses import join, split
+from .addresses import DEFAULT_CLUSTER, split_list
+from .exit_codes import Code, Stop
 
 if TYPE_CHECKING:
     from io import BufferedIOBase
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
     from tiercluster.cluster.protocol.usage import NodeUsage
     from tiercluster.tiermap import Command, Event, TierMap
 
-DEFAULT_PORT = 7701
-DEFAULT_CLUSTER = f"127.0.0.1:{DEFAULT_PORT}"
 # Set by the flags.
 CLUSTER_META = "tiercluster.cluster"
 LOCAL_META = "tiercluster.local"
@@ -164,15 +163,19 @@ def invocation_of(ctx: click.Context, *, creates: bool = False) -> Invocation:
             raise click.UsageError(
                 "--local cannot be combined with --cluster or --credentials", ctx
             )
-        find_local = import_module("tiercluster.cli.clients").find_local  # not for --help
-        directory = find_local(ctx.meta.pop(LOCAL_META), creates=creates)
+        directory = _find_local(ctx.meta.pop(LOCAL_META), creates=creates)
         ctx.obj = invocation = replace(invocation, local=directory, proxy=None)
     return invocation.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(CREDENTIALS_META))
 
 
-def split_list(text: str) -> tuple[str, ...]:
-    """Parse and check a comma-separated list of addresses; the port defaults to DEFAULT_PORT."""
-    seeds = [seed.strip() for seed in text.split(",") if seed.strip()]
-    if not seeds:
-        raise ValueError("expected an address: HOST:PORT[,HOST:PORT...]")
-    return tuple(join(*split(seed, DEFAULT_PORT)) for seed in seeds)
+def _find_local(given: Path | None, *, creates: bool) -> Path:
+    """Return the directory that --local means. Unless the command ``creates`` a cache, it stops if
+    there is none, because the path is probably mistyped."""
+    from tiercluster.embedded.store import EmbeddedStore  # noqa: PLC0415 - too slow for --help
+
+    directory = EmbeddedStore.of(given).directory
+    if not creates and not os.path.lexists(directory.name):
+        advice = "pass the directory that was given to tiercluster.local(), as in --local DIR"
+        why = directory.foreign_cache() or advice
+        raise Stop(Code.NOT_FOUND, f"no local cache found in {directory.parent}: {why}")
+    return directory.parent

@@ -12,7 +12,8 @@ import click
 
 from tiercluster.common.units import exact_size, parse_seconds, parse_size
 
-from .invocation import CLUSTER_META, CREDENTIALS_META, LOCAL_META, PROXY_META, split_list
+from .addresses import split_list
+from .invocation import CLUSTER_META, CREDENTIALS_META, LOCAL_META, PROXY_META
 
 MAX_NAME_BYTES = 64  # the same limit as for node ids
 DEFAULT_WAIT_S = 60.0

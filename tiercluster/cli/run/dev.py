@@ -26,8 +26,9 @@ from typing import Any
 
 import click
 
+from tiercluster.cli.addresses import DEFAULT_CLUSTER
 from tiercluster.cli.exit_codes import Code, Stop, print_note
-from tiercluster.cli.invocation import DEFAULT_CLUSTER, invocation_of
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location
 from tiercluster.common.addresses import port_problem
 from tiercluster.common.clock import awake_time

@@ -1,0 +1,16 @@
+"""The syntax and the default of --cluster."""
+
+from __future__ import annotations
+
+from tiercluster.common.addresses import join, split
+
+DEFAULT_PORT = 7701
+DEFAULT_CLUSTER = f"127.0.0.1:{DEFAULT_PORT}"
+
+
+def split_list(text: str) -> tuple[str, ...]:
+    """Parse and check a comma-separated list of addresses; the port defaults to DEFAULT_PORT."""
+    seeds = [seed.strip() for seed in text.split(",") if seed.strip()]
+    if not seeds:
+        raise ValueError("expected an address: HOST:PORT[,HOST:PORT...]")
+    return tuple(join(*split(seed, DEFAULT_PORT)) for seed in seeds)
