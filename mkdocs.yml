@@ -87,6 +87,7 @@ nav:
           - Testing your code: testing.md
       - In CI and with a team:
           - Caching in CI: ci.md
+          - Running under SLURM: slurm.md
           - Moving results between caches: archives.md
           - One server for a team: one-server.md
       - Running a cluster:

@@ -43,6 +43,10 @@ jobs:
       - run: sudo apt-get update
       - run: sudo apt-get install -y nftables redis-server memcached etcd-server etcd-client prometheus jq python3-venv
       - run: ./dev python -m pip install -c constraints.txt -e '.[bench]' kubernetes-validate
+      - if: matrix.stage == 'object-store'
+        run: |
+          "$CONDA/bin/conda" create -y -p "$RUNNER_TEMP/minio" --override-channels -c conda-forge minio-server
+          sudo ln -s "$RUNNER_TEMP/minio/bin/minio" /usr/local/bin/
       - run: sudo ./dev weekly --stage ${{ matrix.stage }}   # the laboratory needs root
       - if: always()
         uses: actions/upload-artifact@v4

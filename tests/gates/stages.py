@@ -201,6 +201,12 @@ WEEKLY = [
         subject=(*FUNCTIONS, "tiercluster/contrib/langchain.py", "docs/", "examples/"),
     ),
     Stage(
+        "object-store",
+        ("integration/test_object_store.py",),
+        workers=1,  # s3fs is installed once
+        subject=("tiercluster/client/archives/", "tiercluster/cli/admin/archives.py"),
+    ),
+    Stage(
         "commands",
         ("integration/test_benchmarks.py", "integration/test_checkout_commands.py"),
         timeout_s=LONG_S,

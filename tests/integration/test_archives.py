@@ -152,6 +152,17 @@ def test_the_guide_for_ci(machines: tuple[Machine, Machine], tmp_path: Path) -> 
 
 
 @pytest.mark.slow
+def test_the_guide_for_slurm(tmp_path: Path) -> None:
+    (script,) = left_to("test_the_guide_for_slurm")
+    machine = Machine(tmp_path / "home")
+    scratch = tmp_path / "scratch"
+    scratch.mkdir()
+    for computed in (6, 0):
+        assert machine.run(script, TMPDIR=str(scratch)).stdout.count("computed") == computed
+        assert not [*scratch.iterdir()]
+
+
+@pytest.mark.slow
 def test_results_go_from_a_laptop_to_a_server_and_back(
     machines: tuple[Machine, Machine], tmp_path: Path
 ) -> None:

@@ -19,6 +19,7 @@ import click
 from tiercluster import __version__
 from tiercluster.common.credentials import credentials_in
 from tiercluster.common.signals import accept_reloads, defer_reloads
+from tiercluster.common.urls import redact_all
 
 from .exit_codes import (
     INTERRUPTED,
@@ -230,6 +231,7 @@ def _click_text(error: click.ClickException) -> str:
     text = one_line(error.format_message())
     if not isinstance(error, click.UsageError) or error.ctx is None:
         return text
+    text = redact_all(text)  # click quotes the arguments that it rejects
     end = "" if text.endswith("?") else "."
     return f"{text.rstrip('.')}{end} See `{error.ctx.command_path} --help`"
 

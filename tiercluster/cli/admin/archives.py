@@ -6,7 +6,6 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
-from pathlib import Path
 
 import click
 
@@ -20,19 +19,21 @@ from tiercluster.cli.rendering import print_json
 from tiercluster.client.archives import container
 from tiercluster.client.archives.exports import export_archive
 from tiercluster.client.archives.imports import Import, Imported
+from tiercluster.client.archives.remote import is_url
 from tiercluster.common.units import short_size
+from tiercluster.common.urls import redact
 from tiercluster.memoize.catalog.reports import visible
 from tiercluster.values.labels import DEFAULT
 from tiercluster.values.signed import VARIABLE
 
 
-def _file(ctx: click.Context, param: click.Parameter, path: Path) -> Path:
-    if str(path) == "-":
+def _file(ctx: click.Context, param: click.Parameter, text: str) -> str:
+    if text == "-":
         raise click.BadParameter("an archive cannot go through a pipe: name a file.")
-    return path
+    return text if is_url(text) else str(Location(readable=False).convert(text, param, ctx))
 
 
-file_argument = click.argument("file", type=Location(readable=False), callback=_file)
+file_argument = click.argument("file", callback=_file)
 
 
 @click.command()
@@ -61,7 +62,7 @@ file_argument = click.argument("file", type=Location(readable=False), callback=_
 @click.pass_context
 def export(
     ctx: click.Context,
-    file: Path,
+    file: str,
     functions: tuple[str, ...],
     keys: tuple[str, ...],
     namespaces: tuple[str, ...],
@@ -73,6 +74,8 @@ def export(
     The archive has their TTLs, costs and tags, and the records of cached functions. The cache may
     be in use. FILE is replaced only once the archive is complete, and only if it is an archive
     itself. One that has values is not replaced by an empty one.
+
+    FILE may be an fsspec URL, such as s3://bucket/results.zip.
 
     \b
     Example:
@@ -94,7 +97,8 @@ def export(
             )
     if as_json:
         print_json(asdict(done))
-    print_note(f"values exported to {file}: {done.values:,} ({short_size(done.size_bytes)})")
+    size = short_size(done.size_bytes)
+    print_note(f"values exported to {redact(file)}: {done.values:,} ({size})")
     if done.signed_pickles:
         print_note(
             f"signed pickles among them: {done.signed_pickles:,}. Their secret is not in the "
@@ -121,7 +125,7 @@ def export(
 @click.pass_context
 def import_(
     ctx: click.Context,
-    file: Path,
+    file: str,
     into: str | None,
     trust_pickles: bool,
     timeout: float,
@@ -135,6 +139,8 @@ def import_(
 
     Exits with 1 if values were left out for lack of room or as untrusted pickles, and with 6 if for
     lack of rights. The others are imported all the same.
+
+    FILE may be an fsspec URL, such as s3://bucket/results.zip.
 
     \b
     Example:

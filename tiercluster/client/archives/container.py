@@ -18,13 +18,15 @@ import os
 import re
 import stat
 import struct
+import tempfile
 import time
 import zipfile
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Final
+from typing import IO, Annotated, Final
 
 from tiercluster.common import codec
 from tiercluster.common.codec import Range, Size, Unsigned
@@ -40,6 +42,8 @@ from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
 from tiercluster.values.limits import MAX_COST_S, MAX_KEY_BYTES, MAX_TTL_S, MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, MAX_TAGS, Encoding
+
+from .remote import RemoteFile, is_url, temporary_name
 
 VERSIONS: Final = {"archive": 1, "values": FORMATS["values"]}
 VALUE_ENCODINGS: Final = frozenset(map(int, Encoding)) - {ENVELOPE, MANIFEST}
@@ -150,28 +154,48 @@ class Batch:
 # --- writing --------------------------------------------------------------------------------------
 
 
+def created(
+    path: str | os.PathLike[str], progress: Progress = ignore_progress
+) -> AbstractContextManager[Writer]:
+    """Write an archive, which replaces the file at a path or URL if the block ends without error.
+
+    Raises:
+        ArchiveError: The archive cannot be written, the existing file is of another kind, or that
+            file has values and the new archive has none.
+    """
+    return _created_at_url(str(path), progress) if is_url(path) else _created_at_path(path)
+
+
 @contextmanager
-def created(path: str | os.PathLike[str]) -> Iterator[Writer]:
-    """A new archive, which replaces the file at ``path`` once the block has ended without an error.
-    ArchiveError if it cannot be written, if that file is of another kind, or if it has values and
-    the new archive has none."""
+def _created_at_url(url: str, progress: Progress) -> Iterator[Writer]:
+    remote = RemoteFile(url)
+    old_start = remote.read_start(_START_BYTES)
+    _check_start(remote.name, old_start)
+    with _scratch_file() as file:
+        with _writing(file) as writer:
+            yield writer
+        if old_start and not writer.has_entries:
+            with _downloaded(remote, progress) as old:
+                _check_has_no_entries(remote.name, old)
+        remote.replace_with(file, partial(progress, "uploading"))
+
+
+@contextmanager
+def _created_at_path(path: str | os.PathLike[str]) -> Iterator[Writer]:
     target = Path(os.path.realpath(os.path.expanduser(path)))
-    beside = target.with_name(f".tiercluster-{os.urandom(8).hex()}.tmp")
+    beside = target.with_name(temporary_name())
     try:
         if target.exists():
             _check_replaceable(path, target)
         with open(beside, "xb") as file:
             with suppress(FileNotFoundError):
                 os.fchmod(file.fileno(), target.stat().st_mode & 0o777)
-            with zipfile.ZipFile(file, "w") as members:
-                yield (writer := Writer(members))
-                writer.finish()
+            with _writing(file) as writer:
+                yield writer
             sync_file(file.fileno())
-        if not writer.has_entries and _has_entries(target):
-            raise ArchiveError(
-                f"there are no values to export, and {path} has some: check that you have named "
-                "the right cache and namespace, or delete the file"
-            )
+        if not writer.has_entries and target.exists():
+            with _LimitedFile(io.FileIO(target)) as old:
+                _check_has_no_entries(path, old)
         os.replace(beside, target)
         sync_directory(target.parent)
     except TierclusterError:  # some are OSErrors, too
@@ -183,22 +207,55 @@ def created(path: str | os.PathLike[str]) -> Iterator[Writer]:
             beside.unlink()
 
 
+@contextmanager
+def _writing(file: IO[bytes]) -> Iterator[Writer]:
+    with zipfile.ZipFile(file, "w") as members:
+        writer = Writer(members)
+        yield writer
+        writer.finish()
+
+
+@contextmanager
+def _scratch_file() -> Iterator[IO[bytes]]:
+    """Open a temporary file without a name, which not even a killed process leaves behind."""
+    try:
+        with tempfile.TemporaryFile() as file:
+            yield file
+    except TierclusterError:  # some are OSErrors, too
+        raise
+    except OSError as error:
+        raise ArchiveError(
+            f"cannot keep a temporary copy of the archive ({error.strerror or error}): set TMPDIR "
+            "to a directory that has room for it"
+        ) from error
+
+
 def _check_replaceable(path: str | os.PathLike[str], target: Path) -> None:
     if not target.is_file():
         raise ArchiveError(f"{path} is not a regular file: name one, such as results.zip")
     with open(target, "rb") as file:
-        start = file.read(_START_BYTES)
+        _check_start(path, file.read(_START_BYTES))
+
+
+def _check_start(path: str | os.PathLike[str], start: bytes) -> None:
+    """Refuse to replace a file whose first bytes are not those of an archive."""
     if start and not _START.match(start):
         raise ArchiveError(
             f"{path} exists and is no archive of tiercluster: name another file, or delete it"
         )
 
 
-def _has_entries(path: Path) -> bool:
-    """Whether there is an intact archive with values."""
-    with suppress(ArchiveError), opened(path) as archive:
-        return any(batch.entries for batch, _ in archive.batches())
-    return False
+def _check_has_no_entries(path: str | os.PathLike[str], file: _LimitedFile) -> None:
+    """Refuse to replace an intact archive that has values by an empty archive."""
+    try:
+        archive = Archive(path, file, ignore_progress)
+    except ArchiveError:
+        return
+    if any(batch.entries for batch, _ in archive.batches()):
+        raise ArchiveError(
+            f"there are no values to export, and {path} has some: check that you have named "
+            "the right cache and namespace, or delete the file"
+        )
 
 
 class Writer:
@@ -273,7 +330,16 @@ class _LimitedFile(io.BufferedReader):
 
 @contextmanager
 def opened(path: str | os.PathLike[str], progress: Progress = ignore_progress) -> Iterator[Archive]:
-    """An archive of which every value has been checked. ArchiveError if it is not intact."""
+    """Open the archive at a path or URL, and verify the checksum of every value.
+
+    Raises:
+        ArchiveError: The archive cannot be read, or is not intact.
+    """
+    if is_url(path):
+        remote = RemoteFile(str(path))
+        with _downloaded(remote, progress) as file:
+            yield Archive(remote.name, file, progress)
+        return
     try:
         if not stat.S_ISREG(os.stat(os.path.expanduser(path)).st_mode):
             raise ArchiveError(f"{path} is not a regular file: name one that an export has written")
@@ -282,6 +348,15 @@ def opened(path: str | os.PathLike[str], progress: Progress = ignore_progress) -
         raise ArchiveError(f"cannot read {path}: {error.strerror}") from error
     with file:
         yield Archive(path, file, progress)
+
+
+def _downloaded(remote: RemoteFile, progress: Progress) -> _LimitedFile:
+    """Return a temporary copy of the remote file, which disappears when it is closed."""
+    with _scratch_file() as file:
+        for chunk in remote.chunks(partial(progress, "downloading")):
+            file.write(chunk)
+        file.flush()
+        return _LimitedFile(io.FileIO(os.dup(file.fileno())))
 
 
 class Archive:

@@ -77,7 +77,8 @@ def export_archive(
 
     Args:
         cache: The client to read with.
-        path: The file to write, such as ``"results.zip"``.
+        path: The file to write, such as ``"results.zip"``, or an fsspec URL, such as
+            ``"s3://bucket/results.zip"``.
         functions: Only the results of the cached functions with these names, which may be given
             with or without their module.
         namespaces: Only these namespaces. The default is the client's namespace if it has one, and
@@ -93,8 +94,9 @@ def export_archive(
     api, run = api_and_runner(cache)
     chosen = [encode_namespace(one) for one in _listed("namespaces", namespaces)]
     choice = _Choice(_listed("functions", functions), [*map(encode_key, _listed("keys", keys))])
-    with container.created(path) as writer:
-        export = _Export(api, run, writer, progress or ignore_progress)
+    progress = progress or ignore_progress
+    with container.created(path, progress) as writer:
+        export = _Export(api, run, writer, progress)
         return export.all(chosen or ([api.space.name] if api.space.name else []), choice)
 
 

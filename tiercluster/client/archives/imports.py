@@ -113,7 +113,7 @@ def import_archive(
 
     Args:
         cache: The client to write with. Its secret signs the imported pickles.
-        path: The archive.
+        path: The archive's path or fsspec URL.
         into: The namespace for the values of an archive that has only one. By default each value
             returns to the namespace that it came from, whatever the client's.
         trust_pickles: Also import the pickles that none of your secrets has signed. Whoever could
