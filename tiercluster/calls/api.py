@@ -252,6 +252,19 @@ class Api:
         }
         return plain | (yield from self.tags.valid(sealed, until))
 
+    def load(self, entry: Envelope, read: GetOp, index: int) -> Procedure[Just | None]:
+        """Return the value of one of the `valid_entries`; None if its trace fails, or it is gone.
+
+        Raises:
+            SerializationError: This client cannot decode the value.
+        """
+        sealed = read.datas[index] or b""
+        read.datas[index] = None
+        yield from self._put_back(read, {index: sealed}, {index: entry}, READ_TRIES)
+        if (data := read.datas[index]) is None:
+            return None
+        return Just(self.values.decode(data, read.flags[index], read.keys[index]))
+
     def end_of_call(self) -> float:
         """The deadline for a multi-operation call that starts now."""
         return monotonic() + self.options.timeout
@@ -273,6 +286,11 @@ class Api:
     ) -> Procedure[dict[int, Metadata]]:
         """Put back those values from `_take_sealed` that are valid, and return their metadata."""
         valid = yield from self.tags.valid(sealed, read.until)
+        return (yield from self._put_back(read, sealed, valid, tries))
+
+    def _put_back(
+        self, read: GetOp, sealed: Mapping[int, bytes], valid: dict[int, Envelope], tries: int
+    ) -> Procedure[dict[int, Metadata]]:
         if self._accepts is not None:
             for index, one in list(valid.items()):
                 trace = one.metadata.trace
@@ -885,13 +903,27 @@ class Api:
                 raise
             return fallback
 
-    def or_recompute(self, procedure: Procedure[T | None]) -> Procedure[T | None]:
-        """For the read of a value that can be recomputed: None if `computes_despite` a failure, or
-        if this client cannot decode it, for example because it has the fields of an older class."""
+    def or_recompute(
+        self,
+        procedure: Procedure[T | None],
+        on_unreadable: Callable[[SerializationError], None] | None = None,
+    ) -> Procedure[T | None]:
+        """Read a value that can be recomputed.
+
+        Args:
+            procedure: The read.
+            on_unreadable: Gets the error, in place of the log, if the value cannot be decoded.
+
+        Returns:
+            None if `computes_despite` a failure, or if this client cannot decode the value.
+        """
         try:
             return (yield from procedure)
         except SerializationError as error:
-            self.swallowed.note(error, "recomputed")
+            if on_unreadable is None:
+                self.swallowed.note(error, "recomputed")
+            else:
+                on_unreadable(error)
         except TierclusterError as error:
             if not self.computes_despite(error):
                 raise

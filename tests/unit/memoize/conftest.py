@@ -20,6 +20,7 @@ ON_BOTH_STORES = (
     "test_definitions.py",
     "test_pickled_results.py",
     "test_plain_runs.py",
+    "test_variants.py",
 )
 
 

@@ -20,9 +20,9 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cli.main import cli
 from tiercluster.memoize.calls import single_flight
+from tiercluster.memoize.calls.variants import MAX_VARIANTS
 from tiercluster.memoize.catalog import versions
 from tiercluster.memoize.code.projects import home_at
-from tiercluster.memoize.keys.default_keys import MAX_VARIANTS
 
 Patch = pytest.MonkeyPatch
 Run = Callable[[Path], dict[str, Any]]
@@ -216,7 +216,7 @@ def test_colleagues_whose_files_differ_keep_their_results_and_share_equal_ones(
     assert [one["hit"] for one in found] == [False, False, True, True, True]
     assert [one["result"] for one in found] == list("12122")
     write(bob.parent, {"data.csv": "3"})
-    assert len(run(bob)["load"].results()) == 2  # a checkout replaces its own result
+    assert len(run(bob)["load"].results()) == 3
     load, config = found[0]["load"], found[0]["Config"](2026)
     assert load.invalidate(config)
     assert not run(bob)["hit"]

@@ -25,9 +25,11 @@ from tiercluster.calls.local_secret import existing_keys
 from tiercluster.client.client import Client
 from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.errors import AccessDenied, SerializationError, Unavailable, ValueTooLarge
+from tiercluster.memoize.calls import variants
 from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.records import Record, unpacked
+from tiercluster.memoize.inputs import traces
 from tiercluster.memoize.inputs.traces import SIGNATURE_BYTES
 from tiercluster.memoize.keys.trust import signed_trace
 from tiercluster.store.interface import NotKept
@@ -41,6 +43,7 @@ from tiercluster.values.serialization import (
     RAW,
     SIGNED,
     Encoding,
+    Envelope,
     Large,
     Metadata,
     as_entry,
@@ -215,6 +218,7 @@ class Import:
         for one in arrivals:
             one.fate = Fate.EXPIRED if one.entry.retention.is_expired else None
         try:
+            self._choose_variants(api, _undecided(arrivals), Space(batch.namespace))
             self._run(_find_present(api, _undecided(arrivals)))
             for one in _undecided(arrivals):
                 self._admit(one, Space(batch.namespace))
@@ -229,6 +233,37 @@ class Import:
             _Added(one.encoded_key, one.entry.retention)
             for one in _with_fate(arrivals, Fate.IMPORTED)
         )
+
+    def _choose_variants(self, api: Api, arrivals: Sequence[_Arrival], source: Space) -> None:
+        """Give each function's result a free variant, unless one has the same inputs."""
+        results = [new for new in arrivals if catalog.DEFAULT_KEY.fullmatch(new.entry.key)]
+        stored = self._run(variants.survey(api, [result.encoded_key for result in results]))
+        taken = {
+            key: None if self._is_foreign(key, old.entry) else old.trace.inputs
+            for key, old in stored.items()
+        }
+        for result in results:
+            inputs = (traces.unpacked(result.entry.trace) or traces.Trace()).inputs
+            keys = variants.keys_of(result.encoded_key)
+            free = [key for key in keys if key not in taken]
+            if not free or inputs in map(taken.get, keys):
+                result.fate = Fate.PRESENT
+                continue
+            result.encoded_key = free[0]
+            self._admit(result, source)  # now, so that a refused result leaves no gap
+            if result.fate is None:
+                taken[result.encoded_key] = inputs
+
+    def _is_foreign(self, encoded_key: bytes, entry: Envelope) -> bool:
+        """Return whether an entry is a small pickle that this client's secret has not signed."""
+        secret = self._api.options.secret
+        if entry.flags != SIGNED or secret is None:
+            return False
+        try:
+            signed.verified(entry.data, secret, signed.Binding(encoded_key, entry.metadata.trace))
+        except SerializationError:
+            return True
+        return False
 
     def _refuse(self, arrival: _Arrival, fate: Fate, reason: str) -> None:
         arrival.fate = fate
@@ -248,7 +283,7 @@ class Import:
             self._refuse(arrival, Fate.UNTRUSTED, UNSIGNED)
         elif entry.encoding == SIGNED and secret is None:
             self._refuse(arrival, Fate.UNTRUSTED, NO_SECRET)
-        elif entry.encoding == SIGNED and secret is not None:
+        elif entry.encoding == SIGNED and secret is not None and not arrival.head:
             self._sign(arrival, secret, source)
 
     @cached_property
@@ -413,7 +448,8 @@ def _record_of(api: Api, arrival: _Arrival) -> Attachment | None:
     if not (record := unpacked(Record, entry.record)):
         return None
     tokens = in_envelope(b"", RAW, arrival.metadata._replace(trace=b""))
-    moved = replace(record, namespace=api.space.name, key=entry.key, tokens=tokens)
+    key = arrival.encoded_key.removeprefix(api.space.prefix)
+    moved = replace(record, namespace=api.space.name, key=key, tokens=tokens)
     return catalog.attachment_of(moved, entry.retention.left_s)
 
 

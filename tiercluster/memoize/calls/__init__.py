@@ -5,7 +5,7 @@ batches         the same for a function of a list, with `batch_arguments` and `r
 runs            one run of the function, and the checks after it
 results, claims storing a result, unless an invalidation has come since the run began
 single_flight   computing a missing value once while other callers wait; also `get_or_set`
-variants        several results of one call, for colleagues whose files differ
+variants        several results of one call, for colleagues and branches that differ
 stepping_aside  running uncached where the checks cost more than a run, as `payoff` decides
 explanations    why a call misses
 autoreload      following the reloads of IPython

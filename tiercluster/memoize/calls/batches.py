@@ -181,7 +181,7 @@ class BatchedCalls(CachedCalls):
             return self._explainer.said("bypassed", why_uncached(error))
         missing = []
         for at, call in enumerate(calls):
-            missing += [] if (yield from self._explainer.would_hit(call)) else [at]
+            missing += [] if (yield from self._explainer.key_of_hit(call)) else [at]
         if not missing:
             return self._explainer.said("hit", f"{len(calls)} of {len(calls)} items")
         if (
@@ -257,7 +257,7 @@ class BatchedCalls(CachedCalls):
         if is_watched():
             note_files(shared.including(calls).keyed_paths)
         keys = [call.key for call in calls]
-        distinct = list(dict.fromkeys(keys))
+        distinct = list(dict(zip(keys, calls, strict=True)).values())
         if len(distinct) < len(keys):
             self.caveats.add(*self._of_repeated_items(calls[0]))
         found = dict[Key, Row]()
@@ -305,16 +305,23 @@ class BatchedCalls(CachedCalls):
             raise Unsplittable("returns the position of each item in its batch", result)
         return found
 
-    def _read(self, keys: list[Key], called_at: float) -> Procedure[dict[Key, Row]]:
+    def _read(self, calls: list[Call], called_at: float) -> Procedure[dict[Key, Row]]:
         api = self._api
         found = dict[Key, Any]()
         at = 0
         count = FIRST_READ
-        while some := keys[at : at + count]:
+        while some := calls[at : at + count]:
             began = monotonic()
             before = len(found)
             at = at + count
-            yield from api.or_recompute(api.get_many(some, found))
+            read = api.get_many([call.key for call in some], found)
+            yield from api.or_recompute(read, self._variants.note_unreadable)
+            if self._keys.scheme.has_outdated:
+                missed = [call for call in some if call.key not in found]
+                choices = yield from self._variants.choose(missed)
+                for call, choice in zip(missed, choices, strict=True):
+                    if choice.found:
+                        found[call.key] = choice.found.value
             if monotonic() - began > QUICK_SHARE * api.options.timeout:
                 count = max(count // 2, FIRST_READ)
             elif 2 * (len(found) - before) > count:  # misses say nothing about sizes
@@ -359,7 +366,7 @@ class BatchedCalls(CachedCalls):
         # An earlier batch may have changed an argument, as ``model.eval()`` does. It did so in the
         # last run, too, so that run's results are under the new keys.
         if mode == switches.ON and keys != missed:
-            return shared, calls, (yield from self._read(keys, monotonic()))
+            return shared, calls, (yield from self._read(calls, monotonic()))
         return shared, calls, {}
 
     def _import_noted(self, shared: Call, calls: list[Call]) -> Procedure[bool]:
@@ -373,6 +380,8 @@ class BatchedCalls(CachedCalls):
         self, batch: Given, shared: Call, calls: list[Call], mode: str, total: int
     ) -> Procedure[list[Row]]:
         """Compute and store the items of these ``calls``."""
+        if mode == switches.ON and self._keys.scheme.has_outdated:
+            calls = [choice.call for choice in (yield from self._variants.choose(calls))]
         compute = partial(self._compute, batch, shared.including(calls), calls, total)
         outcomes = yield from Load(self._decorated.results, calls, Turn(), self._ttl_s).run(compute)
         if mode == switches.REFRESH:

@@ -58,7 +58,7 @@ from tiercluster.values.serialization import (
     checked_persist,
 )
 
-from . import claims, variants
+from . import claims
 from .claims import Claim
 from .explanations import Explainer
 from .payoff import NOTICED_S
@@ -76,6 +76,7 @@ from .single_flight import (
     try_lock,
 )
 from .stepping_aside import ASYNC, Referee, note_download, payoff_of
+from .variants import Variants
 
 T = TypeVar("T")
 
@@ -237,12 +238,18 @@ class CachedCalls:
         )
         hashed = tuple(self.tracking.hash_by) if caching.previews else None
         is_batched = caching.batching is not None
+        self._variants = Variants(api, self._keys)
         results = Results(
-            api, self._keys, trust, self._explainer, given, hashed, is_batched=is_batched
+            api,
+            self._keys,
+            trust,
+            self._explainer,
+            self._variants,
+            given,
+            hashed,
+            is_batched=is_batched,
         )
-        self._decorated = Decorated(
-            api, function, caching, self._keys, self._catalog, results, trust
-        )
+        self._decorated = Decorated(api, function, caching, self._keys, self._catalog, results)
 
     def _kept_for(self) -> str:
         """Return why the function must stay cached even if that loses time; empty if nothing."""
@@ -338,12 +345,16 @@ class CachedCalls:
         # With a lock another caller may compute, and after imports the key may be another.
         fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
         if not fresh.renews:
-            found = yield from api.cached(encoded_key, fetch)
+            found = yield from api.or_recompute(
+                api.lookup(encoded_key, fetch), self._variants.note_unreadable
+            )
             if found is not None:
                 self._hits.note(self._catalog.start, monotonic() - began, call.key)
                 return found.value
         else:
-            aged = yield from api.or_recompute(self._read_with_age(encoded_key, fetch))
+            aged = yield from api.or_recompute(
+                self._read_with_age(encoded_key, fetch), self._variants.note_unreadable
+            )
             if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - chance.random()):
                 loader = self._loader(call)
                 return self._counted(loader, began, (yield from self._renew(aged, loader)))
@@ -359,9 +370,16 @@ class CachedCalls:
             if fuller is not None and fuller.key != call.key:
                 note_files(fuller.keyed_paths)
                 return (yield from self._cached(fuller, began))
-            if (other := (yield from _in_chosen_variant(self._decorated, call))).variant:
+        if self._keys.scheme.has_outdated:
+            ((chosen, found),) = yield from self._variants.choose([call])
+            if chosen is not call:
                 yield from claims.withdraw([claim])
-                return (yield from self._cached(other, began))
+            if found and self._caching.fresh.renews and chosen.variant > call.variant:
+                return (yield from self._cached(chosen, began))  # which also reads its age
+            if found:
+                self._hits.note(self._catalog.start, monotonic() - began, chosen.key)
+                return found.value
+            call = chosen
         yield from self._log_miss(call)
         loader = self._loader(call, claim if claim.is_own else None)
         return self._counted(loader, began, (yield from load_missing(loader, self._lock, deadline)))
@@ -441,8 +459,6 @@ class CachedCalls:
 
     def _recompute(self, call: Call) -> Procedure[Any]:
         call = (yield from self._if_checkable(self._with_imports(call))) or call
-        if others := [variant.key for variant in self._keys.scheme.variants(call)[1:]]:
-            yield from self._api.or_recompute(self._api.delete_many(others))
         outcome = yield from self._loader(call).load(Turn())
         yield from self._delete_unreplaced([call], [outcome])
         return outcome.value
@@ -450,12 +466,16 @@ class CachedCalls:
     def _delete_unreplaced(
         self, calls: Sequence[Call], outcomes: Sequence[Outcome]
     ) -> Procedure[None]:
-        """Delete the keys whose refreshed results were not stored.
+        """Delete the other variants of refreshed calls, and the keys that got no new result.
 
-        What they hold may come from a call that began before this one, and so be older."""
+        What they hold may come from a call that began before this one, and so be older.
+        """
+        others = [key for call in calls for key in self._variants.later_keys(call)]
         pairs = zip(calls, outcomes, strict=True)
         if keys := [call.key for call, outcome in pairs if outcome.fate is not Fate.STORED]:
-            yield from self._delete(keys)
+            yield from self._delete(keys + others)
+        elif others:
+            yield from self._api.or_recompute(self._api.delete_many(others))
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         """Replace the result for these arguments, and delete those of other versions."""
@@ -559,7 +579,6 @@ class Decorated(NamedTuple):
     keys: FunctionKeys
     catalog: Catalog
     results: Results
-    trust: Trust
 
 
 class CallLoader:
@@ -580,13 +599,18 @@ class CallLoader:
     @property
     def encoded_key(self) -> bytes:
         """That of the first variant, so that callers with any variant share one lock."""
-        call = self.call
-        first = self._decorated.keys.scheme.variants(call)[0] if call.variant else call
+        first = self._decorated.keys.scheme.in_variant(self.call, 0)
         return self.api.space.encode_key(first.key)
 
     def read(self) -> Procedure[Just | None]:
-        self.call = yield from _in_chosen_variant(self._decorated, self.call)
-        return (yield from self.api.cached(self.api.space.encode_key(self.call.key)))
+        variants = self._decorated.results.variants
+        if not self._decorated.keys.scheme.has_outdated:
+            lookup = self.api.lookup(self.api.space.encode_key(self.call.key))
+            if found := (yield from self.api.or_recompute(lookup, variants.note_unreadable)):
+                return found
+        (choice,) = yield from variants.choose([self.call])
+        self.call = choice.call
+        return choice.found
 
     def load(self, turn: Turn) -> Procedure[Outcome]:
         has_moved = turn.hold is not None and (yield from self._follow_key())
@@ -617,7 +641,7 @@ class CallLoader:
             call = yield from _with_imports(keys, self._decorated.catalog, call)
         except (NoValidator, SerializationError):
             return False
-        call = keys.scheme.variants(call)[old.variant]
+        call = keys.scheme.in_variant(call, old.variant)
         if call.key == old.key:
             return False
         self.call = call
@@ -674,13 +698,6 @@ def objection(decorated: Decorated, value: Any, is_unchanged: bool) -> str:
     if not decorated.caching.allows(value):
         return "unless= or cache_none= has left its result out"
     return ""
-
-
-def _in_chosen_variant(decorated: Decorated, call: Call) -> Procedure[Call]:
-    if not decorated.keys.scheme.has_outdated:
-        return call
-    chosen = variants.chosen(decorated.api, decorated.trust, decorated.keys.scheme, call)
-    return (yield from decorated.api.or_recompute(chosen)) or call
 
 
 def _with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:

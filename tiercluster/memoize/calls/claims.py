@@ -231,16 +231,18 @@ def _share_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
 def _claim_dead_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
     """Claim keys whose entries have just read as misses, such as results with an invalidated tag.
 
-    Such an entry could expire during a long computation and make our compare-and-set fail, so our
-    placeholder replaces it. A recent placeholder is shared instead: its caller may have lost only
-    the lock and still be computing, and would then finish before us."""
+    If such an entry could expire during a long computation and make our compare-and-set fail, our
+    placeholder replaces it. Any other is shared: a result may be readable for other clients, and a
+    placeholder's caller may have lost only the lock, and would then finish before us.
+    """
     yield (read := GetOp(_keys_of(claims), meta=True))
     replaced = []
     for at, claim in enumerate(claims):
         if (found := read.found(at)) is None:
             continue
         claim.version = found.version
-        if _is_lasting(found.ttl) and is_claim(found.data, found.flags):
+        outlasts_claim = found.ttl is None or found.ttl >= CLAIM_S
+        if outlasts_claim or (_is_lasting(found.ttl) and is_claim(found.data, found.flags)):
             claim.state = State.SHARED
         else:
             replaced.append(claim)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
 from functools import lru_cache, partial
 from pathlib import PurePath
@@ -74,7 +74,7 @@ class Explainer:
 
     def note_unstored(self, call: Call, why: str) -> None:
         """Only in this process: a record would cost a write at each call of such a function."""
-        self._unstored.put(call.key, why)
+        self._unstored.put(self._keys.scheme.in_variant(call, 0).key, why)
 
     def record_of(
         self, call: Call, arguments: str, size_bytes: int, metadata: Metadata, ttl_s: float | None
@@ -102,7 +102,8 @@ class Explainer:
     ) -> Procedure[None]:
         """Note that these results of one version were stored. ``flags``: those of their entries."""
         self._recent.extend(records.values())
-        for key in filter(self._unstored.get, records):
+        firsts = (f"{key[:-1]!s}0" if records[key].version else key for key in records)
+        for key in filter(self._unstored.get, firsts):
             self._unstored.put(key, "")
         return self.catalog.add_version(next(iter(records.values())), symbols, flags)
 
@@ -117,18 +118,38 @@ class Explainer:
         return objections
 
     def explain(self, call: Call) -> Procedure[Explanation]:
-        used = yield from variants.chosen(self._api, self._trust, self._keys.scheme, call)
-        if not (yield from self.would_hit(used)):
+        if not (key := (yield from self.key_of_hit(call))):
             return (yield from self.miss(call))
-        record = yield from self.catalog.record(used.key)
+        record = yield from self.catalog.record(key)
         return self.said("hit", f"computed {short_time(record.age_s)} ago" if record else "")
 
-    def would_hit(self, call: Call) -> Procedure[bool]:
-        """Reads the result, because only that shows whether this process can. A large one is
-        downloaded only if it is a pickle."""
+    def key_of_hit(self, call: Call) -> Procedure[Key]:
+        """Return the key of the variant that the call would hit; empty if it would miss."""
+        for encoded_key, entry in (yield from self._entries(call)).items():
+            if (yield from self._would_hit(call, encoded_key, entry)):
+                return self._api.space.text(encoded_key)
+        return ""
+
+    def _entries(self, call: Call) -> Procedure[dict[bytes, Envelope]]:
+        """Return the stored variants of a call by their encoded keys, newest first."""
         encoded_key = self._api.space.encode_key(call.key)
-        entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
-        if entry is None or (yield from self._outdated(call, entry)):
+        if not self._keys.scheme.has_variants:
+            entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
+            return {encoded_key: entry} if entry else {}
+        stored = yield from variants.survey(self._api, [encoded_key])
+        return {
+            key: stored[key].entry for key in sorted(stored, key=lambda key: -stored[key].version)
+        }
+
+    def _fewest_changes(self, call: Call, entries: Iterable[Envelope]) -> Procedure[list[str]]:
+        changes = []
+        for entry in entries:
+            changes.append((yield from self._outdated(call, entry)))
+        return min(changes, key=len, default=[])
+
+    def _would_hit(self, call: Call, encoded_key: bytes, entry: Envelope) -> Procedure[bool]:
+        """Try to load a result. A large one is downloaded only if it is a pickle."""
+        if (yield from self._outdated(call, entry)):
             return False
         if not isinstance(self._api.values, ResultCodec):
             return True
@@ -142,13 +163,13 @@ class Explainer:
     def miss(self, call: Call) -> Procedure[Explanation]:
         """Explain a call that has no result."""
         values = self._api.values
-        encoded_key = self._api.space.encode_key(call.key)
-        if isinstance(values, ResultCodec) and (failure := values.take_failure(encoded_key)):
-            return self.said("unreadable", failure)
-        if why := self._unstored.get(call.key):
+        entries = yield from self._entries(call)
+        for encoded_key in entries:
+            if isinstance(values, ResultCodec) and (failure := values.take_failure(encoded_key)):
+                return self.said("unreadable", failure)
+        if why := self._unstored.get(self._keys.scheme.in_variant(call, 0).key):
             return self.said("not stored", why)
-        entry = yield from self._api.head(GetOp((encoded_key,), meta=True))
-        if changed := (yield from self._outdated(call, entry)):
+        if changed := (yield from self._fewest_changes(call, entries.values())):
             return self.said("changed", listed(changed), changed)
         records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
         if is_invalidated:

@@ -31,6 +31,7 @@ from . import claims
 from .claims import Claim, Entry, State
 from .explanations import Explainer, preview
 from .single_flight import Fate, Outcome, Turn
+from .variants import Variants
 
 SEE_THE_LOG: Final = "it ran, but its result could not be stored; see the logger tiercluster"
 
@@ -80,6 +81,7 @@ class Results:
     keys: FunctionKeys
     trust: Trust
     explainer: Explainer
+    variants: Variants
     given: Metadata
     hashed: tuple[type, ...] | None
     is_batched: bool
@@ -141,8 +143,10 @@ class Load:
                 continue
             claim = self._claims[at]
             try:
-                if result.call.key == claim.key or (yield from self._move(claim, result.call)):
+                if result.call.key == claim.key:
                     ready.append(self._encode(at, result))
+                elif moved := (yield from self._move(claim, result.call)):
+                    ready.append(self._encode(at, result._replace(call=moved)))
                 else:
                     outcomes[at] = Outcome(result.value, Fate.UNSTORED)
             except TierclusterError as error:
@@ -169,11 +173,17 @@ class Load:
                 prepared.update(zip(portion, found, strict=True))
         return list(map(prepared.get, range(len(tags))))
 
-    def _move(self, claim: Claim, after: Call) -> Procedure[bool]:
+    def _move(self, claim: Claim, after: Call) -> Procedure[Call | None]:
         """Claim the key that a call has now that its function has written files that are in it.
 
-        So the result hits for as long as those stay as the function has left them."""
-        return claim.move_to(after.key, is_exclusive=self._turn.is_exclusive)
+        So the result hits for as long as those stay as the function has left them.
+
+        Returns:
+            The call in its variant there; None if the claim has failed.
+        """
+        (choice,) = yield from self._results.variants.choose([after])
+        is_moved = yield from claim.move_to(choice.call.key, is_exclusive=self._turn.is_exclusive)
+        return choice.call if is_moved else None
 
     def _encode(self, at: int, result: Computed) -> _Encoded:
         claim = self._claims[at]

@@ -1,40 +1,155 @@
-"""Which of its few keys a call uses, once a result of its function has failed its trace.
+"""The *variants* of a call: several results under keys that differ only in their last digit.
 
-Colleagues whose files differ for good would replace each other's result at each run. So a call has
-several *variants*, each with its own key. Only the first is read until such a failure is seen.
+A result that fails its trace here, or that this process cannot load, is still right for a
+colleague, another branch or another environment. So it stays, and the new one takes another key.
+
+    read the first variant --unusable--> read all --one is usable--> a hit
+                                             '--> compute, and store in the `_vacancy`
+
+See docs/decisions/0108-variants-and-pruning.md.
 """
 
 from __future__ import annotations
 
-from functools import partial
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
 
 from tiercluster.calls.api import Api
-from tiercluster.memoize.inputs.traces import unpacked
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.catalog.catalog import ShortGetOp, peek_results
+from tiercluster.memoize.inputs.traces import Trace, unpacked
 from tiercluster.memoize.keys.default_keys import Call
-from tiercluster.memoize.keys.function_keys import Scheme
-from tiercluster.memoize.keys.trust import Trust
+from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.store.operations import GetOp
-from tiercluster.store.steps import FileWork, Procedure
+from tiercluster.store.steps import Just, Procedure
+from tiercluster.values.keys import Key
+from tiercluster.values.serialization import MANIFEST, Envelope
+
+MAX_VARIANTS: Final = 4  # of one call
+PRECIOUS_S: Final = 1.0  # users notice when a result that took so long is computed again
+MAX_SEARCHED: Final = 256  # calls whose variants are asked for at once
 
 
-def chosen(api: Api, trust: Trust, scheme: Scheme, call: Call) -> Procedure[Call]:
-    """Return the variant of a call whose result is a hit here, or else the one for a new result.
+def keys_of(encoded_key: bytes) -> list[bytes]:
+    """Return the keys of all variants, given the default key of any."""
+    return [b"%b%d" % (encoded_key[:-1], variant) for variant in range(MAX_VARIANTS)]
 
-    That is the variant of an earlier result from this place, or a free one. Failing both, the place
-    decides, so that the results of hosts that are gone do not stay for ever."""
-    calls = scheme.variants(call)
-    yield (read := GetOp(api.space.encode_keys([one.key for one in calls])))
-    entries = yield from api.valid_entries(read, read.until)
-    place = scheme.surroundings.place()
-    own = []
-    for variant in sorted(entries):
-        if not (data := entries[variant].metadata.trace):
-            return calls[variant]
-        if (trace := unpacked(data)) is None:
-            continue
-        if not (yield FileWork(partial(trust.objections, calls[variant], data, trace))):
-            return calls[variant]
-        own += [variant] if trace.place == place else []
-    free = [variant for variant in range(len(calls)) if variant not in entries]
-    usable = own + free
-    return calls[usable[0] if usable else place[0] % len(calls)]
+
+class Stored(NamedTuple):
+    """A valid entry, with the read that has found it and its position in that read."""
+
+    entry: Envelope
+    read: GetOp
+    at: int
+
+    @property
+    def trace(self) -> Trace:
+        return unpacked(self.entry.metadata.trace) or Trace()
+
+    @property
+    def is_bulky(self) -> bool:
+        """Whether the result is large but was quick to compute, and so is not worth its room."""
+        return self.entry.flags == MANIFEST and self.entry.metadata.cost_s < PRECIOUS_S
+
+    @property
+    def version(self) -> int:
+        """The version of the entry, which is higher for a later write."""
+        found = self.read.found(self.at)
+        return found.version if found else 0
+
+
+def survey(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[dict[bytes, Stored]]:
+    """Return the stored variants of these keys. No trace is checked, and no large value is read."""
+    found: dict[bytes, Stored] = {}
+    left = [*dict.fromkeys(variant for key in encoded_keys for variant in keys_of(key))]
+    while left:
+        yield (read := ShortGetOp(left, meta=True))
+        for at, entry in (yield from api.valid_entries(read, read.until)).items():
+            found[left[at]] = Stored(entry, read, at)
+        left = [*read.left_out]
+    if large := [key for key in found if found[key].entry.flags == MANIFEST]:
+        _, are_complete = yield from peek_results(api, large)
+        for key, is_complete in zip(large, are_complete, strict=True):
+            if not is_complete:
+                del found[key]
+    return found
+
+
+class Choice(NamedTuple):
+    """A call in the variant whose result is ``found``, or else in the one for a new result."""
+
+    call: Call
+    found: Just | None = None
+
+
+class Variants:
+    """Chooses the variants for the calls of one function."""
+
+    def __init__(self, api: Api, keys: FunctionKeys) -> None:
+        self._api = api
+        self._scheme = keys.scheme
+        self._name = keys.name
+
+    def note_unreadable(self, error: SerializationError) -> None:
+        """Have misses search all variants from now on. A custom key has none, so warn at once."""
+        if self._scheme.has_variants:
+            self._scheme.has_outdated = True
+        else:
+            self._warn(error)
+
+    def later_keys(self, call: Call) -> list[Key]:
+        """Return the keys of all variants but the first."""
+        count = MAX_VARIANTS if self._scheme.has_variants else 1
+        return [self._scheme.in_variant(call, variant).key for variant in range(1, count)]
+
+    def choose(self, calls: Sequence[Call]) -> Procedure[list[Choice]]:
+        """Choose in bulk. Nothing is read until the function has met an unusable result."""
+        choices = [*map(Choice, calls)]
+        if self._scheme.has_variants and self._scheme.has_outdated:
+            for start in range(0, len(calls), MAX_SEARCHED):
+                portion = slice(start, start + MAX_SEARCHED)
+                searched = yield from self._api.or_recompute(self._search(calls[portion]))
+                choices[portion] = searched or choices[portion]
+        return choices
+
+    def _search(self, calls: Sequence[Call]) -> Procedure[list[Choice]]:
+        encoded_keys = self._api.space.encode_keys([call.key for call in calls])
+        stored = yield from survey(self._api, encoded_keys)
+        choices = []
+        for call, encoded_key in zip(calls, encoded_keys, strict=True):
+            keys = enumerate(keys_of(encoded_key))
+            taken = {variant: stored[key] for variant, key in keys if key in stored}
+            choices.append((yield from self._choose_among(call, taken)))
+        return choices
+
+    def _choose_among(self, call: Call, taken: Mapping[int, Stored]) -> Procedure[Choice]:
+        newest_first = sorted(taken, key=lambda variant: -taken[variant].version)
+        errors = []
+        for variant in newest_first:
+            try:
+                if found := (yield from self._api.load(*taken[variant])):
+                    return Choice(self._scheme.in_variant(call, variant), found)
+            except SerializationError as error:
+                errors.append(error.with_traceback(None))
+        if errors:
+            self._warn(errors[0])
+        oldest_first = {variant: taken[variant] for variant in reversed(newest_first)}
+        vacancy = _vacancy(oldest_first, self._scheme.surroundings.place())
+        return Choice(self._scheme.in_variant(call, vacancy))
+
+    def _warn(self, error: SerializationError) -> None:
+        self._api.swallowed.note(error, "recomputed", self._name)
+
+
+def _vacancy(taken: Mapping[int, Stored], here: bytes) -> int:
+    """Return the variant for a new result from the place ``here``. ``taken`` is oldest first."""
+    places = {variant: stored.trace.place for variant, stored in taken.items()}
+    bulky = [variant for variant in taken if places[variant] == here and taken[variant].is_bulky]
+    free = [variant for variant in range(MAX_VARIANTS) if variant not in taken]
+    if unneeded := bulky + free:
+        return unneeded[0]
+    # The oldest of the place that has the most, counting the new result. So a checkout whose file
+    # changes daily replaces its own results, and not those of colleagues.
+    counts = Counter([here, *places.values()])
+    return max(places, key=lambda variant: (counts[places[variant]], places[variant] == here))

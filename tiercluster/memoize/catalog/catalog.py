@@ -105,7 +105,7 @@ VERSION_IN_KEY: Final = slice(-49, -33)
 
 _SPACE = Space(CATALOG)
 _MARK = b""
-_DEFAULT_KEY = re.compile(rb"[^{]*(\{[0-9a-f]{32}\}:[0-9a-f]{16}:[0-9a-f]{32})")
+DEFAULT_KEY = re.compile(rb"[^{]*(\{[0-9a-f]{32}\}:[0-9a-f]{16}:[0-9a-f]{32})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -409,7 +409,7 @@ def _start(namespace: bytes, prefix: str) -> str:
 def _record_key(start: str, key: Key) -> bytes:
     """It is in the slot of the result. The record of a default key has the same ``{tag}``."""
     encoded = encode_key(key)
-    if found := _DEFAULT_KEY.fullmatch(encoded):
+    if found := DEFAULT_KEY.fullmatch(encoded):
         return b"%b%br%b" % (_SPACE.prefix, start.encode(), found[1])
     slot = slot_of(namespaced_key(bytes.fromhex(start.partition(":")[0]), encoded))
     text = decode_text(encoded)

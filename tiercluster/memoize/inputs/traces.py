@@ -2,8 +2,7 @@
 
 A trace is stored in the result's envelope, so a read gets both in one round trip. The result is a
 hit only if every input is as the run found it, as in ccache's direct mode. Otherwise the function
-runs, and its new result takes the place of the old one. Only a result from another *place* (a host
-and its directories) stays: see `variants`.
+runs, and its new result is stored beside the old one: see `variants`.
 
 See docs/decisions/0083-traces.md.
 """

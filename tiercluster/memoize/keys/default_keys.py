@@ -66,7 +66,6 @@ from tiercluster.values.keys import Key
 from .arguments import Argument, ClassOf, Parameters, seed_parameters
 
 MAX_REACHES: Final = 64  # kept by one function, for the classes and functions in its arguments
-MAX_VARIANTS: Final = 4  # keys of one call
 MAX_NAMED: Final = 3  # files or variables in one message
 
 _TORCH_MODE = "no_grad or autocast of PyTorch"
@@ -223,7 +222,7 @@ def listed(names: Sequence[str]) -> str:
 class DefaultKeys:
     """Derives the default keys of one function. ``options``: the fingerprints of those options of
     the decorator that belong to its version. ``checkout``: that of its `Home`, if it has one.
-    ``has_outdated``: a read has met a result whose trace has failed. ``calls``: those in
+    ``has_outdated``: a read has met a result that it could not use. ``calls``: those in
     progress, among which `Trust` finds the one that a read is for."""
 
     def __init__(
@@ -247,6 +246,7 @@ class DefaultKeys:
         self._logs = log_parameters(inner)
         self._seeds = seed_parameters(inner) - tracking.untracked
         self.surroundings = Surroundings(self._checkout, tracking.untracked, dict)
+        self.has_variants = True
         self.has_outdated = False
         self.calls: set[ref[Call]] = set()  # a `WeakSet` would slow each hit down
         self._caveats = caveats
@@ -401,18 +401,20 @@ class DefaultKeys:
 
     def _with_key(self, call: Call) -> Call:
         own = [reach.digest for reach in call.reaches[:1]]
-        variant = [call.variant] if call.variant else []
-        everything = digest_of([*own, sorted(call.inputs.items()), *variant])
-        call.key = f"{call.group}:{call.version}:{everything.hex()}"
+        everything = digest_of([*own, sorted(call.inputs.items())])
+        call.key = f"{call.group}:{call.version}:{everything.hex():.31}{call.variant}"
         self.calls.add(ref(call, self.calls.discard))
         return call
 
-    def variants(self, call: Call) -> list[Call]:
-        """Return a copy of a complete call for each of its keys."""
-        copies = [copy(call) for _ in range(MAX_VARIANTS)]
-        for variant, other in enumerate(copies):
-            other.variant = variant
-        return list(map(self._with_key, copies))
+    def in_variant(self, call: Call, variant: int) -> Call:
+        """Return a complete call with the key of one of its `variants`."""
+        if variant == call.variant:
+            return call
+        other = copy(call)
+        other.variant = variant
+        other.key = f"{call.key[:-1]!s}{variant}"
+        self.calls.add(ref(other, self.calls.discard))
+        return other
 
     # --- imports that only some calls carry out (see `imports`) ---------------------------------
 
@@ -510,7 +512,7 @@ class DefaultKeys:
             inputs[_TORCH_MODE] = digest_of(mode)
         call.inputs = inputs | self._probed(call)
         everything = digest_of([ending, self.complete(call).key])
-        call.key = f"{call.group}:{call.version}:{everything.hex()}"
+        call.key = f"{call.group}:{call.version}:{everything.hex():.31}{call.variant}"
         call.reaches = reaches
 
     # --- arguments ------------------------------------------------------------------------------

@@ -161,6 +161,7 @@ class CustomKeys:
 
     Such a key is complete at once, and has no group, version, variants or imports."""
 
+    has_variants = False
     has_outdated = False
     surroundings = ANYWHERE
 
@@ -210,8 +211,8 @@ class CustomKeys:
     def symbols(self, call: Call) -> dict[str, bytes]:
         return {}
 
-    def variants(self, call: Call) -> list[Call]:
-        return [call]
+    def in_variant(self, call: Call, variant: int) -> Call:
+        return call
 
     def imports_id(self, calls: Sequence[Call]) -> str:
         return ""

@@ -26,6 +26,7 @@ from weakref import WeakValueDictionary
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import cpu_time
 from tiercluster.errors import SerializationError
+from tiercluster.memoize.catalog.catalog import DEFAULT_KEY
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
 from tiercluster.memoize.code.libraries import PYTHON
 from tiercluster.memoize.inputs import environment, files
@@ -73,7 +74,7 @@ class Trust:
             return False
         if trace.inputs:
             if not (yield from self._holds(encoded_key, data, trace)):
-                scheme.has_outdated = True
+                scheme.has_outdated = scheme.has_variants
                 return False
             scheme.surroundings.pass_on(trace.inputs)
         untracked = scheme.surroundings.untracked
@@ -108,12 +109,12 @@ class Trust:
     def _call_at(self, encoded_key: bytes) -> Call | None:
         if not isinstance(default := self._keys.scheme, DefaultKeys):
             return Call((), {}, encoded_key.removeprefix(self._api.space.prefix))
-        if call := self._calls.get(encoded_key):
+        if call := self._calls.get(encoded_key[:-1]):  # in whichever variant
             return call
         alive = filter(None, (one() for one in default.calls.copy()))
-        calls = {self._api.space.encode_key(one.key): one for one in alive if one.key}
+        calls = {self._api.space.encode_key(one.key)[:-1]: one for one in alive if one.key}
         self._calls.update(calls)  # all at once, for the other items of a batch
-        return calls.get(encoded_key)
+        return calls.get(encoded_key[:-1])
 
     def _is_signed(self, call: Call, data: bytes) -> bool:
         key = encode_key(call.key)
@@ -137,6 +138,8 @@ class Trust:
 
 def signed_trace(secret: bytes, key: bytes, data: bytes) -> bytes:
     """Sign a trace for a key. The namespace is left out, since an import may choose another."""
+    if DEFAULT_KEY.fullmatch(key):
+        key = key[:-1]  # and another variant
     message = b"trace %d %b%b" % (len(key), key, data)
     return data + hmac.digest(secret, message, "sha256")[:SIGNATURE_BYTES]
 

@@ -1,0 +1,152 @@
+"""Branches, colleagues and imports keep each other's results."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.harness.memory_node import Memory
+from tests.harness.projects import Project
+from tiercluster import Client, export_archive, import_archive, local
+from tiercluster.memoize.calls import variants
+from tiercluster.memoize.calls.batches import BatchedCalls, batch_caching
+from tiercluster.memoize.keys.trust import Trust
+from tiercluster.store.operations import Operation
+
+Patch = pytest.MonkeyPatch
+APP = """
+import os
+from caches import cache
+@cache.{}
+def f(items):
+    print(os.environ["BRANCH"], end="")
+    return [os.environ["BRANCH"] for _ in items]
+"""
+DECORATORS = ["cached", "cached(lock=True)", "cached(600, stale=60, tags=['t'])", "batched"]
+
+
+class Branches:
+    """Calls a function whose result depends on a variable that only its trace shows."""
+
+    def __init__(self, monkeypatch: Patch, capsys: pytest.CaptureFixture[str]) -> None:
+        self._monkeypatch = monkeypatch
+        self._capsys = capsys
+
+    def computed(self, function: Any, names: str) -> str:
+        """Call the function on each branch, and return the branches on which it has run."""
+        for name in names:
+            self._monkeypatch.setenv("BRANCH", name)
+            assert function([1, 2]) == [name, name]
+        return self._capsys.readouterr().out
+
+
+@pytest.fixture
+def branches(monkeypatch: Patch, capsys: pytest.CaptureFixture[str]) -> Branches:
+    return Branches(monkeypatch, capsys)
+
+
+@pytest.mark.parametrize("decorator", DECORATORS)
+def test_the_latest_variants_stay(project: Project, branches: Branches, decorator: str) -> None:
+    f = project.load(APP.format(decorator)).f
+    assert branches.computed(f, "abab" + "cdef" * 2 + "a") == "abcdefa"
+    assert project.load(APP.format(decorator)).f.explain([1, 2])
+
+
+@pytest.mark.parametrize("decorator", ["cached", "batched"])
+@pytest.mark.parametrize("way", ["invalidate", "refresh", "clear", "switch"])
+def test_an_invalidation_reaches_all_variants(
+    project: Project, branches: Branches, monkeypatch: Patch, decorator: str, way: str
+) -> None:
+    f = project.load(APP.format(decorator)).f
+    branches.computed(f, "abc")
+    with monkeypatch.context() as patch:
+        if way == "switch":
+            patch.setenv("TIERCLUSTER_CACHED", "refresh")
+            f([1, 2])
+        elif way == "clear":
+            f.clear()
+        else:
+            getattr(f, way)([1, 2])
+    assert branches.computed(f, "ba").removeprefix("c") == "ba"
+
+
+def test_a_place_whose_input_keeps_changing_replaces_its_own_results(
+    project: Project, branches: Branches, monkeypatch: Patch, tmp_path: Path
+) -> None:
+    f = project.load(APP.format("cached")).f
+    branches.computed(f, "a")
+    monkeypatch.chdir(tmp_path)
+    assert branches.computed(f, "bcdefga") == "bcdefg"
+    assert len(f.results()) == variants.MAX_VARIANTS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("decorator", ["cached", "batched"])
+def test_an_import_adds_its_variants_once(
+    project: Project, cache: Client, branches: Branches, tmp_path: Path, decorator: str
+) -> None:
+    f = project.load(APP.format(decorator)).f
+    branches.computed(f, "ab")
+    count = export_archive(cache, tmp_path / "a.zip").values
+    f.clear()
+    branches.computed(f, "c")
+    assert [import_archive(cache, tmp_path / "a.zip").imported for _ in "12"] == [count, 0]
+    assert branches.computed(project.load(APP.format(decorator)).f, "bac") == ""
+
+
+class Model:
+    """Only pickle can store this."""
+
+
+def fit(items: list[int]) -> list[Model]:
+    print("ran", end="")
+    return [Model() for _ in items]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_batched", [False, True])
+def test_a_result_of_another_secret_stays_and_is_not_warned_of_again(
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+    is_batched: bool,
+) -> None:
+    seen = []
+    for secret in "abab":
+        caplog.clear()
+        with local(tmp_path, hmac_key=secret * 32) as cache:
+            decorate: Any = cache.batched if is_batched else cache.cached(lock=True)
+            decorate(fit)([1, 2])
+        seen.append((capsys.readouterr().out, len(caplog.records)))
+    assert seen == [("ran", 0), ("ran", 1), ("", 0), ("", 0)]
+
+
+@pytest.mark.slow
+def test_the_variants_of_a_batch_are_searched_in_bulk(
+    memory: Memory, project: Project, monkeypatch: Patch
+) -> None:
+    function = project.load(APP.replace("@cache.{}", "")).f
+    count = variants.MAX_SEARCHED + 1
+    calls = BatchedCalls(
+        memory.api, function, batch_caching(None, count, progress=False, options={})
+    )
+    for name in "abb":
+        monkeypatch.setenv("BRANCH", name)
+        memory.steps.clear()
+        assert memory.run(calls.call((range(count),), {})) == [name] * count
+        assert sum(isinstance(step, Operation) for step in memory.steps) < count / 10
+
+
+def test_custom_keys_that_differ_in_their_last_digit_are_no_variants(
+    cache: Client, monkeypatch: Patch
+) -> None:
+    def wrap(number: int) -> tuple[int, Model]:
+        return number, Model()
+
+    monkeypatch.setattr(
+        Trust, "objections", lambda _, call, *rest: [] if call.key == b"n:1" else ["x"]
+    )
+    f = cache.cached(key="n:{number}")(wrap)
+    assert [f(number)[0] for number in (1, 2, 2, 3)] == [1, 2, 2, 3]
