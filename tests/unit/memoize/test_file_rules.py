@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ Patch = pytest.MonkeyPatch
 LIBRARY = """
 import os, pathlib
 def text(path): return pathlib.Path(path).read_text()
+def resolved(path): return (path.resolve() / 'a.csv').read_text()
 def has(path): return os.path.isfile(path)
 def has_settings(): return os.path.isfile(os.path.abspath('.env'))
 """
@@ -127,3 +129,156 @@ def test_the_output_of_a_later_step_is_no_absent_input(project: Project) -> None
     app.f(settings)
     Path("report.csv").touch()
     assert app.f.explain(settings)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "return (DATA / 'full').is_dir()",
+        "return list((DATA / 'full').glob('*'))",
+        "try: return polars.read_parquet(DATA / 'full').item()\n except OSError: pass",
+        "return json.dump and n.exists()",
+    ],
+)
+def test_an_absent_directory_counts_as_a_path_too(project: Project, body: str) -> None:
+    app = defined(project, body)
+    given = Path("data/full") if "n." in body else 1
+    assert not app.f(given)
+    assert app.f.explain(given)
+    os.rename("data/parts", "data/full")
+    assert app.f(given)
+
+
+@pytest.mark.parametrize("test", ["os.path.exists('_SUCCESS')", "Path('_SUCCESS').is_file()"])
+@pytest.mark.parametrize("body", ["{}", "cache.cached(lambda: {})()"])
+def test_a_file_that_is_only_tested_for_must_still_exist(
+    project: Project, body: str, test: str
+) -> None:
+    app = defined(project, f"return {body.format(test)}")
+    Path("_SUCCESS").touch()
+    assert app.f()
+    Path("_SUCCESS").write_text("again")
+    assert app.f.explain()
+    os.remove("_SUCCESS")
+    assert not app.f()
+
+
+# --- a str and a Path -----------------------------------------------------------------------------
+
+EITHER = pytest.mark.parametrize("spelling", [str, Path])
+WRITES = pytest.mark.parametrize(
+    "save",
+    [
+        "def save(to, text): Path(to).write_text(text)",
+        "def save(to, text): time.sleep(0.02), polars.DataFrame({text: []}).write_csv(to)",
+    ],
+    ids=["in Python", "natively"],
+)
+
+
+@EITHER
+@WRITES
+@pytest.mark.parametrize("target", ["n", "OUT"])
+def test_an_output_that_a_value_names_is_written_again(
+    project: Project, spelling: type, save: str, target: str
+) -> None:
+    above = f"import time\n{save}\nOUT = {spelling.__name__}('out.csv')"
+    app = defined(project, f"save({target}, 'a')", above=above)
+    given = spelling("out.csv") if target == "n" else 1
+    out = Path("out.csv")
+    for spoil in (out.exists, out.unlink, lambda: out.write_text("b")):
+        spoil()
+        app.f(given), app.f(given)
+        assert out.read_text().strip() == "a"
+    assert len(app.RUNS) == 3
+
+
+@WRITES
+def test_an_output_that_only_the_code_names_must_exist(project: Project, save: str) -> None:
+    app = defined(project, "save('last.csv', str(n))", above=f"import time\n{save}")
+    for n in (1, 2, 1, 2):
+        app.f(n)
+    os.remove("last.csv")
+    app.f(1)
+    assert app.RUNS == [1, 2, 1]
+
+
+@EITHER
+@WRITES
+@pytest.mark.parametrize("folder", ["data", "new"])
+def test_many_calls_can_write_into_one_directory(
+    project: Project, caplog: pytest.LogCaptureFixture, spelling: type, save: str, folder: str
+) -> None:
+    source = f"import time\n{save}\n@cache.cached\ndef g(out, n):\n RUNS.append(n)\n"
+    source += " os.makedirs(out, exist_ok=True), save(os.path.join(out, f'{n}.csv'), 'a')"
+    app = defined(project, "pass", above=source)
+    for n in (1, 2, 3, 1, 2, 3):
+        app.g(spelling(folder), n)
+    Path(folder, "2.csv").write_text("b")
+    for n in (1, 2, 3):
+        app.g(spelling(folder), n)
+    assert (app.RUNS, caplog.messages) == ([1, 2, 3, 2], [])
+
+
+@EITHER
+def test_a_directory_whose_use_is_not_seen_counts_as_a_whole(
+    project: Project, spelling: type
+) -> None:
+    Path("raw/a").mkdir(parents=True)
+    app = defined(project, "return 1")
+    for change in (Path("raw/a/b.xyz").touch, lambda: Path("raw/a/b.xyz").write_text("1")):
+        app.f(spelling("raw/a"))
+        assert app.f.explain(spelling("raw/a"))
+        change()
+        assert not app.f.explain(spelling("raw/a"))
+
+
+@pytest.mark.parametrize("call", ["g(n)", "g(Path('atad'[::-1]))"])
+def test_the_other_files_count_in_a_directory_that_is_written_to(
+    project: Project, call: str
+) -> None:
+    inner = "@cache.cached\ndef g(folder): (folder / 'summary.json').write_text('1')"
+    app = defined(project, call, above=inner)
+    given = Path("data") if call == "g(n)" else 1
+    app.f(given)
+    assert app.f.explain(given)
+    write(2)
+    assert "files below data" in app.f.explain(given).changed
+
+
+def test_a_file_that_arrives_during_a_run_is_not_taken_for_its_output(project: Project) -> None:
+    body = "(n / 'summary.json').write_text('1'), meanwhile()"
+    app = defined(project, body, "untracked=['meanwhile']")
+    app.meanwhile = lambda: os.link("data/a1.csv", "data/arrived.csv")
+    app.f(Path("data"))
+    assert "changed while it was running" in app.f.explain(Path("data")).detail
+
+
+# --- colleagues -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        "sorted((ROOT.parent / 'sets').glob('*.csv'))",
+        "str(ROOT.parent / 'unread')",
+        "[file.read_text() for file in (ROOT.parent / 'only_ada').glob('*.csv')]",
+        "[file.read_text() for file in (ROOT / 'link').resolve().glob('*.csv')]",
+        "[file.resolve().read_text() for file in ROOT.glob('*.txt')]",
+        "lib.resolved(ROOT / 'link')",
+        "(ROOT / 'link').resolve().name",
+    ],
+)
+def test_nobody_gets_the_paths_or_rows_of_a_colleague(
+    project: Project, tmp_path: Path, read: str
+) -> None:
+    source = f"from pathlib import Path\nfrom caches import cache\n{WITH_LIBRARY}"
+    source += f"ROOT = Path(__file__).parent\n@cache.cached\ndef f(): return {read}"
+    for name in ("ada", "bob"):
+        app = project.load(source, {"../sets/a.csv": "1", f"../only_{name}/a.csv": "1"}, "shop")
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "a.csv").write_text(name)
+        (project.checkout / "link").symlink_to(tmp_path / name)
+        (project.checkout / "a.txt").symlink_to(tmp_path / name / "a.csv")
+        assert app.f() == app.f.__wrapped__()
+        assert app.f.explain()

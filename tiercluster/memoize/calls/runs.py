@@ -83,6 +83,8 @@ class Run:
         # No method of ours: that would be a cycle, which keeps the arguments in memory.
         leaves_out = partial(_leaves_out, default, default.paths_left_out(call), self._untracked)
         self._watch = Watch(leaves_out)
+        for directory in call.trees:
+            self._watch.note_tree(directory)
         self._generators = _generator_states()
         self._began_ns = time.time_ns()
 
@@ -148,10 +150,9 @@ class Run:
         what `after` has returned. SerializationError if an input has changed during the run."""
         default = self._default
         self._caveats += self._findings(default, after)
-        keyed = after.keyed_paths
         names = default.names_of(after, (*items, *self._settings()))
         surroundings = default.surroundings_of(after)
-        recording = Recording(self._watch, names, surroundings, keyed, self._began_ns)
+        recording = Recording(self._watch, names, surroundings, after.files, self._began_ns)
         inputs: list[tuple[Input, ...]] = yield FileWork(partial(recording.inputs, result, items))
         self._caveats += default.check_memos(after, recording.guessed(), recording.seen())
         if recording.is_incomplete():

@@ -11,7 +11,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from itertools import islice
@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 from blake3 import blake3
 
+from tiercluster.common.file_stamps import stamp_of
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.origins import is_in_adopted_package
@@ -36,7 +37,7 @@ ABSENT: Final = b""
 EMPTY: Final = blake3().digest(DIGEST_BYTES)
 EXISTENCE_TESTS: Final = frozenset(("exists", "lexists", "isfile", "is_file", "isdir", "is_dir"))
 
-_NO_DATA = re.compile(r"__pycache__|\.git|\.ipynb_checkpoints|tiercluster-\d+")
+_NO_DATA = re.compile(r"__pycache__|\.git|\.DS_Store|\.ipynb_checkpoints|tiercluster-\d+")
 _KERNEL = ("/proc/", "/sys/", "/dev/")
 _SYSTEM = ("/etc/", "/run/", "/bin/", "/sbin/", "/lib/", "/System/", "/Library/")
 _MOUNTS = ("/run/media/", "/System/Volumes/")  # data disks, below those directories
@@ -60,6 +61,42 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
     """The hash of the file at this path, or of each file below it, by path. Empty if there is none.
     SerializationError for a directory with more than `MAX_FILES`, `NoValidator` for a pipe or a
     device, and as in `hashes`."""
+    others, regular = _walk(path, with_directories=with_directories)
+    return others | hashes(regular)
+
+
+def tree(directory: str, left_out: Collection[str]) -> bytes:
+    """Hash the names and contents of all files below a directory.
+
+    Args:
+        directory: It need not exist.
+        left_out: The `suffix_of` the files that are not to be hashed.
+
+    Raises:
+        SerializationError: There are more than `MAX_FILES`.
+        NoValidator: A file cannot be hashed.
+    """
+    _, regular = _walk(directory, with_directories=True)
+    kept = {path: status for path, status in regular.items() if suffix_of(path) not in left_out}
+    below = ((path[len(directory) :].lstrip("/"), digest) for path, digest in hashes(kept).items())
+    return digest_of(sorted(below))
+
+
+def stamps_below(directory: str) -> dict[str, object]:
+    """Return the size and times of each file that `tree` would hash, by path."""
+    _, regular = _walk(directory, with_directories=True)
+    return {path: stamp_of(status) for path, status in regular.items()}
+
+
+def suffix_of(path: str) -> str:
+    """Return a file's suffix, such as ``.csv``, or a dot if it has none."""
+    return os.path.splitext(path)[1] or "."
+
+
+def _walk(
+    path: str, *, with_directories: bool
+) -> tuple[dict[str, bytes], dict[str, os.stat_result]]:
+    """Return the states of the directories and unreadable paths, and the status of each file."""
     found: dict[str, bytes] = {}
     regular: dict[str, os.stat_result] = {}
     waiting = [path]
@@ -89,7 +126,7 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
                 f"{path} holds more than {MAX_FILES} files; pass it as a str, and give depends_on= "
                 "a file that changes with them"
             )
-    return found | hashes(regular)
+    return found, regular
 
 
 def _is_stream(status: os.stat_result) -> bool:
@@ -136,6 +173,13 @@ def outline(path: str) -> bytes:
     """What stands for the contents of a file that is not worth hashing."""
     status = status_of(path)
     return digest_of([status.st_size, status.st_mtime_ns]) if status else ABSENT
+
+
+def presence(path: str) -> bytes:
+    """Return a state that tells only whether a path is a directory, another file, or `ABSENT`."""
+    if (status := status_of(path)) is None:
+        return ABSENT
+    return DIRECTORY if stat.S_ISDIR(status.st_mode) else b"file"
 
 
 class Listing(NamedTuple):

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import cached_property
-from itertools import chain, islice, product
+from itertools import chain, filterfalse, islice, product
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
@@ -54,9 +54,10 @@ _VERBS = frozenset(
 )  # only beside a pattern do these mean a reader
 _WRITER = lazy_pattern(
     r"(im)?write\w*|\w*Writer|(sink|save|dump|export)\w*|COPY|copy\w+|create_\w+|download\w*"
-    r"|to_(csv|parquet|file|hdf|netcdf|feather|zarr|disk|raster)" + _WORKERS
+    r"|to_(csv|json|excel|pickle|parquet|file|hdf|netcdf|feather|zarr|disk|raster)" + _WORKERS
 )
 _OF_DIRECTORY = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute"))
+_OF_LINKS = frozenset(("resolve", "realpath", "readlink"))
 _OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))  # these are seen
 _FAILED_READ = lazy_pattern(r"(FileNotFound|OS|\w*IO)Error|(IO)?Exception")
 _PLAIN_PATH = lazy_pattern(r"[\w./@-]+")
@@ -166,6 +167,7 @@ class Names:
     Attributes:
         words: The attributes and globals that its code uses.
         texts: All its strings.
+        given: The strings in its arguments and environment variables.
         unsearched: The directories that they name, and that were too large for a guess.
     """
 
@@ -177,18 +179,29 @@ class Names:
         arguments: Mapping[str, Any],
         given: Collection[str],
         paths: Sequence[str],
+        held: Collection[str],
     ) -> None:
-        """``written``: the strings in its code and globals. Only they may be patterns, as visitors
-        choose the ``given`` ones, those in the arguments and the environment. ``own``: those of the
-        cached function itself. ``paths``: the `Path` objects, which may be directories."""
+        """Collect the strings of a call.
+
+        Args:
+            words: The attributes and globals that its code uses.
+            written: The strings in its code and variables. Only these may be patterns, since
+                the visitors of a web application may choose the arguments.
+            own: The strings in the code of the cached function itself.
+            arguments: The call's arguments, by name.
+            given: The strings in the arguments and in the environment variables that it has read.
+            paths: The `Path` objects, which may be directories.
+            held: Those of the ``written`` strings that variables hold.
+        """
         self.words = set(words) - _OF_PATHLIB
         self._written = _with_quoted(written)
         self._own = _with_quoted(own)
         self._arguments = arguments
-        self._given = _with_quoted(given)
+        self.given = _with_quoted(given)
         self._paths = paths
+        self._held = held
         self._expanded: list[str] = []
-        self.texts = self._written | self._given
+        self.texts = self._written | self.given
         self.unsearched: set[str] = set()
 
     @cached_property
@@ -201,8 +214,16 @@ class Names:
 
     @cached_property
     def may_write(self) -> bool:
-        queries = (word for text in self._written for word in text.upper().split()[:1])
-        return "w" in self._written or any(map(_WRITER().fullmatch, chain(self.words, queries)))
+        return may_write(self.words, self._written)
+
+    @cached_property
+    def resolves_links(self) -> bool:
+        return not _OF_LINKS.isdisjoint(self.words)
+
+    @cached_property
+    def uses_home(self) -> bool:
+        has_tilde = any(text.startswith("~") for text in self.texts)
+        return has_tilde or "home" in self.words or "HOME" in self.texts
 
     @cached_property
     def tests_existence(self) -> bool:
@@ -223,7 +244,7 @@ class Names:
         """The absolute directories with which its f-strings and wildcard patterns begin."""
         pieces = (re.split(r"[{*%]", _expanded(text)) for text in self._written if "/" in text)
         starts = (os.path.dirname(head) for head, *rest in pieces if rest and os.path.isabs(head))
-        return tuple(f"{start}/" for start in starts if _is_specific(start))
+        return tuple(f"{start}/" for start in starts if is_specific(start))
 
     def directory_above(self, path: str) -> str:
         """The nearest named directory that is or holds this absolute path, with a final slash.
@@ -242,13 +263,29 @@ class Names:
         """Whether the code or a global spells out the name of this file."""
         return os.path.basename(path) in self._names_in_code
 
+    def is_in_value(self, path: str) -> bool:
+        """Return whether an argument or a variable names this absolute path, or its directory."""
+        return not self._names_in_values.isdisjoint(path.split("/")[-2:])
+
+    @cached_property
+    def _names_in_values(self) -> set[str]:
+        return {os.path.basename(text.rstrip("/")) for text in (*self._held, *self.given)}
+
+    def is_argument(self, path: str) -> bool:
+        """Return whether this name is a whole argument, and not only an item of one."""
+        return path in (_expanded(_text_of(value)) for value in self._arguments.values())
+
+    def spells_segment(self, name: str) -> bool:
+        """Return whether this name is one of the components of a path in a string."""
+        return any(name in text.split("/") for text in self.texts)
+
     def is_only_in_record(self, path: str) -> bool:
         """Return whether only a field of an argument names this file, as in a configuration."""
         return os.path.basename(path) in self._names_in_records
 
     @cached_property
     def _names_in_records(self) -> set[str]:
-        nested = self._given.difference(map(_text_of, self._arguments.values()))
+        nested = self.given.difference(map(_text_of, self._arguments.values()))
         return set(map(os.path.basename, nested)) - self._names_in_code
 
     @cached_property
@@ -266,7 +303,7 @@ class Names:
     # --- directories ----------------------------------------------------------------------------
 
     @cached_property
-    def _places(self) -> list[str]:
+    def places(self) -> list[str]:
         """Where a name may be: the working directory, a `Path`, and what strings add to those."""
         found = dict.fromkeys(["", *filter(os.path.isdir, self._paths[:MAX_SEARCHED])])
         steps = sorted((one for one in self.texts if _may_be_directory(one)), key=self._rank)
@@ -284,7 +321,7 @@ class Names:
     def directories(self) -> list[str]:
         """The places but those that hold the program, which all paths begin with, and the one that
         all programs share."""
-        return list(filter(_is_specific, self._places[1:]))
+        return list(filter(is_specific, self.places[1:]))
 
     def can_search(self, directory: str) -> bool:
         """Whether a guess may go through everything below it, as each hit then does."""
@@ -300,9 +337,11 @@ class Names:
         """``commands``: the arguments of the programs that the run has started. ``expanded``: the
         patterns that Python has expanded, which need no guess."""
         self._expanded = [f"{one.directory}/{one.pattern}" for one in expanded]
+        if self._paths:
+            yield Guess(Extent.ONE, [], absent=list(filterfalse(os.path.exists, self._paths)))
         for word in sorted(commands):
             yield Guess(Extent.ONE, [word] if os.path.isfile(word) else [])
-        for text in sorted(self._given | set(self._with_suffixes())):
+        for text in sorted(self.given | set(self._with_suffixes())):
             if may_name_file(text):
                 yield self._exactly(text)
         for text in sorted(self._written):
@@ -314,7 +353,7 @@ class Names:
         """Names that are joined with ``+``."""
         suffixes = sorted(filter(_SUFFIX().fullmatch, self._written))
         starts = ["", *sorted(one for one in self._written if "/" in one and " " not in one)]
-        return map("".join, islice(product(starts, sorted(self._given), suffixes), MAX_SEARCHED))
+        return map("".join, islice(product(starts, sorted(self.given), suffixes), MAX_SEARCHED))
 
     def _guess(self, text: str) -> Guess:
         if not _FIELD().search(text):
@@ -360,11 +399,11 @@ class Names:
 
     def _in_places(self, name: str) -> list[str]:
         name = _expanded(name)
-        inside = (os.path.join(place, name.lstrip("/")) for place in self._places if place)
+        inside = (os.path.join(place, name.lstrip("/")) for place in self.places if place)
         return list(dict.fromkeys(map(os.path.normpath, (name, *inside))))
 
     def _listings(self, pattern: str) -> list[Listing]:
-        inside = (Listing.of(pattern.lstrip("/"), place) for place in self._places if place)
+        inside = (Listing.of(pattern.lstrip("/"), place) for place in self.places if place)
         possible = (Listing.of(_expanded(pattern), ""), *inside)
         return list(filter(self._can_list, dict.fromkeys(possible)))
 
@@ -425,7 +464,7 @@ class Names:
         templates = sorted(filter(_FIELD().search, self._written))
         filled = (
             _FIELD().sub("{}", template).replace("{}", text)
-            for template, text in islice(product(templates, sorted(self._given)), MAX_SEARCHED)
+            for template, text in islice(product(templates, sorted(self.given)), MAX_SEARCHED)
         )
         return {
             *self.texts,
@@ -455,12 +494,18 @@ class Names:
         return {path.partition("/")[0] for path in paths} - {"", ".."}
 
 
-def _is_specific(directory: str) -> bool:
+def is_specific(directory: str) -> bool:
     """Return False for a directory that holds the program, the home or the temporary files."""
     start = os.path.join(os.path.abspath(directory), "")
     homes = (os.path.abspath(""), os.path.expanduser("~"), "/tmp", *filter(None, sys.path[:1]))
     holds_home = any(f"{home}/".startswith(start) for home in homes)
     return not holds_home and not os.path.exists(f"{start}pyproject.toml")
+
+
+def may_write(words: Collection[str], strings: Collection[str]) -> bool:
+    """Return whether code with these attributes, globals and strings may write files."""
+    queries = (word for text in strings for word in text.upper().split()[:1])
+    return "w" in strings or any(map(_WRITER().fullmatch, chain(words, queries)))
 
 
 def uses_files(words: Iterable[str]) -> bool:

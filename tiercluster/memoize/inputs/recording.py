@@ -24,6 +24,7 @@ from .named_files import (
     Guess,
     Names,
     has_usual_name,
+    is_specific,
     is_table,
     names_of_file,
     names_of_item,
@@ -45,12 +46,14 @@ class File(NamedTuple):
     Attributes:
         also: The states that will do besides the present one.
         guess: The number of the guess that it is from, if that may mean only some of its files.
+        pattern: As in `Input`.
     """
 
     name: str
     also: tuple[bytes, ...] = ()
     guess: int = 0
     kind: Kind = Kind.FILE
+    pattern: str = ""
 
 
 class Recording:
@@ -70,8 +73,13 @@ class Recording:
         self._surroundings = surroundings
         self._real = files.RealPaths().__getitem__
         self._keyed = set(map(self._real, keyed))
+        self._trees = {
+            name: tree for name, tree in list(watch.trees.items()) if not os.path.isfile(name)
+        }
         self._began_ns = began_ns
         self._named_absent: list[str] = []
+        self._named: list[str] = []  # the files that strings stand for
+        self._altered: dict[str, str] = {}  # the names of the changed files in trees, by real path
         self._listings: dict[Listing, Sequence[str]] = {}
         self._states: dict[str, bytes] = {}
         self._outputs: Collection[str] = ()
@@ -110,7 +118,8 @@ class Recording:
 
     def _all_states(self) -> Iterator[tuple[str, bytes]]:
         for path, file in self._files.items():
-            yield path, self._states.get(self._absolute(file.name), ABSENT)
+            if path not in self._outputs:
+                yield path, self._states.get(self._absolute(file.name), ABSENT)
         for name, value in self._variables.items():
             yield name, environment.value_digest(value)
 
@@ -138,6 +147,7 @@ class Recording:
         return [sorted(shared | one) for one in owned]
 
     def _collect(self, result: Any) -> None:
+        self._altered = dict(self._changes_in_trees())
         for path, read in list(self._watch.read.items()):
             if self._is_input(path, read):
                 self._add_read(path, read)
@@ -145,15 +155,64 @@ class Recording:
         self._add_guesses()
         self._add_absent()
         self._add_outputs(result)
+        self._add_trees()
+        self._add_present()
         hashed = (self._absolute(one.name) for one in self._files.values() if one.kind is Kind.FILE)
         self._states = files.states(hashed)
+        for file in self._files.values():
+            if file.kind is not Kind.FILE:
+                self._states[self._absolute(file.name)] = self._state_of(file)
         # Only now: a change between this test and the hashing would go into the trace.
-        if changed := next(filter(self._has_changed, self._files), None):
-            name = self._files[changed].name
+        if name := next(self._changed_inputs(), None):
             raise SerializationError(
                 f"the file {name} changed while it was running; if that cannot change the result, "
                 f"pass untracked=[{os.path.basename(name)!r}]"
             )
+
+    def _state_of(self, file: File) -> bytes:
+        wanted = _input(file.kind, Root.NONE, self._absolute(file.name), file.pattern, ())
+        (state,) = self._surroundings.states([wanted])
+        if state is None:
+            raise SerializationError(f"the {wanted.label} cannot be checked")
+        return state
+
+    def _changed_inputs(self) -> Iterator[str]:
+        """Yield the names of the files that something else has changed during the run."""
+        for path, file in self._files.items():
+            if file.kind in (Kind.FILE, Kind.OUTLINE) and self._has_changed(path):
+                yield file.name
+        for _, name in self._changes_in_trees():
+            yield name
+
+    # --- directories that are passed as a `Path` ------------------------------------------------
+
+    def _changes_in_trees(self) -> Iterator[tuple[str, str]]:
+        """Yield the real path and name of each changed file, unless it is like a known output."""
+        for directory, tree in self._trees.items():
+            start = self._absolute(directory)
+            differences = files.stamps_below(start).items() ^ tree.stamps.items()
+            for path in sorted({path for path, _ in differences}):
+                if files.suffix_of(path) not in tree.outputs and not self._watch.leaves_out(path):
+                    yield self._real(path), os.path.join(directory, os.path.relpath(path, start))
+
+    def _add_trees(self) -> None:
+        """Add each directory, without the kinds of files that the run has written there.
+
+        Other calls of the function will write more of those. Any that it reads count one by one.
+        """
+        for directory, tree in self._trees.items():
+            path = self._real(self._absolute(directory))
+            written = chain(self._outputs, self._watch.written, self._keyed & self._altered.keys())
+            below = (output for output in written if output.startswith(f"{path}/"))
+            tree.outputs.update(map(files.suffix_of, below))
+            self._files = {  # the tree stands for the others, which keeps the trace small
+                real: file
+                for real, file in self._files.items()
+                if self._absolute(file.name) not in tree.stamps
+                or files.suffix_of(real) in tree.outputs
+            }
+            suffixes = "/".join(sorted(tree.outputs))
+            self._files[path] = File(directory, kind=Kind.TREE, pattern=suffixes)
 
     # --- what Python has opened -----------------------------------------------------------------
 
@@ -223,6 +282,21 @@ class Recording:
         if not is_own and self._counts(path) and not self._names.shows_secret(name):
             self._files.setdefault(path, File(name))
 
+    def _add_present(self) -> None:
+        """Add what the run has only tested for, such as a marker, unless a listing shows it."""
+        if not self._watch.present:
+            return
+        listed = {self._absolute(name) for name in self._listed_names()}
+        for name in sorted(self._watch.present):
+            path = self._real(self._absolute(name))
+            is_known = self._absolute(name) in listed or path in self._watch.written
+            if not is_known and self._counts(path) and os.path.exists(path):
+                self._files.setdefault(path, File(name, kind=Kind.PRESENCE))
+
+    def _listed_names(self) -> Iterator[str]:
+        for listing, names in self._listings.items():
+            yield from (os.path.join(listing.directory, name) for name in names)
+
     def _is_near(self, path: str) -> bool:
         return path.startswith((f"{self._watch.directory}/", self._surroundings.project or "\0"))
 
@@ -243,6 +317,8 @@ class Recording:
         now = files.status_of(path)
         if (read := self._watch.read.get(path)) is not None:
             return (read.status and stamp_of(read.status)) != (now and stamp_of(now))
+        if path in self._altered and path not in self._outputs:
+            return True
         if path in self._outputs or now is None or not now.st_size:
             return False
         return self._began_ns < files.changed_at_ns(path, now) <= time.time_ns()
@@ -275,9 +351,9 @@ class Recording:
         exact = {
             self._real(path) for one in guesses if one.extent is Extent.ONE for path in one.files
         }
+        for directory in self._named_as_a_whole(guesses, listed):
+            guesses += self._guesses_in(directory)
         if self._names.may_read:
-            for directory in self._named_as_a_whole(guesses, listed):
-                guesses += self._guesses_in(directory)
             for listing in listed:
                 guesses += (
                     Guess(Extent.SOME, one) for one in read_natively(listing.paths()).values()
@@ -289,23 +365,18 @@ class Recording:
             paths = {self._real(name): name for name in guess.all_files()}
             if not self._is_explained(guess.extent, paths.keys(), exact):
                 self._add_guess(guess, paths)
-            elif guess.extent is Extent.ONE:
-                self._follow_links(paths)
-            elif not any(path in self._watch.read or path in self._keyed for path in paths):
+            elif guess.extent is Extent.SOME:
+                if any(path in self._watch.read or path in self._keyed for path in paths):
+                    continue
                 self._add_beside_output(paths)
+            if guess.extent is not Extent.ALL:
+                self._named += paths.values()
 
     def _has_opened_one_of(self, listing: Listing, exact: Set[str]) -> bool:
         """Return whether a file that Python has opened explains a pattern, without listing it."""
         reads = list(self._watch.read.items())
         opened = {path for path, read in reads if listing.has_file(self._absolute(read.name))}
         return self._is_explained(Extent.SOME, opened, exact)
-
-    def _follow_links(self, paths: Mapping[str, str]) -> None:
-        """The code has resolved a link such as "latest", which may point elsewhere at a hit."""
-        for path, name in paths.items():
-            file = self._files.get(path)
-            if file and self._absolute(file.name) == path and self._absolute(name) != path:
-                self._files[path] = file._replace(name=name)
 
     def _add_beside_output(self, paths: Mapping[str, str]) -> None:
         """One f-string may serve both ``load("sales")`` and ``save("totals")``."""
@@ -314,7 +385,11 @@ class Recording:
 
     def _named_as_a_whole(self, guesses: list[Guess], listed: list[Listing]) -> list[str]:
         """The directories to which the code adds no name of its own."""
+        if not (self._names.may_read or self._names.given):
+            return []
         real = {one: self._real(one) for one in self._names.directories}
+        if not real:
+            return []
         known = [self._real(path) for one in guesses for path in one.files]
         known += (
             path for path, read in list(self._watch.read.items()) if read.reader is Reader.USER
@@ -328,16 +403,28 @@ class Recording:
         ]
 
     def _guesses_in(self, directory: str) -> Iterator[Guess]:
-        """A library that has opened files there, such as a model's settings, uses Python for all
-        but the weights."""
+        """Guess what native code has read in a directory that is named as a whole.
+
+        A library that has opened files there, such as a model's settings, uses Python for all but
+        the weights. An argument whose use is not seen at all stands for every file, like a `Path`.
+        """
+        names = self._names
         start = f"{self._real(directory)}/"
         is_opened = any(path.startswith(start) for path in list(self._watch.read))
-        if not (is_opened or self._names.can_search(directory)):
+        is_written = any(path.startswith(start) for path in list(self._watch.written))
+        is_path = may_name_file(directory) or names.may_read or bool(self._watch.commands)
+        is_unseen = is_path and names.is_argument(directory) and not (is_opened or is_written)
+        if directory in self._trees and not self._altered:
             return
-        within = "*" if is_opened else "**/*"
-        found = read_natively(Listing(directory, within).paths(), only_weights=is_opened)
-        for suffix, paths in found.items():
-            yield Guess(Extent.SOME, paths, [Listing(directory, within + suffix)])
+        if not (names.may_read or is_unseen) or not (is_opened or names.can_search(directory)):
+            return
+        listing = Listing(directory, "*" if is_opened else "**/*")
+        paths = listing.paths()
+        found = read_natively(paths, only_weights=is_opened)
+        for suffix, of_suffix in found.items():
+            yield Guess(Extent.SOME, of_suffix, [Listing(directory, listing.pattern + suffix)])
+        if is_unseen and not found:
+            yield Guess(Extent.SOME, list(filter(os.path.isfile, paths)), [listing])
 
     def _is_explained(self, extent: Extent, paths: Set[str], exact: Set[str]) -> bool:
         """Whether the string has meant a file that Python has opened, that is in the key, or that
@@ -387,20 +474,35 @@ class Recording:
     # --- what it has written --------------------------------------------------------------------
 
     def _add_outputs(self, result: Any) -> None:
-        """A file that the run has made counts only if a hit would rely on it."""
+        """Add the files that the run has written and that it names, since a hit writes none.
+
+        A file that an argument, a variable or the result names must be unchanged. One that only
+        the code names must merely exist: all calls may write to it, as to a checkpoint.
+        """
         outputs: dict[str, File] = {}
+        for name in filter(self._is_written, self._possible_outputs()):
+            is_kept = self._names.is_in_value(self._absolute(name))
+            outputs[self._real(name)] = File(name, kind=Kind.FILE if is_kept else Kind.PRESENCE)
         if self._names.tests_existence:  # the next run may skip the download, and read this
             for path, name in list(self._watch.read_back.items()):
                 if self._names.covers(self._absolute(name)) and os.path.isfile(path):
                     outputs[path] = File(name, (ABSENT,))
-        # A bare word may be a directory, but is worth a lookup only if something was written.
-        if names := [
-            text for text in strings_in(result) if self._watch.written or may_name_file(text)
-        ]:
-            for name in named_outputs(names, self._is_written, self._written_below):
+        texts = strings_in(result)
+        if self._watch.written:  # only then is a bare word, which may be a directory, looked up
+            texts += sorted(self._names.given)
+        else:
+            texts = list(filter(may_name_file, texts))
+        if texts:
+            for name in named_outputs(texts, self._is_written, self._written_below):
                 outputs[self._real(name)] = File(name)
         self._outputs = outputs.keys() - self._keyed - self._files.keys()
         self._files.update((path, outputs[path]) for path in sorted(self._outputs))
+
+    def _possible_outputs(self) -> Iterator[str]:
+        yield from self._named
+        for path, name in self._altered.items():
+            if self._is_made(path) or self._names.spells_out(name):
+                yield name
 
     def _written_below(self, directories: Iterable[str]) -> Iterator[str]:
         for directory in directories:
@@ -412,17 +514,48 @@ class Recording:
     def _is_written(self, name: str) -> bool:
         if not os.path.isfile(name) or self._watch.leaves_out(path := self._real(name)):
             return False
-        return self._is_output(path)
+        return self._is_output(path) and not (path in self._watch.appended or self._is_log(path))
+
+    # --- links ----------------------------------------------------------------------------------
+
+    def _resolved_links(self) -> list[str]:
+        """Return the named links that the run may have resolved, such as ``data`` or ``latest``.
+
+        It then knows its files by the link's target, which may be another one at a hit.
+        """
+        used = [file.name for file in self._files.values()]
+        used += (listing.directory for listing in self._listings)
+        if not (used or self._names.resolves_links):
+            return []
+        named = chain(self._names.places, self._named, self._watch.present, self._listed_names())
+        links = sorted({link for name in named for link in self._links_in(name)})
+        if self._names.resolves_links or not links:
+            return links
+        above = {path for name in used for path in _upwards(self._absolute(name))}
+        return [link for link in links if self._real(self._absolute(link)) in above]
+
+    def _links_in(self, name: str) -> Iterator[str]:
+        """Yield the links on the way to a path, except those on the way to the program."""
+        for step in _upwards(os.path.normpath(name)):
+            path = self._absolute(step)
+            if self._real(path) == path or not is_specific(path):
+                return
+            if os.path.islink(path) and not self._surroundings.project.startswith(f"{path}/"):
+                yield step
 
     # --- the trace ------------------------------------------------------------------------------
 
     def _inputs_of_file(self, path: str) -> list[Input]:
         file = self._files[path]
         name = self._absolute(file.name)
-        state = self._states[name] if file.kind is Kind.FILE else files.outline(name)
-        return list(self._located(file.kind, file.name, "", state, file.also))
+        return list(
+            self._located(file.kind, file.name, file.pattern, self._states[name], file.also)
+        )
 
     def _other_inputs(self) -> Iterator[Input]:
+        for link in self._resolved_links():
+            state = self._state_of(File(link, kind=Kind.LINK))
+            yield from self._located(Kind.LINK, link, "", state, ())
         for listing, names in self._listings.items():
             is_made = self._is_made(self._real(self._absolute(listing.directory)))
             also = [digest_of([])] if is_made else []  # the run would make it again
@@ -491,7 +624,12 @@ class Recording:
         is_outside = project and os.path.isabs(name) and root is not Root.PROJECT
         may_move = "__file__" in self._names.words or (self._has_own_start and not is_fixed)
         if is_outside and may_move:
-            yield _input(kind, Root.PROJECT, os.path.relpath(name, project), pattern, lenient)
+            beside = os.path.relpath(name, project)
+            # If the code spells the first step down, a colleague who has nothing there must miss.
+            first_step = next((step for step in beside.split("/") if step != os.pardir), "")
+            is_of_home = root is Root.HOME and self._names.uses_home
+            is_meant = not (is_fixed or is_of_home) and self._names.spells_segment(first_step)
+            yield _input(kind, Root.PROJECT, beside, pattern, strict if is_meant else lenient)
 
     def _rooted(self, path: str) -> tuple[Root, str]:
         for root, start in self._roots:
@@ -519,6 +657,13 @@ class Recording:
 
     def _absolute(self, name: str) -> str:
         return os.path.normpath(os.path.join(self._watch.directory, name))
+
+
+def _upwards(path: str) -> Iterator[str]:
+    """Yield a path and the directories above it, without the root."""
+    while os.path.basename(path):
+        yield path
+        path = os.path.dirname(path)
 
 
 def _is_still(listing: Listing, names: Sequence[str]) -> bool:

@@ -28,6 +28,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.libraries import PYTHON, library_version
+from tiercluster.memoize.code.origins import portable
 from tiercluster.values.classes import class_named
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer
@@ -55,15 +56,20 @@ class Kind(StrEnum):
 
     FILE = "file"
     OUTLINE = "size or time of the file"  # see `files.outline`
+    PRESENCE = "existence of"  # the run has only tested for the file, or has written it
+    LINK = "target of the link"  # the run has resolved it
+    TREE = "files below"  # see `files.tree`
     LISTING = "list of"
     VARIABLE = "environment variable"
     SETTINGS = "environment variables"  # see `environment.named_settings`
-    CHECKOUT = "location of the checkout"  # the result holds a path there
+    CHECKOUT = "location of the checkout"  # the result holds a path that depends on it
     UNTRACKED = "option untracked"  # a pattern in it that has left something out of this trace
     PICKLED = "version of"  # Python, or a library whose objects are in the result's pickle
 
 
-ON_DISK: Final = frozenset((Kind.FILE, Kind.OUTLINE, Kind.LISTING))
+ON_DISK: Final = frozenset(
+    (Kind.FILE, Kind.OUTLINE, Kind.PRESENCE, Kind.LINK, Kind.TREE, Kind.LISTING)
+)
 
 
 class Root(StrEnum):
@@ -80,7 +86,8 @@ class Input:
 
     Attributes:
         name: A path or a name, encoded like a file's.
-        pattern: That of a `Listing`, or the distributions of a library.
+        pattern: That of a `Listing`, the suffixes that a tree leaves out with slashes between them,
+            or the distributions of a library.
         states: The beginnings of the hashes with which the result is still right.
         version: That of a library, for messages.
     """
@@ -106,7 +113,7 @@ class Input:
     @property
     def label(self) -> str:
         name = os.path.join(self.root, os.fsdecode(self.name))
-        if self.pattern and self.kind in ON_DISK:
+        if self.kind is Kind.LISTING:
             name = os.path.join(name, os.fsdecode(self.pattern))
         return f"{self.kind} {name}".rstrip()
 
@@ -189,10 +196,13 @@ class Surroundings(NamedTuple):
         return digest_of([platform.node(), *directories])[:STATE_BYTES]
 
     def spellings(self) -> frozenset[str]:
-        """Return what the paths in the checkout may begin with; nothing without a checkout."""
-        if not self.project:
-            return frozenset()
-        return frozenset((self.project, os.path.join(os.path.realpath(self.project), "")))
+        """Return the starts of the paths that would be different for a colleague.
+
+        Those are the paths in the home, in the checkout, and in the directories beside or above
+        the checkout. A directory just below the root, such as /mnt, is taken to be common to all,
+        unless the checkout is directly in it.
+        """
+        return _own_starts(self.project, self.start_of(Root.HOME))
 
     def tied(self, data: bytes) -> bytes:
         """Add the location of the checkout to a packed trace, for a result that holds a path there.
@@ -250,6 +260,12 @@ class Surroundings(NamedTuple):
                 state = hashes.get(self.path_of(wanted))
             case Kind.OUTLINE:
                 state = files.outline(self.path_of(wanted))
+            case Kind.PRESENCE:
+                state = files.presence(self.path_of(wanted))
+            case Kind.LINK:
+                state = self._target_of(self.path_of(wanted))
+            case Kind.TREE:
+                state = _tree(self.path_of(wanted), os.fsdecode(wanted.pattern))
             case Kind.LISTING:
                 state = digest_of(self._listing(wanted).names())
             case Kind.VARIABLE:
@@ -257,7 +273,7 @@ class Surroundings(NamedTuple):
             case Kind.SETTINGS:
                 state = settings_digest(self.settings())
             case Kind.CHECKOUT:
-                state = digest_of(self.project)
+                state = digest_of([self.project, self.start_of(Root.HOME)])
             case Kind.UNTRACKED:
                 state = digest_of(name in self.untracked)
             case Kind.PICKLED:
@@ -265,6 +281,12 @@ class Surroundings(NamedTuple):
             case _:
                 assert_never(wanted.kind)
         return state
+
+    def _target_of(self, link: str) -> bytes:
+        if not os.path.lexists(link):
+            return files.ABSENT
+        project = self.project and os.path.join(os.path.realpath(self.project), "")
+        return digest_of(portable(os.path.realpath(link), project))
 
     def _is_left_out(self, recorded: Input) -> bool:
         """Return whether ``untracked``, which may have grown since the run, names an input."""
@@ -293,6 +315,12 @@ class Surroundings(NamedTuple):
             match one.kind:
                 case Kind.FILE | Kind.OUTLINE:
                     watching.note_files([name])
+                case Kind.PRESENCE | Kind.LINK:
+                    for watch in watching.watches_of_file(name):
+                        watch.note_present(name)
+                case Kind.TREE:
+                    for watch in watching.watches_of_file(name):
+                        watch.note_tree(name, os.fsdecode(one.pattern).split("/"))
                 case Kind.LISTING:
                     for watch in watching.watches_of_file(name):
                         watch.note_listing(self._listing(one), Reader.USER)
@@ -308,6 +336,24 @@ class Surroundings(NamedTuple):
 
 
 ANYWHERE: Final = Surroundings("", frozenset(), dict)  # without a checkout or options
+
+
+def _tree(directory: str, suffixes: str) -> bytes | None:
+    if not os.path.isdir(directory):
+        return files.ABSENT
+    with suppress(NoValidator, SerializationError):
+        return files.tree(directory, suffixes.split("/"))
+    return None
+
+
+@lru_cache(MAX_KEPT)
+def _own_starts(project: str, home: str) -> frozenset[str]:
+    starts = {home}
+    if project:
+        for path in (project, os.path.realpath(project)):
+            segments = path.rstrip("/").split("/")  # the first is empty, or a drive
+            starts.add("/".join(segments[: 3 if len(segments) > 3 else 2]) + "/")
+    return frozenset(starts - {"/"})
 
 
 def holds_path(starts: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:

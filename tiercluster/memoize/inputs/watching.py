@@ -25,6 +25,7 @@ from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import unquote, urlsplit
 from weakref import WeakKeyDictionary, ref
 
+from tiercluster.errors import SerializationError
 from tiercluster.memoize.bugs import is_bug
 from tiercluster.memoize.code.origins import (
     MAX_MODULES,
@@ -75,6 +76,18 @@ class Listed(NamedTuple):
     reader: Reader
 
 
+class Tree(NamedTuple):
+    """A directory that was passed as a `Path`.
+
+    Attributes:
+        stamps: Those of its files at that time.
+        outputs: The suffixes of the files that inner cached calls write there.
+    """
+
+    stamps: dict[str, object]
+    outputs: set[str]
+
+
 class Variable(NamedTuple):
     value: str | None
     reader: Reader
@@ -90,6 +103,8 @@ class Watch:
         rewritten: Those in ``read`` that it has then written.
         read_back: Those in ``written`` that it has then read, with their names.
         absent: The names at which it has looked for a file or a directory, and found none.
+        present: The names at which the user's code has tested for one, and found it.
+        trees: The directories that it may read as a whole, and that are not in its key.
         made: The directories that it has created.
         listings: What it has found in directories.
         variables: The value of each variable when it was first read.
@@ -113,6 +128,8 @@ class Watch:
         self.rewritten: set[str] = set()
         self.read_back: dict[str, str] = {}
         self.absent: dict[str, Reader] = {}
+        self.present: set[str] = set()
+        self.trees: dict[str, Tree] = {}
         self.made: set[str] = set()
         self.listings: dict[Listing, Listed] = {}
         self.variables: dict[str, Variable] = {}
@@ -164,6 +181,21 @@ class Watch:
         name = self._from_start(name)
         if name in self.absent or self._has_room(len(self.absent)):
             self.absent[name] = max(reader, self.absent.get(name, reader))
+
+    def note_present(self, name: str) -> None:
+        if self._has_room(len(self.present)):
+            self.present.add(self._from_start(name))
+
+    def note_tree(self, name: str, outputs: Iterable[str] = ()) -> None:
+        from_start = self._from_start(name)
+        if from_start not in self.trees and self._has_room(len(self.trees)):
+            self.note_directory(name)  # native code may make it
+            stamps = {}
+            with suppress(SerializationError):  # `recording` will report that
+                stamps = files.stamps_below(os.path.abspath(name))
+            self.trees[from_start] = Tree(stamps, set())
+        if tree := self.trees.get(from_start):
+            tree.outputs.update(filter(None, outputs))
 
     def note_directory(self, name: str) -> None:
         if not os.path.exists(name) and self._has_room(len(self.made)):
@@ -501,6 +533,8 @@ class _WatchedLookup:
         self._name = name
         self._look_up = getattr(os, name)
         self._is_finalizing = sys.is_finalizing
+        self._in_context = _in_context.get
+        self._of_threads = _of_threads
         update_wrapper(self, self._look_up, updated=())
         self.__module__ = "os"
 
@@ -508,16 +542,24 @@ class _WatchedLookup:
         try:
             found = self._look_up(path, *args, **options)
         except (FileNotFoundError, NotADirectoryError):
-            self._note_failure(path, options)
+            self._note(path, options, is_found=False)
             raise
         if found is False:  # as from `os.access`
-            self._note_failure(path, options)
+            self._note(path, options, is_found=False)
+        elif self._in_context() or self._of_threads:
+            self._note(path, options, is_found=True)
         return found
 
-    def _note_failure(self, path: Any, options: dict[str, Any]) -> None:
+    def _note(self, path: Any, options: dict[str, Any], *, is_found: bool) -> None:
         if not self._is_finalizing() and _watches():
+            frame = sys._getframe(1).f_back
+            if frame is None or (is_found and not _is_users_test(frame)):
+                return
             with _deferring_bugs(), suppress(TypeError, ValueError, OSError):  # as for audits
-                _on_absent(sys._getframe(2), os.fsdecode(path), options.get("dir_fd"))
+                if is_found:
+                    _on_present(os.fsdecode(path))
+                else:
+                    _on_absent(frame, os.fsdecode(path), options.get("dir_fd"))
 
     def __eq__(self, other: object) -> bool:
         return other is self or bool(self._look_up == other)
@@ -527,6 +569,20 @@ class _WatchedLookup:
 
     def __reduce__(self) -> str:
         return self._name
+
+
+def _is_users_test(frame: FrameType | None) -> bool:
+    """Return whether this frame works for a call like ``path.exists()`` in the user's code."""
+    called = ""
+    while frame is not None and _role_of(frame.f_code.co_filename) == "standard":
+        called = frame.f_code.co_name
+        frame = frame.f_back
+    return called in files.EXISTENCE_TESTS and _reader_at(frame, Reader.LIBRARY) is not None
+
+
+def _on_present(name: str) -> None:
+    for watch in watches_of_file(name):
+        watch.note_present(name)
 
 
 def _on_absent(frame: FrameType, name: str, descriptor: int | None) -> None:

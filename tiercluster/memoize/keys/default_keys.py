@@ -123,6 +123,7 @@ class Call:
         has_tensors: The arguments do, as in `Description`.
         files: The hash of each file in the key, by path.
         absent: The paths in the key at which there is nothing.
+        trees: The ``paths`` that are or may become directories, if the key leaves out their files.
         variant: See `variants`.
         check_s: The processor time that its key and the check of its trace have taken.
         files_s: How much of that was for files.
@@ -143,6 +144,7 @@ class Call:
     reaches_after: Sequence[Reach] = ()
     paths: Sequence[str] = ()
     absent: Sequence[str] = ()
+    trees: Sequence[str] = ()
     inputs: Mapping[str, bytes] = MappingProxyType({})
     files: Mapping[str, bytes] = MappingProxyType({})
 
@@ -175,6 +177,7 @@ class Call:
         whole.hashed = [one for call in calls for one in call.hashed]
         whole.paths = [path for call in calls for path in call.paths]
         whole.absent = [path for call in calls for path in call.absent]
+        whole.trees = [path for call in calls for path in call.trees]
         whole.files = {path: one for call in reversed(calls) for path, one in call.files.items()}
         return whole
 
@@ -315,6 +318,7 @@ class DefaultKeys:
             arguments={one.name: one.value for one in call.arguments},
             given=given,
             paths=sorted({*paths, *call.paths}),
+            held={text for reach in call.reaches for text in reach.held},
         )
 
     def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -365,7 +369,9 @@ class DefaultKeys:
         labels = Labels()
         # A directory in a global is mostly a project's root, or the place of its output.
         paths = {path: type(path) is DataPath for reach in call.reaches for path in reach.paths}
-        paths |= dict.fromkeys(call.paths, True)
+        # Only a run can tell whether a directory is its input, or the place of its output.
+        is_reader = not (call.paths and self._current and self._current[0].may_write)
+        paths |= {path: is_reader or type(path) is DataPath for path in call.paths}
         for outside in _outsides(call):
             for path in outside.paths():
                 paths[path] = True
@@ -380,6 +386,7 @@ class DefaultKeys:
             found |= held
         call.inputs = inputs
         call.files = found
+        call.trees = [path for path in call.paths if not paths[path] and path not in found]
         call.absent = [path for path in paths if path not in found and not os.path.isdir(path)]
         call.add_file_time(cpu_time() - began)
         return self._with_key(call)

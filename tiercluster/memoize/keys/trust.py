@@ -17,6 +17,7 @@ import zoneinfo
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import cached_property, partial
 from itertools import filterfalse
@@ -150,6 +151,7 @@ class _Named:
     def __init__(self, default: DefaultKeys, call: Call, inputs: Sequence[Input]) -> None:
         self._surroundings = default.surroundings_of(call)
         self._inputs = inputs
+        self._trees = set(map(os.path.abspath, call.trees))
         self._names = default.names_of(call, ())
         asked = {os.fsdecode(one.name) for one in inputs if one.kind is Kind.VARIABLE}
         self._variables = self._named_among(asked) if asked else asked
@@ -168,8 +170,13 @@ class _Named:
         if len(one.states) > MAX_STATES or len(one.name + one.pattern) > MAX_NAME_CHARS:
             return False
         match one.kind:
-            case Kind.FILE | Kind.OUTLINE:
+            case Kind.FILE | Kind.OUTLINE | Kind.PRESENCE | Kind.LINK:
                 return not one.pattern and self._allows_file(one) and self._count(one)
+            case Kind.TREE:
+                path = self._path_of(one)
+                is_named = path in self._trees or bool(self._names.directory_above(path))
+                is_allowed = is_named and self._allows_file(one)
+                return is_allowed and self._count(replace(one, pattern=b""))
             case Kind.LISTING:
                 return self._allows_listing(one) and self._count(one)
             case Kind.VARIABLE:

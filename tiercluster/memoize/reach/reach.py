@@ -63,7 +63,7 @@ from tiercluster.memoize.hashing.fingerprints import (
 )
 from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.inputs.depends_on import Outside
-from tiercluster.memoize.inputs.named_files import strings_in
+from tiercluster.memoize.inputs.named_files import may_write, strings_in
 from tiercluster.values.classes import SCRIPT, module_of, package_of
 from tiercluster.values.shapes import library_name
 
@@ -339,6 +339,7 @@ class Reach:
         mentioned: The attributes that the code reads, and its strings.
         words: The attributes and globals that the code reads, and the fields of its classes.
         strings: Those in the code and the variables, which may name files.
+        held: The ``strings`` that are in the variables.
         has_tensors: As in `Description`.
         functions: Those of the user's.
         variables: By label.
@@ -372,6 +373,7 @@ class Reach:
     mentioned: set[str] = field(default_factory=set)
     words: set[str] = field(default_factory=set)
     strings: set[str] = field(default_factory=set)
+    held: set[str] = field(default_factory=set)
     has_tensors: bool = False
     functions: list[FunctionType] = field(default_factory=list)
     variables: dict[str, _Variable] = field(default_factory=dict)
@@ -408,6 +410,11 @@ class Reach:
                 reach = reach_of(memo.__wrapped__, tracking, checkout_of(memo), beside=self)
                 found[memo] = reach.digest
         return found
+
+    @cached_property
+    def may_write(self) -> bool:
+        """Whether the code may write files."""
+        return may_write(self.words, self.strings)
 
     @cached_property
     def prepares_imports(self) -> bool:
@@ -512,7 +519,9 @@ def _light_reach(origin: _Origin, outer: Reach, choice: Choice) -> Reach | None:
     digest = digest_of(selection.content())
     symbols = {reader.label: digest}
     strings = set(strings_in(texts) if texts else ())
-    return Reach(origin, symbols, symbols, digest, strings=strings, guards=selection.guards)
+    return Reach(
+        origin, symbols, symbols, digest, strings=strings, held=strings, guards=selection.guards
+    )
 
 
 def _merged_symbols(origin: _Origin, reverted: frozenset[_Place]) -> dict[str, bytes] | None:
@@ -811,7 +820,9 @@ class _Walk:
             else:
                 self._guards.expect(getter, value)
             self._guards.add(reading.guards)
-        self._found.strings.update(strings_in(value))
+        held = strings_in(value)
+        self._found.strings.update(held)
+        self._found.held.update(held)
         if reading.unseen:
             subject = f"the {label} ({reading.unseen})"
             remedy = "Say what identifies such a value with hash_by="
