@@ -71,7 +71,8 @@ ASK_S = 0.25  # between two questions to a member that does not answer
 TIMEOUT_S = 2.0  # after asking for this long, go on as if it had crashed
 SWEEP_S = 0.25  # between two sweeps for expired locks
 SWEEP_SLOTS = 64  # in one sweep
-REVIEWED_LOCKS = 5000  # after so many, a sweep reviews no further slot
+# After checking this many locks against new credentials, a sweep starts on no further slot.
+REVIEWED_LOCKS = 5000
 
 REFUSED = 0  # in place of a version
 
@@ -80,13 +81,18 @@ MAX_KEPT = 200_000  # locks in all records; a report that would exceed it is not
 
 
 def is_lock(key: bytes) -> bool:
-    """Whether this encoded key belongs to a lock, of `lock` or of `get_or_set`. The mark must be
-    in its namespace: the rest is a client's to choose."""
+    """Return whether an encoded key names a lock, as taken by `lock` or `get_or_set`.
+
+    Only the key's namespace is examined, because a client can choose the rest freely.
+    """
     return key.startswith(LOCKS_MARK, 1) and key[0] >= len(LOCKS_MARK)
 
 
 def is_about_locks(args: Fields) -> TypeGuard[Store | Delete | Peek]:
-    """Decided by the first key: no client asks for locks and data in one request."""
+    """Return whether a request concerns locks rather than cached values.
+
+    The first key decides, because no client mixes locks and values in one request.
+    """
     return isinstance(args, _VERBS) and len(args.keys) > 0 and is_lock(args.keys[0])
 
 
@@ -94,7 +100,8 @@ class LockRequests:
     """Answers requests about locks; ``node`` is this node's id.
 
     ADD takes a lock and CAS extends it. REPLACE renews locks, or releases those whose TTL is 0. The
-    value of each key is a CLAIM; an ADD may do without one, and then nobody can renew its lock."""
+    value of each key is a CLAIM; an ADD may do without one, and then nobody can renew its lock.
+    """
 
     def __init__(self, node: str, view: MapView, directory: Directory, peers: PeerRequests) -> None:
         self._peers = peers
@@ -103,7 +110,17 @@ class LockRequests:
     # --- requests of clients --------------------------------------------------------------------
 
     def handle(self, request: Request, slots: Sequence[int], origin: Origin, now: float) -> Answer:
-        """As `Verbs.handle`, for a request that `is_about_locks`."""
+        """Take, extend, renew, release or inspect locks for a client.
+
+        Args:
+            request: A request for which `is_about_locks` is true.
+            slots: The slot of each of its keys.
+            origin: Unused. The signature is that of `Verbs.handle`.
+            now: Monotonic seconds.
+
+        Returns:
+            The answer. Its status is RETRY while other members are being asked for their locks.
+        """
         args = request.fields
         body = request.body
         application = request.sender.application
@@ -181,11 +198,12 @@ class LockRequests:
         self._peers.send(node, Kind.LOCKS_QUERY, LocksQuery(slot), b"", finish, now)
 
     def saved(self, now: float, wall: WallClock) -> bytes:
-        """The encoded lock records, which a clean stop leaves for this node's next process."""
+        """Encode the lock records that a clean stop leaves for this node's next process."""
         report, at = self.table.for_successor(now)
         return cbor2.dumps([wall.stamp(at), *(getattr(report, f.name) for f in fields(report))])
 
     def restore(self, saved: bytes, now: float, wall: WallClock) -> None:
+        """Load the lock records that the previous process encoded with `saved`."""
         plain_stamp, *plain_report = cbor2.loads(saved)
         stamp = Stamp(*plain_stamp)
         report = Locks(*plain_report)
@@ -195,8 +213,11 @@ class LockRequests:
 
 
 def _with_doubt(report: Locks) -> Locks:
-    """The report with each slot that has a lock in doubt, as after a crash. A wrong wall clock may
-    have ended those locks early, so their holders get the time to put them back."""
+    """Return a copy of the report in which every slot with a lock is in doubt, as after a crash.
+
+    After a reboot, a wrong wall clock may have expired those locks early. A slot in doubt grants no
+    new locks, which gives the holders time to register theirs again.
+    """
     locked = set(map(slot_of, report.keys))
     rows = zip(report.slots, report.clear_ms, strict=True)
     return replace(report, clear_ms=tuple([0 if slot in locked else ms for slot, ms in rows]))
@@ -210,11 +231,18 @@ def _is_well_formed(args: Store) -> bool:
 
 
 class LockTable:
-    """The locks of this node's slots. After a slot has moved here, the table grants no lock that an
-    earlier owner may have granted to another client.
+    """The locks in the slots that this node owns.
 
-    ``next_version`` returns growing versions. ``query`` asks a member for a lock report that
-    includes a given slot; the answer goes to `receive`. Times are monotonic seconds.
+    After a slot has moved here, the table grants no lock that an earlier owner may have granted to
+    another client. If that owner's locks are unknown, the slot is *in doubt*: it grants nothing for
+    LOCK_GRACE_S, while the holders register their locks again. Times are monotonic seconds.
+
+    Args:
+        node: This node's id.
+        view: The current map.
+        next_version: Returns ever higher versions.
+        query: Asks a member for a lock report that includes a given slot. The answer must be passed
+            to `receive`.
     """
 
     def __init__(
@@ -230,31 +258,41 @@ class LockTable:
         self._me = Member(node, "")  # with the incarnation of this process, once it has one
         self._shown = ""  # this node's incarnation in the map, of whichever process
         self._records = Records()
-        self._gained: dict[int, int] = {}  # this node's slots, each with that ring version
+        # For each owned slot, the ring version at which this node gained it.
+        self._gained: dict[int, int] = {}
+        # The gained slots whose lease handoff is not complete yet.
         self._unserved: set[int] = set()
-        self._held_up_s, self._held_up_at = 0.0, -inf  # in all, and when last; see `held_up`
-        # These two are times of `_serving_time`.
-        self._served = [inf] * SLOTS  # since when
-        self._since = [inf] * SLOTS  # since when no change of a lock is unknown; see `prepare`
+        self._held_up_s = 0.0  # the total length of the pauses reported to `held_up`
+        self._held_up_at = -inf  # when the last of those pauses ended
+        # By slot, the `_serving_time` since which this node has served it; else infinite.
+        self._served = [inf] * SLOTS
+        # By slot, the `_serving_time` since which every change of its locks is known. The slot is
+        # in doubt until LOCK_GRACE_S later.
+        self._since = [inf] * SLOTS
+        # The locks of each slot that is in use here, by key. Some may have expired.
         self._open: dict[int, dict[bytes, Held]] = {}
         self._counts = Counter[int]()  # of the locks in open slots, by application
         self._slot_counts = defaultdict[int, Counter[int]](Counter)
         self._admitted: Admitted | None = None  # None: there are no credentials
-        self._unreviewed: dict[int, frozenset[int]] = {}  # slots, each with `Admitted.replaced`
-        self._queries: dict[str, tuple[int, float, float]] = {}  # slot, first and last time
+        # The slots whose locks have not been checked since the credentials changed, each with the
+        # applications whose credentials were replaced (`Admitted.replaced`).
+        self._unreviewed: dict[int, frozenset[int]] = {}
+        # The unanswered queries, by member: the slot, and when it was first and last asked for.
+        self._queries: dict[str, tuple[int, float, float]] = {}
         self._inherited: tuple[Locks, float] | None = None  # from an earlier process, and its time
         self._is_stopped = False
         self._last_reports: dict[str, Locks] = {}  # of the members that are stopping
         self._sweep_at = -inf
         self._swept = 0
-        self.refused = 0  # locks that an unknown client may have held
+        # How many requests were refused because their slot was in doubt.
+        self.refused = 0
 
     @property
     def count(self) -> int:
         return self._counts.total()
 
     def keys(self, slot: int, now: float) -> list[bytes]:
-        """The locks that are held in a slot, as far as this node has been asked about them."""
+        """Return the keys of a slot's unexpired locks; none if no request has opened the slot."""
         return list(alive(self._open[slot], now)) if slot in self._open else []
 
     # --- requests, each after `prepare` ---------------------------------------------------------
@@ -262,8 +300,12 @@ class LockTable:
     def add(
         self, key: bytes, slot: int, holder: int, ttl: float, now: float, application: int = TRUSTED
     ) -> int | None:
-        """Take a lock and return its version, also if ``holder`` already has the lock. REFUSED if
-        another client holds it or the slot is in doubt; None if there is no room for it."""
+        """Take a lock for ``ttl`` seconds.
+
+        Returns:
+            The lock's version, also if ``holder`` has the lock already. REFUSED if another client
+            holds it or the slot is in doubt. None if a limit on the number of locks is reached.
+        """
         if (held := self._find(key, slot, now)) is not None:
             return held.version if holder and held.holder == holder else REFUSED
         if self._is_in_doubt(slot, now):
@@ -282,7 +324,11 @@ class LockTable:
         now: float,
         application: int = TRUSTED,
     ) -> int:
-        """The new version; REFUSED unless the lock is known here with that version."""
+        """Give a lock a new TTL and a new version, if it still has ``version``.
+
+        Returns:
+            The new version, or REFUSED.
+        """
         held = self._find(key, slot, now)
         if held is None or held.version != version:
             return REFUSED
@@ -304,7 +350,7 @@ class LockTable:
         return self._put(key, slot, own) if is_taken else REFUSED
 
     def release(self, key: bytes, slot: int, matches: Callable[[Held], bool], now: float) -> int:
-        """The version of the lock that was released, else REFUSED."""
+        """Release a lock if ``matches`` accepts it, and return its version; else REFUSED."""
         # This opens a slot that is in doubt:
         # 1. The last owner is frozen and voted out, so its report is missing.
         # 2. The holder releases its lock here, where it is not known.
@@ -318,7 +364,11 @@ class LockTable:
         return held.version
 
     def peek(self, key: bytes, slot: int, now: float) -> tuple[int, float]:
-        """Version and seconds left; IN_DOUBT while it may have a holder; (0, 0.0) if it is free."""
+        """Return a lock's version and its remaining seconds, without changing it.
+
+        The result is (0, 0.0) for a free lock. The version is IN_DOUBT if an earlier owner of the
+        slot may have granted the lock.
+        """
         if (held := self._find(key, slot, now)) is not None:
             return held.version, held.expires - now
         if self._is_in_doubt(slot, now):
@@ -360,14 +410,17 @@ class LockTable:
     # --- revocation -----------------------------------------------------------------------------
 
     def keep_only(self, admitted: Admitted) -> None:
-        """End the locks that these credentials could not take. All at once would stall the shard,
-        so a slot is reviewed by a sweep, or before its next request."""
+        """Schedule the expiry of the locks that the new credentials no longer permit.
+
+        Checking all slots at once would stall the shard. So each slot is checked by a periodic
+        sweep, or before its next request.
+        """
         self._admitted = admitted
         for slot in range(SLOTS):
             self._unreviewed[slot] = admitted.replaced.union(self._unreviewed.get(slot, ()))
 
     def _review(self, slot: int, now: float) -> int:
-        """Apply `keep_only` to a slot and its record. Returns how many locks they have."""
+        """Check a slot's locks against the current credentials, and return how many it has."""
         replaced = self._unreviewed.pop(slot)
         record = self._records.of[slot]
         self._records.of[slot] = record._replace(locks=self._reviewed(record.locks, replaced, now))
@@ -378,8 +431,10 @@ class LockTable:
     def _reviewed(
         self, locks: Mapping[bytes, Held], replaced: Container[int], now: float
     ) -> dict[bytes, Held]:
-        """The locks, of which those of revoked credentials can no longer be renewed, and last for
-        at most LOCK_GRACE_S."""
+        """Return a copy of the locks in which those of revoked credentials are set to expire.
+
+        Such a lock can no longer be renewed, and lasts for at most LOCK_GRACE_S.
+        """
         # They must not end at once:
         # 1. A holder renews its lock. It may now rely on it for LOCK_GRACE_S (`Hold.safe_until`).
         # 2. Its credential is revoked. Its connections are closed, so nobody can tell it.
@@ -397,10 +452,12 @@ class LockTable:
 
     def prepare(self, slot: int, now: float) -> bool:
         """Load the locks that earlier owners granted in a slot, before a request uses the slot.
-        Returns False while members are still being asked.
 
         If the locks cannot be known, the slot is in doubt. It then stays unopened until a lock
         changes, because a member that was only frozen may still send its report.
+
+        Returns:
+            False while other members are still being asked. The request must then be retried.
         """
         if slot in self._unreviewed:
             self._review(slot, now)
@@ -418,8 +475,10 @@ class LockTable:
         return True
 
     def _needed(self, slot: int, now: float) -> int | None:
-        """The map version up to which a record must reach to have all locks of the slot. Asks the
-        members that have not reported, and returns None while waiting for them."""
+        """Return the map version that a slot's record must reach to contain all of its locks.
+
+        Query the members that have not reported yet, and return None while waiting for them.
+        """
         gained = self._gained.get(slot, EVER)
         records = self._records
         if records.of[slot].exact >= gained:
@@ -444,7 +503,11 @@ class LockTable:
                 self._query(node, slot, now)
 
     def receive(self, report: Locks, now: float) -> None:
-        """Merge a report. A process that the map does not show may be of another cluster."""
+        """Merge another member's report of its locks into this node's records.
+
+        A report from a process that the map does not list is ignored, because that process may
+        belong to another cluster.
+        """
         member = self._view.map.member(report.node)
         if member is None or not member.process or member.process != process_of(report.incarnation):
             return
@@ -457,7 +520,12 @@ class LockTable:
                 del self._queries[member.id]
 
     def to_pass_on(self) -> list[tuple[str, Locks]]:
-        """The last reports of members that have left, each with a member that it did not reach."""
+        """Remove and return the final lock reports of departed members, for forwarding.
+
+        Returns:
+            Pairs of a recipient's id and a report. The recipients are the members that joined too
+            late to get the report directly.
+        """
         # 1. A stops, and reports to the members in its map.
         # 2. B joins a moment later, in a map that A never applies.
         # 3. A's stop is committed and B gains its slots, but can no longer ask A. It would have to
@@ -472,7 +540,7 @@ class LockTable:
         ]
 
     def report(self, now: float, wanted: int | None = None) -> Locks:
-        """The records that fit into a message, with that of the slot ``wanted``."""
+        """Return as many lock records as fit one message, including the slot ``wanted``."""
         slots = self._records.page([s for s in range(SLOTS) if s not in self._open], wanted)
         version = EVER if self._is_stopped else self._view.version
         return self._records.report(self._me, version, slots, now)
@@ -484,13 +552,18 @@ class LockTable:
             self._close(slot, gained, self._view.version + 1, now)
 
     def for_successor(self, now: float) -> tuple[Locks, float]:
-        """All records after `stop`, and their time, for this node's next process. A process that
-        never joined passes on the records that it inherited."""
+        """Return all lock records and their timestamp, to be saved for this node's next process.
+
+        Call `stop` first. A process that never joined returns the records that it inherited.
+        """
         return self._inherited or (self._records.report(self._me, EVER, range(SLOTS), now), now)
 
     def succeed(self, report: Locks, reported_at: float, now: float) -> None:
-        """Take the records that an earlier process saved. They are used only after this process has
-        joined, because only the map can tell whether another process ran in between."""
+        """Accept the lock records that an earlier process of this node saved.
+
+        They are used only after this process has joined, because only the map can tell whether
+        another process ran in between.
+        """
         self._inherited = report, min(reported_at, now)
         if self._me.incarnation:
             self._inherit()
@@ -504,14 +577,17 @@ class LockTable:
     # --- the map and time -----------------------------------------------------------------------
 
     def use_map(self, ownership: SlotOwnership, now: float) -> bool:
-        """Take a map in which slots may have moved. True if the other members need a `report`: a
-        slot was lost, or this node has rejoined and may have reached nobody when it lost its
-        slots."""
+        """Apply a new map, and turn the locks of lost slots into records for their next owners.
+
+        Returns:
+            Whether to send the other members a `report`. That is so if a slot was lost, or if this
+            node has rejoined, since its report may have reached nobody when it lost its slots.
+        """
         me = self._view.me
         before = self._gained
         shown = self._shown
         self._shown = me.incarnation if me is not None else ""
-        if me is not None and me.incarnation == ownership.incarnation != "":
+        if me is not None and me.incarnation and me.incarnation == ownership.incarnation:
             self._joined(me)
         self._gained = _gained(ownership.slots, ownership.gained)
         for slot, gained in before.items() - self._gained.items():
@@ -538,8 +614,11 @@ class LockTable:
         self._inherit()
 
     def _close(self, slot: int, gained: int, version: int, now: float) -> None:
-        """Make the record of a slot that this node gives up, for the next owner. From map version
-        ``gained`` up to ``version``, only this node can have changed the slot's locks."""
+        """Record the locks of a slot that this node gives up, for the next owner.
+
+        From map version ``gained`` up to ``version``, only this node can have changed the slot's
+        locks.
+        """
         record = self._records.of[slot]
         at = self._serving_time(now)
         served_s = max(at - self._served[slot], 0.0)
@@ -556,19 +635,21 @@ class LockTable:
         self._records.of[slot] = record
 
     def handoff_completed(self, now: float) -> None:
-        """Start the grace period of the gained slots: no other node changes their locks now."""
+        """Start the grace period of the gained slots, whose previous owners have now stopped."""
         while self._unserved:
             slot = self._unserved.pop()
             self._served[slot] = min(self._served[slot], self._serving_time(now))
 
     def held_up(self, since: float, now: float) -> None:
-        """This node was frozen, or refused writes. No holder could put its lock back meanwhile, so
-        that time does not count towards the end of a doubt."""
+        """Extend the grace periods by a pause in which this node was frozen or refused writes.
+
+        No holder could register its lock again between ``since`` and ``now``.
+        """
         self._held_up_s += now - max(since, self._held_up_at)
         self._held_up_at = now
 
     def _serving_time(self, now: float) -> float:
-        """A clock that stands still while this node is `held_up`."""
+        """Return ``now`` minus all the time in which this node was frozen or refused writes."""
         return now - self._held_up_s
 
     def tick(self, now: float) -> None:
@@ -592,7 +673,14 @@ def _gained(slots: Sequence[int], gained: Sequence[int]) -> dict[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """A granted lock. ``holder``: a number that the client chose before it asked; 0: none."""
+    """A lock that has been granted to a client.
+
+    Attributes:
+        version: Rises with each grant and extension.
+        holder: The number by which the client identifies itself; 0 if nobody can renew the lock.
+        expires: Monotonic seconds.
+        application: The application against whose share the lock counts.
+    """
 
     version: int
     holder: int
@@ -601,12 +689,16 @@ class Held:
 
 
 class SlotRecord(NamedTuple):
-    """What is known of one slot's locks.
+    """What a node knows of one slot's locks, and how current that knowledge is.
 
-    ``exact``: ``locks`` reflects every change made under maps before this version.
-    ``through``, ``clear_s``: under maps before version ``through``, no change is unknown from the
-        last ``clear_s`` seconds in which the slot was served.
-    The two versions differ once an owner without a record has served for a whole grace period.
+    ``exact`` and ``through`` differ once an owner without a record has served for a whole grace
+    period.
+
+    Attributes:
+        exact: ``locks`` reflects every change made under maps before this version.
+        locks: The locks, by key.
+        through: The map version up to which ``clear_s`` applies.
+        clear_s: Every change is known from this many last seconds in which the slot was served.
     """
 
     exact: int
@@ -623,7 +715,7 @@ class _Report(NamedTuple):
 
 
 class Records:
-    """What a node knows of the locks of slots that it does not serve, and when that is all.
+    """The locks that this node knows of in the slots that it does not serve.
 
     Each node keeps the newest `SlotRecord` of each slot that it has made or received. A record is
     dated by a map version, and is the truth for a later owner if no change of a lock can lie in
@@ -636,7 +728,8 @@ class Records:
     stops cleanly leaves its report to the next one, so only a crash makes a node forget.
 
     ``forgot``: under maps before this version, this node may have changed locks that it does not
-    remember. Times are monotonic seconds."""
+    remember. Times are monotonic seconds.
+    """
 
     def __init__(self) -> None:
         self.of = [SlotRecord(0, {}, 0, 0.0)] * SLOTS
@@ -644,8 +737,11 @@ class Records:
         self._reports: dict[str, _Report] = {}
 
     def forgotten_by(self, member: Member, slot: int, gained: int) -> int | None:
-        """The version before which this member may have made changes in the slot that no record
-        here has; None: it runs, and has not reported since version ``gained``."""
+        """Return the map version before which a member may have made unrecorded lock changes.
+
+        Return None if the member is running but has not reported on this slot since map version
+        ``gained``, and so has to be asked.
+        """
         report = self._reports.get(member.id)
         is_current = report is not None and report.process == member.process
         if report and is_current and slot in report.slots and report.version >= gained:
@@ -668,7 +764,7 @@ class Records:
             self._reports[report.node] = _Report(process, report.version, report.forgot, slots)
 
     def merge(self, report: Locks, reported_at: float) -> None:
-        """Keep the newer records. The time since ``reported_at`` counts against the locks."""
+        """Adopt the report's records where they are newer. TTLs count from ``reported_at``."""
         locks = _by_slot(report, reported_at)
         rows = zip(report.slots, report.exact, report.through, report.clear_ms, strict=True)
         for slot, exact, through, clear_ms in rows:
@@ -679,8 +775,11 @@ class Records:
                 self.of[slot] = self.of[slot]._replace(through=through, clear_s=clear_s)
 
     def page(self, slots: Sequence[int], wanted: int | None) -> list[int]:
-        """The slots to put into one report: the page that has ``wanted``, or else the page with the
-        newest record. Pages share no locks, so few queries fetch them all."""
+        """Divide the slots into pages that each fit one report, and return one page.
+
+        That is the page with the slot ``wanted``, or else the one with the newest record. Pages
+        share no locks, so few queries fetch them all.
+        """
         pages: list[list[int]] = [[]]
         room = MAX_REPORTED
         for slot in sorted(slots, key=lambda slot: -self.of[slot].exact):

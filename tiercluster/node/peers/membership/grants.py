@@ -52,8 +52,10 @@ class Grants:
         self._view = view
         self._longest_s = max(MAX_MULTIPLIER * settings.lease_s + DRIFT_S, ETCD_BLIND_S)
         self._holders: dict[_Process, _Holder] = {}
+        # The processes that may still serve under an earlier ring. Empty whenever `confirms`.
         self._awaited: set[_Process] = set()
-        self._ousted: list[tuple[Member, float]] = []  # and until when a lease may run
+        # Members that were removed or replaced while UP, each with the latest end of its lease.
+        self._ousted: list[tuple[Member, float]] = []
         self._incarnation = ""  # the last one with which this process was a grantor
         self._changed_at = now  # when this process began, or saw the grantors change
         self._began_in = 0  # the map version at the last `_begin`
@@ -61,8 +63,11 @@ class Grants:
         self.is_grantor = self.confirms = False
 
     def use_map(self, now: float) -> None:
-        """Take the view's new map. If it changes the ring or the grantors, withdraw the
-        confirmation and await every process that may hold a lease."""
+        """Apply the view's new map.
+
+        If the ring or the grantors have changed, stop confirming the map, and wait for every
+        process that may hold a lease.
+        """
         view = self._view
         if view.has_new_grantors:
             self._changed_at = now
@@ -84,14 +89,18 @@ class Grants:
             if self._is_up(process) or not self._has_ended(process, holder, now)
         }
         if begins or view.map.ring_version != view.previous.ring_version:
-            self._required, self._awaited, self.confirms = view.version, set(self._holders), False
+            self._required = view.version
+            self._awaited = set(self._holders)
+            self.confirms = False
             if not begins:
                 self._required = max(view.map.ring_version, self._began_in)
         self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
 
     def _note_ousted(self, now: float) -> None:
-        """Remember the processes that were removed or replaced while they were UP, so that a later
-        `_begin` still waits for their leases."""
+        """Remember the processes that were removed or replaced while they were UP.
+
+        A later `_begin` must still wait for their leases to end.
+        """
         # No vote has ended their leases, which may rest on the grants of others:
         # 1. A is cut off from the map, has the grants of B and C, and is removed by force.
         # 2. A has no grant of ours, so we confirm. One of three grantors is too few for A's
@@ -104,12 +113,15 @@ class Grants:
                 self._ousted.append((was, now + self._longest_s))
 
     def _holder(self, member: Member) -> _Holder:
-        """The lease record of the member's process, created on first use."""
+        """Return the lease record of the member's process, creating it on first use."""
         return self._holders.setdefault((member.id, member.process), _Holder(member.address))
 
     def _begin(self, now: float) -> None:
-        """Start granting, in a new incarnation or with other grantors: assume that each process
-        holds the longest possible lease, until it is heard to have this map."""
+        """Start granting leases, after this node has rejoined or the set of grantors has changed.
+
+        Each process is assumed to hold the longest possible lease, until it reports that it has
+        applied the current map.
+        """
         # Until a member has applied this map, it may hold a lease of which we know nothing:
         # 1. On a busy host our last process grants A three seconds, and is restarted.
         # 2. A is cut off. We do not hear it, and would report it after half a second.
@@ -126,8 +138,10 @@ class Grants:
         self._began_in = view.version
 
     def _may_serve(self) -> list[Member]:
-        """The members that may hold a lease unknown to us: those that are UP, were UP in the
-        previous map, or were removed without a vote."""
+        """Return the members that may hold a lease of which this grantor has no record.
+
+        They are UP, were UP in the previous map, or were removed without a vote.
+        """
         view = self._view
         is_recovery = view.map.recovered_in != view.previous.recovered_in  # which ends no lease
         members = view.map.members + (() if is_recovery else view.previous.members)
@@ -145,8 +159,11 @@ class Grants:
         return member is not None and member.state is NodeState.UP and member.process == process[1]
 
     def _has_ended(self, process: _Process, holder: _Holder, now: float) -> bool:
-        """Whether a process that is no longer UP has surely stopped serving on our grant: its lease
-        has run out, it has stopped by itself, or a successor has its port."""
+        """Return whether a process that is no longer UP has certainly stopped using our lease.
+
+        That is so if the lease has expired, the process has stopped cleanly, or a successor has
+        bound its port.
+        """
         member = self._view.members.get(process[0])
         if now >= max(holder.granted_until, holder.doubted_until):
             return True
@@ -159,8 +176,7 @@ class Grants:
         return member.address == holder.address and not is_name(holder.address)
 
     def _is_awaited(self, process: _Process, now: float) -> bool:
-        """Whether this process keeps us from confirming: it may still serve under an earlier
-        ring."""
+        """Return whether a process blocks handoffs, since it may serve under an earlier ring."""
         holder = self._holders.get(process)
         # A map newer than ours does not count: it may have given the member its slots back.
         if holder is None or self._required <= holder.version <= self._view.version:
@@ -172,8 +188,7 @@ class Grants:
         return self._is_up(process) or not self._has_ended(process, holder, now)
 
     def heard(self, node: str, incarnation: str, version: int, now: float) -> None:
-        """Record that a process has applied the map of ``version``, which may end the wait for
-        it."""
+        """Record that a process has applied map ``version``, which may end the wait for it."""
         process = node, process_of(incarnation)
         if (holder := self._holders.get(process)) is None:
             return
@@ -184,19 +199,26 @@ class Grants:
             self._awaited.remove(process)
 
     def granted(self, member: Member, until: float) -> None:
-        """Record a grant. If the member is removed, we confirm no map until the grant has run
-        out."""
+        """Record that this node has granted the member a lease that ends at ``until``.
+
+        If the member is removed, this node confirms no map before then.
+        """
         holder = self._holder(member)
         holder.granted_until = max(holder.granted_until, until + DRIFT_S)
 
     def tick(self, now: float) -> None:
-        """Stop awaiting processes that are no longer UP and whose leases have expired. Otherwise a
-        dead member would block the confirmation of the map, and so the lease handoff."""
+        """Stop waiting for processes that are no longer UP and whose leases have expired.
+
+        Otherwise a dead member would block the confirmation of the map, and so the lease handoff.
+        """
         self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
 
     def begins_to_confirm(self) -> bool:
-        """Confirm the map if nobody is awaited any more. True only at that change, so that the
-        caller tells the other members once."""
+        """Confirm the map if no process can still serve under an earlier ring.
+
+        Returns:
+            True only from the call that makes this change, so that the members are told once.
+        """
         is_due = self.is_grantor and not self.confirms and not self._awaited
         self.confirms |= is_due
         require(
@@ -211,9 +233,11 @@ class Grants:
         return sorted(process[0] for process in self._awaited if self._is_up(process))
 
     def is_doubted(self, node: str, now: float) -> bool:
-        """Whether the member may hold a lease from an earlier process of this node, or from earlier
-        grantors. The failure detector knows nothing of such a lease, so the member must not be
-        reported yet."""
+        """Return whether the member may hold a lease that this process has not granted.
+
+        It may come from an earlier process of this node, or from earlier grantors. The failure
+        detector knows nothing of such a lease, so the member must not be reported yet.
+        """
         member = self._view.members.get(node)
         holder = self._holders.get((node, member.process)) if member else None
         return holder is not None and now < holder.doubted_until

@@ -66,8 +66,10 @@ from .serving_lease import ServingLease, grants_needed
 from .slots import SlotOwnership
 from .timeout_multiplier import MANY, MAX_MULTIPLIER
 
-MAX_ASKED = 16  # members at one heartbeat, by a node that waits to hear from many
-MAX_CALLED = 16  # missing members at one heartbeat; more take turns
+# The most members that one heartbeat pings because this node waits to hear from them.
+MAX_ASKED = 16
+# The most missing members that one heartbeat contacts. If there are more, they take turns.
+MAX_CALLED = 16
 IN_TURN_S = 1.0  # between two pings to members that nothing waits for: their clocks drift
 COMPARED = 8  # members that get our latencies
 QUIET_S = 5.0  # without data requests; then the heartbeats slow down
@@ -77,8 +79,10 @@ LATE_S = 0.05  # a heartbeat this late means a busy host, which ends the quiet p
 
 
 class Heartbeats:
-    """Sends and answers pings, and passes what they say to the lease, the slot ownership and the
-    control worker. On a grantor, it also grants leases.
+    """Sends and answers pings. On a grantor, it also grants serving leases.
+
+    The contents of pings and pongs are passed to the lease, the slot ownership and the control
+    worker.
 
     - ``withheld``: members that get no grant, because the failure detector suspects them.
     - ``may_grant``: False until this node has joined and caught up with the map.
@@ -121,13 +125,16 @@ class Heartbeats:
         self.withheld: frozenset[str] = frozenset()
         self.may_grant = False
         self.is_leaving = self.hands_over = False
+        # The shard sets these three, and each ping reports them in the `Ping` fields of that name.
         self.sole_parts = 0
         self.progress = 0
         self.keeps_last_copies = False
 
     def update_members(self, now: float) -> None:
-        """Take the view's new map: whom to ping, and whose grants the lease needs. See
-        `ShardCore._use_map` for the order of the calls."""
+        """Update, from the view's new map, whom to ping and whose grants the lease needs.
+
+        See `ShardCore._use_map` for the order of the calls.
+        """
         view = self._view
         new = self._view.map
         node = self._settings.id
@@ -135,8 +142,10 @@ class Heartbeats:
         for gone in self._round_trips.keys() - {m.id for m in new.present}:
             del self._round_trips[gone]
         joined = [m for m in new.members if before.get(m.id) != m.incarnation]
-        self._grantors = [one for one in view.others_up if one in view.grantors]
-        self._out_of_sync = [one for one in view.others_up if node in view.members[one].out_of_sync]
+        self._grantors = [other for other in view.others_up if other in view.grantors]
+        self._out_of_sync = [
+            other for other in view.others_up if node in view.members[other].out_of_sync
+        ]
         self._out = [m.id for m in new.members if m.id != node and _is_missed(m, new)]
         if view.me is not None and view.me.address != self._settings.address:
             # The whole cluster may have moved, and another cluster may now use its old addresses.
@@ -163,8 +172,10 @@ class Heartbeats:
         return grants_needed(len(view.grantors), self._settings.id in view.grantors)
 
     def _waits_for_all(self) -> bool:
-        """Whether this node leads planned work that ends when all other members are fully synced: a
-        drain of one of its tiers, or the move to a new ring."""
+        """Return whether this node leads planned work that needs all other members fully synced.
+
+        Such work is a drain of one of its tiers, or the move to a new ring.
+        """
         me = self._view.me
         tier_map = self._view.map
         if me is None or not me.serves:
@@ -173,20 +184,28 @@ class Heartbeats:
         return is_draining or (bool(tier_map.old_ring) and tier_map.serving[0] is me)
 
     def set_timeout_multiplier(self, factor: float) -> None:
-        """Set the factor by which timeouts and our grants are lengthened on a busy host. Only
-        grantors hear enough pings to measure it, so other nodes also take the grantors' factors."""
+        """Set the factor by which timeouts and granted leases are lengthened on a busy host.
+
+        Only grantors hear enough pings to measure it, so other nodes also take the grantors'
+        factors.
+        """
         self._timeout_multiplier = factor
         lent = () if self._grants.is_grantor else self._timeout_multiplier_of.values()
         self._lease.timeout_multiplier = max([factor, *lent])
 
     def reportable(self, now: float) -> frozenset[str]:
-        """The suspected members that may be reported as unreachable. One that may hold a lease
-        unknown to the control worker is left out, or it could be voted out while it serves."""
+        """Return the suspected members that may be reported as unreachable.
+
+        A member is left out if it may hold a lease unknown to the control worker. Otherwise it
+        could be voted out while it still serves.
+        """
         return frozenset(node for node in self.withheld if not self._grants.is_doubted(node, now))
 
     def _confirm(self, now: float) -> None:
-        """As a grantor, confirm the map if no previous owner can still serve: to our own slot
-        ownership at once, and to the other members with the next pings."""
+        """As a grantor, confirm the map if no previous owner of a slot can still serve.
+
+        This node's `SlotOwnership` is told at once, and the other members with the next pings.
+        """
         if self._grants.begins_to_confirm():
             self._tells_all = self.has_news = True
         if self._grants.confirms:
@@ -200,21 +219,31 @@ class Heartbeats:
             self._outbox.append(ToPeer(node, kind, fields, b"", 0))
 
     def ping_all(self, now: float, is_fully_synced: bool = False) -> None:
-        """Ping all UP members now, so that they learn of this node's handover or exit without
-        waiting for their turn."""
+        """Ping all UP members now, so that they learn of this node's handover or exit at once."""
         self._ping(self._view.others_up, now, is_fully_synced)
 
     def send_news(self, now: float, is_fully_synced: bool) -> None:
-        """Ping between heartbeats, to shorten a lease handoff: tell the grantors that we have
-        applied the map, or tell all members that we confirm it."""
+        """Send extra pings between heartbeats, to shorten a lease handoff.
+
+        They tell the grantors that this node has applied the map, or tell all members that this
+        grantor confirms the map.
+        """
         self._ping(
             self._view.others_up if self._tells_all else self._grantors, now, is_fully_synced
         )
         self.has_news = self._tells_all = False
 
     def ping_due(self, now: float, next_beat: float, is_fully_synced: bool) -> None:
-        """Send the pings of one heartbeat: to the grantors whose grants need renewal, to the
-        members that this node is waiting for, and to those whose turn it is."""
+        """Send the pings of one heartbeat.
+
+        They go to the grantors whose grants need renewal, to the members that this node is waiting
+        for, and to a few others in rotation.
+
+        Args:
+            now: Monotonic seconds.
+            next_beat: The time of the next heartbeat. Pings that can wait until then are not sent.
+            is_fully_synced: Whether this node has all entries of its slots.
+        """
         self._grants.tick(now)
         self._confirm(now)
         timeout_multiplier = self._lease.timeout_multiplier
@@ -235,16 +264,20 @@ class Heartbeats:
 
     @property
     def _asks(self) -> bool:
-        """Whether this node needs to know if all others are fully synced. A backfilling member
-        does: once they are, it may serve even if it has no room for all its entries."""
+        """Whether this node needs to know if all other members are fully synced.
+
+        A backfilling member needs to: once the others are synced, it may serve even if it has no
+        room for all its entries.
+        """
         me = self._view.me
         return self.hands_over or self._is_waiting_for_all or (me is not None and me.is_backfilling)
 
     def _in_turn(self, now: float) -> tuple[int, bool]:
-        """How many members to ping besides the watched ones, and whether to ask them to ping back.
+        """Return how many extra members to ping in rotation, and whether they should ping back.
 
         These pings keep the estimates of the members' clocks fresh, and a ping back says whether
-        its sender is fully synced. A grantor need not ask, because all members ping it anyway."""
+        its sender is fully synced. A grantor need not ask, because all members ping it anyway.
+        """
         if self._asks and not self._grants.is_grantor:
             return MAX_ASKED if self.hands_over or self._is_waiting_for_all else 1, True
         # Without grants our list of grantors may be outdated, and any other member may know that.
@@ -254,9 +287,11 @@ class Heartbeats:
         return 0, False
 
     def _least_known(self, count: int, asks: bool) -> list[str]:
-        """Choose the ``count`` members to ping in turn (`_in_turn`): those pinged the longest ago.
+        """Return the ``count`` members that were pinged the longest ago.
+
         If this node ``asks`` for pings back, members that have not reported themselves fully synced
-        come first."""
+        come first.
+        """
         fully_synced_in = self._sender.contact.fully_synced_in
         version = self._view.version
         pinged_at = self._renewals.pinged_at
@@ -273,7 +308,8 @@ class Heartbeats:
         A node with an empty directory, an older copy, or a log that a forced reconfiguration has
         abandoned can run a cluster of its own, and would never contact us (`control/identity.py`).
         The grantors call the members that are out or silent. A node that gets no grants calls the
-        grantors, because there may be none left to do the calling."""
+        grantors, because there may be none left to do the calling.
+        """
         missing = [*self._out, *sorted(self.withheld)] if self._grants.is_grantor else []
         if self._lease.is_missing_grantors(now):
             missing += (node for node in self._view.grantors if node != self._settings.id)
@@ -285,27 +321,36 @@ class Heartbeats:
             self._send_info(node, now)
 
     def _send_info(self, node: str, now: float) -> None:
-        """Send `info` to a member's address. No particular node is expected there if the member was
-        removed, or if its address dates from before this node moved."""
+        """Send the description of this cluster (`info`) to a member's address.
+
+        No particular node is expected there if the member was removed, or if its address dates from
+        before this node moved.
+        """
         if member := self._view.members.get(node):
             is_gone = member.state is NodeState.LEFT or member.incarnation in self._before_move
             info = self.info(now, expects="" if is_gone else node)
             self._outbox.append(ToPeer(node, Kind.PEER_CLUSTER, info, b"", 0))
 
     def info(self, now: float, expects: str = "") -> ClusterInfo:
-        """Describe this node's cluster and map history, so that the receiver can detect a stranger,
-        a split brain or an outdated map (`info_received`). ``expects``: the id of the member that
-        should be at the receiver's address, if any."""
+        """Describe this node's cluster and the history of its map.
+
+        The receiver uses this to detect a foreign cluster, a split brain or an outdated map
+        (`info_received`).
+
+        Args:
+            now: Monotonic seconds.
+            expects: The id of the member that should be at the receiver's address, if any.
+        """
         mine = self._view.map
         is_member = bool(self._view.incarnation)
         return ClusterInfo(
-            self._settings.address,
-            mine.founded,
-            mine.recovered_in,
-            mine.recovery,
-            mine.version,
-            mine.voters_since,
-            is_member,
+            address=self._settings.address,
+            founded=mine.founded,
+            recovered_in=mine.recovered_in,
+            recovery=mine.recovery,
+            version=mine.version,
+            voters_since=mine.voters_since,
+            is_member=is_member,
             has_quorum=is_member and self._lease.has_quorum and now < self._lease.held_until,
             cluster=mine.cluster,
             expects=expects,
@@ -314,8 +359,7 @@ class Heartbeats:
     def _ping(
         self, nodes: list[str], now: float, is_fully_synced: bool, asks: bool = False
     ) -> None:
-        """Ping these members. A process that has not joined yet has no incarnation, and sends
-        nothing."""
+        """Ping these members, unless this process has not joined the cluster yet."""
         me = self._ownership.incarnation
         if not me:
             return
@@ -325,22 +369,22 @@ class Heartbeats:
         self._sender.contact.expect(nodes, now)
         version = self._view.version
         ping = Ping(
-            self._settings.id,
-            me,
-            int(now * 1000),
-            version,
-            self._view.map.digest,
-            self.is_leaving,
-            is_fully_synced,
-            not self._grants.confirms,
-            self.hands_over,
-            self._replica_state.missing,
-            asks,
-            self.sole_parts,
-            self._sender.durable,
-            self._sender.has_suspended,
-            self.progress,
-            self.keeps_last_copies,
+            node=self._settings.id,
+            incarnation=me,
+            sent_ms=int(now * 1000),
+            map_version=version,
+            digest=self._view.map.digest,
+            leaving=self.is_leaving,
+            fully_synced=is_fully_synced,
+            awaits=not self._grants.confirms,
+            hands_over=self.hands_over,
+            lacking=self._replica_state.missing,
+            asks=asks,
+            sole_parts=self.sole_parts,
+            commit=self._sender.durable,
+            has_suspended=self._sender.has_suspended,
+            progress=self.progress,
+            keeps_last_copies=self.keeps_last_copies,
         )
         for node in nodes:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
@@ -352,12 +396,14 @@ class Heartbeats:
             self._ping([node], now, is_fully_synced)
 
     def ping_not_sent(self, node: str) -> None:
-        """The link did not take a ping: try again with the next heartbeat."""
+        """Schedule another ping for the next heartbeat, because this one could not be sent."""
         self._renewals.pinged(node, -math.inf)
 
     def send_latencies(self, stats: ShardStats) -> None:
-        """Send our tiers' latencies to a few other members, which need a baseline to detect that a
-        tier of their own is slow (`failover/slow_tiers.py`)."""
+        """Send the latencies of this node's tiers to a few other members.
+
+        They need a baseline to detect that a tier of their own is slow (`failover/slow_tiers.py`).
+        """
         me = self._ownership.incarnation
         for paced in latency_messages(
             self._settings.id, me, stats, self._settings.slowness.samples
@@ -368,8 +414,11 @@ class Heartbeats:
     # --- incoming -------------------------------------------------------------------------------
 
     def answer_ping(self, ping: Ping, now: float) -> Pong:
-        """Answer a ping, with a lease if its sender may have one, and report it to the failure
-        detector. An incarnation that our map does not show gets no lease, and is not reported."""
+        """Answer a ping, with a lease if its sender may have one, and tell the failure detector.
+
+        A sender whose incarnation is not in this node's map gets no lease, and the failure detector
+        is not told of it.
+        """
         member = self._view.members.get(ping.node)
         is_known = member is not None and member.incarnation == ping.incarnation
         lease_s = self._grant(member, now) if member is not None and is_known else 0.0
@@ -381,18 +430,18 @@ class Heartbeats:
         is_fully_synced = ping.fully_synced and (self._grants.is_grantor or self._asks)
         if is_known:
             report = PingReceived(
-                ping.node,
-                ping.incarnation,
-                now,
-                ping.map_version,
-                ping.digest,
-                ping.leaving,
-                is_fully_synced,
-                now + lease_s,
-                ping.lacking,
-                ping.sole_parts,
-                ping.progress,
-                ping.keeps_last_copies,
+                node=ping.node,
+                incarnation=ping.incarnation,
+                at=now,
+                map_version=ping.map_version,
+                digest=ping.digest,
+                leaving=ping.leaving,
+                fully_synced=is_fully_synced,
+                leased_until=now + lease_s,
+                lacking=ping.lacking,
+                sole_parts=ping.sole_parts,
+                progress=ping.progress,
+                keeps_last_copies=ping.keeps_last_copies,
             )
             self._outbox.append(ToControl(report))
             fully_synced_in = ping.map_version if is_fully_synced and not ping.leaving else 0
@@ -400,14 +449,14 @@ class Heartbeats:
             self._sender.contact.note_commit(ping.node, ping.commit)
             self._sender.contact.has_suspended[ping.node] = ping.has_suspended
         return Pong(
-            self._settings.id,
-            self._ownership.incarnation,
-            ping.sent_ms,
-            self._view.version,
-            self._view.map.digest,
-            int(lease_s * 1000),
-            not self._grants.confirms,
-            self._view.map.founded,
+            node=self._settings.id,
+            incarnation=self._ownership.incarnation,
+            sent_ms=ping.sent_ms,
+            map_version=self._view.version,
+            digest=self._view.map.digest,
+            lease_ms=int(lease_s * 1000),
+            awaits=not self._grants.confirms,
+            founded=self._view.map.founded,
         )
 
     def _grant(self, member: Member, now: float) -> float:
@@ -423,7 +472,8 @@ class Heartbeats:
     def _heard(self, message: Ping | Pong, now: float) -> None:
         """Advance the lease handoff and the deduplication window with a ping or a pong.
 
-        Both say which map the sender has applied, and whether it confirms that map as a grantor."""
+        Both say which map the sender has applied, and whether it confirms that map as a grantor.
+        """
         member = self._view.members.get(message.node)
         is_known = member is not None and member.incarnation == message.incarnation
         if is_known and self._replica_state.has_table_of(message.map_version):
@@ -434,14 +484,24 @@ class Heartbeats:
             self._ownership.confirm(message.node, message.incarnation, message.map_version, now)
 
     def too_far(self) -> dict[str, int]:
-        """The round trips in ms to the members that are too far away for the leases."""
+        """Return the members whose round trip is too long for the leases, with that time in ms."""
         limit_s = FAR_SHARE * self._settings.detector.lease_s
         trips = self._round_trips.items()
-        return {node: int(1000 * one.smoothed_s) for node, one in trips if one.smoothed_s > limit_s}
+        return {
+            node: int(1000 * trip.smoothed_s) for node, trip in trips if trip.smoothed_s > limit_s
+        }
 
     def pong_received(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
-        """Take the answer to a ping: extend the lease, and record the contact. A pong from
-        another cluster is ignored."""
+        """Handle the answer to a ping: extend the lease, and record that the member is alive.
+
+        A pong from another cluster is ignored.
+
+        Args:
+            node: The member that was pinged.
+            pong: Its answer.
+            clock_ms: The member's clock when it answered.
+            now: Monotonic seconds.
+        """
         if are_strangers(pong.founded, self._view.map.founded):
             return
         if pong.map_version >= self._view.version + FORCED_RECONFIGURATION_GAP:
@@ -466,15 +526,24 @@ class Heartbeats:
         self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
     def _announce_recovery(self, node: str, now: float) -> None:
-        """Tell a member whose map differs from ours about the forced reconfiguration. Abandoned
-        voters may come back with their old log, elect a leader in it, and never contact us."""
+        """Tell a member whose map differs from ours about the forced reconfiguration.
+
+        Abandoned voters may come back with their old log, elect a leader in it, and never contact
+        us.
+        """
         if self._view.me is not None and self._view.me.votes:
             self._send_info(node, now)
 
     def info_received(self, other: ClusterInfo, member: str = "") -> None:
-        """Compare another node's `info` with ours. Tell the control worker if there is a split
-        brain, if the node belongs to another cluster, or if its map is newer. ``member``: the
-        member on whose link this answer came; empty for a request."""
+        """Compare another node's description of its cluster with this node's own.
+
+        Tell the control worker if there is a split brain, if the node belongs to another cluster,
+        or if its map is newer.
+
+        Args:
+            other: The other node's `info`.
+            member: The member over whose link it came as an answer; empty if it came as a request.
+        """
         ours = self._view.map
         mine = ours.history
         theirs = History(other.recovered_in, other.recovery, other.version)
@@ -501,9 +570,11 @@ class Heartbeats:
 
 
 def _is_missed(member: Member, tier_map: TierMap) -> bool:
-    """Whether `_call_the_missing` should keep contacting a member that is not UP. A removed member
-    is contacted only after a forced reconfiguration, because it may be one of the lost voters, and
-    return with its old log."""
+    """Return whether to keep contacting the address of a member that is not UP.
+
+    A removed member is contacted only after a forced reconfiguration, because it may be one of the
+    lost voters, and return with its old log.
+    """
     is_removed = member.state is NodeState.LEFT
     return member.state is NodeState.DOWN or (is_removed and tier_map.recovered_in > 0)
 
@@ -513,7 +584,8 @@ def neighbours(node: str, others: list[str]) -> list[str]:
 
     The order is by how closely a member follows ``node`` on a circle of hashes. Every member is
     then among the first few of equally many others, and the shards of one machine are not all each
-    other's neighbours, as they would be by name."""
+    other's neighbours, as they would be by name.
+    """
     start = crc32(node.encode())
     return sorted(others, key=lambda other: (crc32(other.encode()) - start) % 2**32)
 
@@ -542,9 +614,11 @@ class Pulse:
         self.due = now + self._interval_s
 
     def join(self, now: float) -> None:
-        """Bring the next heartbeat forward if it is due soon, because another member has just
-        pinged. Idle members thus fall into step, and wake up once for all messages. Busy ones never
-        would, and would only ping twice as often, so this applies at the quiet pace only."""
+        """Send the next heartbeat now if it is due soon, because a ping has woken this node up.
+
+        Idle members thus fall into step, and wake up once for all messages. Busy ones never would,
+        and would only ping twice as often, so this applies at the quiet pace only.
+        """
         if self._interval_s > self._usual_s and now > self.due - self._interval_s / 2:
             self.due = now
 
@@ -563,8 +637,10 @@ class Renewals:
         self._factors: dict[str, int] = {}  # each member's last grant, in multiples of lease_s
 
     def keep(self, nodes: set[str]) -> None:
-        """Forget all members except ``nodes``, so that a restarted member is not pinged at the
-        slower pace of its previous incarnation."""
+        """Forget the ping schedule of all members except ``nodes``.
+
+        A restarted member must not be pinged at the slower pace of its previous incarnation.
+        """
         self.pinged_at = {node: at for node, at in self.pinged_at.items() if node in nodes}
         self._factors = {node: factor for node, factor in self._factors.items() if node in nodes}
 
@@ -578,7 +654,7 @@ class Renewals:
     def due(
         self, nodes: list[str], timeout_multiplier: float, next_beat: float, is_large: bool
     ) -> list[str]:
-        """The members whose ping cannot wait until ``next_beat``.
+        """Return the members whose ping cannot wait until ``next_beat``.
 
         Our own ``timeout_multiplier`` caps the interval, because we expect answers that often. The
         receiver counts the gaps between pings as silences, so they must stay well below its
@@ -590,8 +666,11 @@ class Renewals:
         return [node for node in nodes if next_beat > self._due_at(node, least, most)]
 
     def _due_at(self, node: str, least: int, most: int) -> float:
-        """When the member needs its next ping: after as many heartbeats as its last grant is longer
-        than usual, within the given bounds."""
+        """Return when the member needs its next ping.
+
+        If its last grant was n times the usual lease, the interval is n heartbeats, limited to the
+        range from ``least`` to ``most``.
+        """
         factor = self._factors.get(node, 0)
         heartbeats = max(least, min(factor, most))
         if not factor or heartbeats == 1:
@@ -600,17 +679,19 @@ class Renewals:
 
 
 def latency_messages(node: str, incarnation: str, stats: ShardStats, samples: int) -> list[Paced]:
-    """Build the latency reports for other members. A tier with fewer than ``samples`` operations
-    gets no report, so an idle cluster sends none."""
+    """Build a report of each tier's latency, for other members.
+
+    A tier with fewer than ``samples`` operations gets no report, so an idle cluster sends none.
+    """
     return [
         Paced(
-            node,
-            incarnation,
-            str(tier),
-            int(read.p95_s * 1e6),
-            read.operations,
-            int(write.p95_s * 1e6),
-            write.operations,
+            node=node,
+            incarnation=incarnation,
+            tier=str(tier),
+            read_us=int(read.p95_s * 1e6),
+            reads=read.operations,
+            write_us=int(write.p95_s * 1e6),
+            writes=write.operations,
         )
         for tier, (read, write) in zip(TIERS, stats.paces, strict=True)
         if max(read.operations, write.operations) >= samples

@@ -23,21 +23,28 @@ ELECTION_S = 2.0  # for so long, the lack of a quorum may only mean that a leade
 
 
 class LeaseState(StrEnum):
+    """Whether this node holds its serving lease, and if not, whether the cause is known."""
+
     HELD = "held"
     WAITING = "waiting"  # the lease has lapsed, perhaps briefly: requests get RETRY
     MINORITY = "minority"  # the same, and the cause is known: too few grantors answer
 
 
 def grants_needed(grantors: int, is_grantor: bool) -> int:
-    """How many other grantors must grant a lease: a majority of all grantors, UP or not, counting
-    this node if it is one. The majority overlaps any half that could vote this node out, or confirm
-    the handoff of its slots."""
-    return grantors // 2 + 1 - is_grantor
+    """Return how many other grantors must grant this node's lease.
+
+    A lease needs a majority of all grantors, UP or not, counting this node if it is one. The
+    majority overlaps any half that could vote this node out, or confirm the handoff of its slots.
+    """
+    majority = grantors // 2 + 1
+    return majority - 1 if is_grantor else majority
 
 
 class ServingLease:
-    """This node's permission to serve. The grantors' pongs extend it, and the gate compares
-    ``held_until`` with the time of each request.
+    """This node's time-limited permission to answer requests.
+
+    The grantors' pongs extend it, and the gate compares ``held_until`` with the time of each
+    request.
 
     If the map is on etcd, any node that reaches etcd can change the map, and with it the grantors.
     A node that is cut off from etcd may have an outdated map, so it needs grants from all grantors
@@ -65,8 +72,15 @@ class ServingLease:
     def use_map(
         self, version: int, others: Iterable[str], needed: int, now: float, is_on_etcd: bool = False
     ) -> None:
-        """Take a new map, and count the grants that were waiting for it. ``others``: the other
-        grantors that are UP; ``needed``: see `grants_needed`."""
+        """Apply a new map, and count the grants that were made under it before it arrived.
+
+        Args:
+            version: The map's version.
+            others: The other grantors that are UP.
+            needed: How many of them must grant the lease (`grants_needed`).
+            now: Monotonic seconds.
+            is_on_etcd: Whether etcd keeps the map, instead of Raft.
+        """
         self._needed = needed
         self._is_on_etcd = is_on_etcd
         # A member that just came UP counts only once it has granted: this node may apply the map
@@ -83,8 +97,10 @@ class ServingLease:
         self._recompute()
 
     def joined(self, node: str, version: int) -> None:
-        """Void the earlier grants of a member that began a new incarnation in the map of
-        ``version``. Call this before `use_map`."""
+        """Discard the earlier grants of a member that has rejoined in map ``version``.
+
+        Call this before `use_map`.
+        """
         # Its earlier grants are void:
         # 1. On a busy host B grants us a lease of three seconds, and restarts.
         # 2. The new process knows nothing of that grant. It does not hear us for half a second,
@@ -97,8 +113,10 @@ class ServingLease:
             del self._early[node]
 
     def use_quorum(self, has_quorum: bool, now: float) -> None:
-        """Record whether this node receives every new map. On etcd, that decides how many grants
-        the lease needs."""
+        """Record whether this node has a quorum, and so receives every new map.
+
+        On etcd, that decides how many grants the lease needs.
+        """
         self.has_quorum = has_quorum
         self._no_quorum_since = math.inf if has_quorum else min(self._no_quorum_since, now)
         if self._is_on_etcd:
@@ -107,9 +125,16 @@ class ServingLease:
     def pong(
         self, node: str, sent_at: float, lease_s: float, version: int, now: float, trusted: bool
     ) -> None:
-        """Take an answer to the ping sent at ``sent_at``, which grants ``lease_s`` seconds from
-        then. ``trusted`` False: this node has itself reported the peer, so its grant does not
-        count."""
+        """Record the answer to a ping, and extend the lease if the answer contains a grant.
+
+        Args:
+            node: The member that has answered.
+            sent_at: When the ping was sent.
+            lease_s: The length of the grant, counted from ``sent_at``; 0 for none.
+            version: The version of the member's map.
+            now: Monotonic seconds.
+            trusted: False if this node has itself reported the member. Its grant is then ignored.
+        """
         # `Grants` waits only this long for leases that it does not know. The caller has clamped
         # both of the peer's numbers.
         latest = now + MAX_MULTIPLIER * self._settings.lease_s
@@ -137,23 +162,30 @@ class ServingLease:
         self.held_until = self._enough_since(self._granted)
 
     def _enough_since(self, times: dict[str, float]) -> float:
-        """Reduce one time for each grantor to the latest time that enough grantors for a lease have
-        reached. For the ends of the grants, the result is the end of the lease. For the times of
-        the last pongs, it shows whether this node is in a minority."""
+        """Return the latest time that enough grantors for a lease have reached in ``times``.
+
+        Given the end of each grantor's grant, the result is the end of the lease. Given the time of
+        each grantor's last pong, it shows whether this node is in a minority.
+        """
         needs_all = self._is_on_etcd and not self.has_quorum
         needed = max(self._needed, 1, len(self._others)) if needs_all else self._needed
         return _newest(times, self._others, needed)
 
     def pinged(self, now: float) -> None:
-        """Record that the due pings were sent. If this node was late with them, the peers' silence
-        so far is its own fault, and must not make it conclude that it is in a minority."""
+        """Record that the due pings were sent.
+
+        If this node was late with them, the peers' silence so far is its own fault, and must not
+        make it conclude that it is in a minority.
+        """
         if now - self._pinged_at > self._settings.longest_gap_s:
             self._waiting_since = max(now, self._waiting_since)
         self._pinged_at = now
 
     def is_missing_grantors(self, now: float) -> bool:
-        """Whether this node has no lease, and too few grants are arriving, even late ones. It
-        then looks for its cluster with extra messages at every heartbeat."""
+        """Return whether the lease has ended and too few grants are arriving, even late ones.
+
+        This node then looks for its cluster with extra messages at every heartbeat.
+        """
         # The end of the lease alone must not start that search:
         # 1. On a busy host the grantors fall behind, so their grants have expired on arrival.
         # 2. All members lose their leases, and send the grantors many times the usual messages.
@@ -161,13 +193,17 @@ class ServingLease:
         return now >= self.held_until and now >= self._enough_since(self._granting)
 
     def has_lost_quorum(self, now: float) -> bool:
-        """Whether this node is in a minority, or has long been unable to change the map. In the
-        second case it may still have its lease, but no dead member can be replaced."""
+        """Return whether this node is in a minority, or has long been unable to change the map.
+
+        In the second case it may still have its lease, but no dead member can be replaced.
+        """
         return now > self._no_quorum_since + ELECTION_S or self.state(now) is LeaseState.MINORITY
 
     def state(self, now: float) -> LeaseState:
-        """The state at ``now``. A node without a lease is WAITING as long as anything but a lost
-        quorum could explain that."""
+        """Return the state of the lease at ``now``.
+
+        A node without a lease is WAITING as long as anything but a lost quorum could explain that.
+        """
         if now < self.held_until:
             return LeaseState.HELD
         grace_s = self._settings.quorum_grace_s * self.timeout_multiplier
@@ -183,7 +219,7 @@ class ServingLease:
 
 
 def _newest(times: dict[str, float], nodes: frozenset[str], count: int) -> float:
-    """The ``count``-th newest time of these nodes; infinite if none is needed."""
+    """Return the ``count``-th latest of these nodes' times; infinity if ``count`` is 0."""
     if count == 0:
         return math.inf
     if len(nodes) < count:

@@ -63,8 +63,10 @@ _NEXT = {
 
 
 class SlotOwnership:
-    """The state of each slot at one process of one node. Each time that the process ``token``
-    joins, it gets an incarnation ``token#n``, which starts with no slots.
+    """Tracks which slots this process owns, and which of those it may serve already.
+
+    Each time that the process ``token`` joins, it gets an incarnation ``token#n``, which starts
+    with no slots.
 
     - ``slots``: a `SlotState` for each slot, as bytes, because the gate reads them for every
       request.
@@ -111,8 +113,11 @@ class SlotOwnership:
         return self.slots[slot] != SlotState.NOT_MINE
 
     def use_map(self, new: TierMap, now: float) -> bool:
-        """Take a newer map: release the slots that it gives to others, and begin the handoff of
-        those that it gives to this node. True if the slots or the incarnation may have changed."""
+        """Apply a newer map: release the lost slots, and begin the lease handoff of gained ones.
+
+        Returns:
+            Whether the slots or this node's incarnation may have changed.
+        """
         old, self._map = self._map, new
         self._catch_up_with_peers()
         self._use_grantors(new)
@@ -141,9 +146,14 @@ class SlotOwnership:
         return True
 
     def _joined_without_serving(self, me: Member | None) -> bool:
-        """Adopt a new incarnation of this process that has left the ring unchanged, as when none of
-        its tiers is readable. It owns nothing, but must ping under the new incarnation. True if
-        there was one."""
+        """Adopt a new incarnation of this process that has joined without changing the ring.
+
+        That happens when none of its tiers is readable. The node owns nothing, but must ping under
+        the new incarnation.
+
+        Returns:
+            Whether there was such an incarnation.
+        """
         if me is None or not self._is_ours(me):
             return False
         if me.incarnation == self.incarnation:
@@ -157,8 +167,10 @@ class SlotOwnership:
         return me.process == self._token
 
     def _use_grantors(self, new: TierMap) -> None:
-        """Take the map's grantors. If they are different ones, a handoff in progress needs their
-        confirmation of this very map."""
+        """Adopt the map's grantors.
+
+        If they have changed, a handoff in progress now needs their confirmation of this map.
+        """
         before = self._grantors
         self._grantors = ids = new.grantors
         self._grantors_up = [m for m in new.members if m.id in ids and m.state is NodeState.UP]
@@ -187,9 +199,11 @@ class SlotOwnership:
             self._required = max(self._required, ring_version)
 
     def confirm(self, node: str, incarnation: str, version: int, now: float) -> None:
-        """Record that the grantor ``node`` confirms the map of ``version``, which may complete the
-        handoff. A map newer than ours counts only once we have applied it too, because it may
-        return the slots in HANDOFF to their previous owner."""
+        """Record that the grantor ``node`` confirms map ``version``, which may end the handoff.
+
+        A map newer than ours counts only once we have applied it too, because it may return the
+        slots in HANDOFF to their previous owner.
+        """
         known = self._confirmed.get(node)
         if known is not None and known[0] == incarnation and known[1] >= version:
             return
@@ -222,7 +236,9 @@ class SlotOwnership:
             self._move_all(SlotEvent.CONFIRMED)
 
     def _has_confirmed(self, member: Member) -> bool:
-        """Whether this grantor counts toward the lease handoff: its current incarnation has
-        confirmed the awaited map, or a later one."""
+        """Return whether this grantor's current incarnation has confirmed the awaited map.
+
+        The confirmation of a later map counts too.
+        """
         incarnation, version = self._confirmed.get(member.id, ("", 0))
         return incarnation == member.incarnation and version >= max(self._required, self._awaited)

@@ -35,34 +35,40 @@ class TimeoutMultiplier:
         self._stalled_until = float("-inf")
 
     def silence_ended(self, silence_s: float, now: float) -> None:
-        """Record that a member was heard again after ``silence_s``. A silence longer than the
-        maximum timeout was an outage, and counts once however many members it cut off."""
+        """Record that a member was heard again after ``silence_s``.
+
+        A silence longer than the maximum timeout was an outage, and counts once however many
+        members it cut off.
+        """
         if silence_s > MAX_MULTIPLIER * self._usual_s:
             self.stalled(silence_s, now)
         else:
             self._count(silence_s, now)
 
     def _count(self, silence_s: float, now: float) -> None:
-        """Raise the longest recent silence, from which `factor` follows. The new silence is capped,
-        so that one outlier cannot slow failure detection much."""
+        """Update the longest recent silence, from which `factor` is computed.
+
+        The new silence is capped, so that one outlier cannot slow failure detection much.
+        """
         lately_s = self._longest_lately_s(now)
         silence_s = min(silence_s, 2 * max(lately_s, self._least_s))
         self._longest_s = max(silence_s, lately_s)
         self._at = now
 
     def stalled(self, stalled_s: float, now: float) -> None:
-        """Count the stall of a local worker like a member's silence, since both indicate a busy
-        host. Overlapping stalls count once."""
+        """Count a local worker's stall like a member's silence, since both indicate a busy host.
+
+        Overlapping stalls count once.
+        """
         if now - stalled_s / 2 > self._stalled_until:
             self._stalled_until = now
             self._count(stalled_s, now)
 
     def _longest_lately_s(self, now: float) -> float:
-        """The longest silence, decayed by its age, so that timeouts shrink again on a quiet
-        host."""
+        """Return the longest silence, decayed by its age so that timeouts can shrink again."""
         return float(self._longest_s * 0.5 ** ((now - self._at) / HALVED_S))
 
     def factor(self, now: float) -> float:
-        """The smallest step at which the timeout is safely above the longest recent silence."""
+        """Return the least of STEPS that puts the timeout well above the longest recent silence."""
         needed = WORSE * self._longest_lately_s(now) / self._usual_s
         return next((step for step in STEPS if step >= needed), MAX_MULTIPLIER)

@@ -27,8 +27,12 @@ KEYS = 64  # checked per period
 
 
 class Auditor:
-    """Checks in production that this node's replicas are not stale (invariant I4). ``checked``
-    counts the entries compared, and ``stale`` those older than the owner's, which must be none."""
+    """Checks in production that this node's replicas are not stale (invariant I4).
+
+    Attributes:
+        checked: How many entries were compared with their owner's.
+        stale: How many of them were older than the owner's. This must stay 0.
+    """
 
     def __init__(
         self, view: MapView, store: EntryStore, replica_state: ReplicaState, peers: PeerRequests
@@ -52,8 +56,11 @@ class Auditor:
             self._audit(owner, entries, now)
 
     def _next_entries(self, now: float) -> dict[str, list[Entry]]:
-        """Choose the next sample to audit, grouped by the owner to ask: up to KEYS visible entries
-        in hot, from the next replicated slot that has any."""
+        """Return the next sample of entries to audit, grouped by the owner to ask.
+
+        The sample is up to KEYS visible entries in the hot tier, from the next replicated slot that
+        has any.
+        """
         owner_of = self._replica_state.owner_of
         directory = self._store.directory
         found: defaultdict[str, list[Entry]] = defaultdict(list)
@@ -61,7 +68,9 @@ class Auditor:
         for _ in range(SLOTS):
             self._slot = (self._slot + 1) % SLOTS
             slot = self._slot
-            for entry in () if directory.owned[slot] else directory.entries(slot):
+            if directory.owned[slot]:
+                continue
+            for entry in directory.entries(slot):
                 if self._store.is_visible(entry.key, slot, now):
                     found[owner_of(slot)].append(entry)
                     count += 1
@@ -72,8 +81,11 @@ class Auditor:
         return found
 
     def _audit(self, owner: str, entries: list[Entry], now: float) -> None:
-        """Ask the owner for its versions of these entries. The answer counts only if both nodes had
-        the same map throughout, because otherwise this node may have ceased to be a replica."""
+        """Ask the owner for its versions of these entries, and compare them with the local ones.
+
+        The answer counts only if both nodes had the same map throughout, because otherwise this
+        node may have ceased to be a replica.
+        """
         if not owner:
             return
         under = self._view.version
@@ -88,16 +100,19 @@ class Auditor:
         self._peers.send(owner, Kind.PEEK, Peek(keys), b"", finish, now)
 
     def _compare(self, asked: list[Entry], versions: tuple[int, ...], now: float) -> None:
-        """Count the entries that are older than the owner's. One that has changed or become
-        invisible since the question proves nothing."""
-        for entry, owners in zip(asked, versions, strict=False):
+        """Count the entries that are older than the owner's.
+
+        Entries that have changed or become invisible since the owner was asked are skipped.
+        """
+        for entry, owner_version in zip(asked, versions, strict=False):
             slot = slot_of(entry.key)
             if self._store.directory.get(entry.key, slot) != entry:
                 continue
             if not self._store.is_visible(entry.key, slot, now):
                 continue
             self.checked += 1
-            self.stale += entry.version < owners
+            if entry.version < owner_version:
+                self.stale += 1
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return ("copies_audited", self.checked), ("copies_stale", self.stale)

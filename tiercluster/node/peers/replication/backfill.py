@@ -51,7 +51,8 @@ from .sender import ReplicationSender
 
 MAX_AHEAD_BYTES = 4 * 2**20  # unconfirmed in the stream, so that writes do not wait long
 OUTAGE_S = 30.0  # a tier that is out may have the only copies, and is waited for this long
-OWN_LOOK_S = 0.25  # between two looks at this node's incomplete slots, unless it loses more
+# The time between two scans of this node's incomplete slots, unless it loses more entries.
+OWN_LOOK_S = 0.25
 PAGE_S = 0.0005  # the work of listing a page, beside that for each key
 PAUSE_S = 0.05  # after a page that could not be read
 REPAIRS_S = 0.2  # for which a backfill waits after a repair, as more are likely to come
@@ -88,8 +89,14 @@ class _BackfillJob:
 
 
 class Backfill:
-    """Runs the backfills of the slots that this node owns, at most one for each node. ``entries``
-    and ``bytes`` count what was copied, in either direction."""
+    """Copies the entries of this node's slots to the holders that lack them, itself included.
+
+    At most one backfill runs for each receiving node.
+
+    Attributes:
+        entries: How many entries were copied, in either direction.
+        bytes: The total size of their values.
+    """
 
     def __init__(
         self,
@@ -122,8 +129,11 @@ class Backfill:
         self.entries = self.bytes = 0
 
     def begin(self, node: str, slots: tuple[int, ...], ticket: int) -> None:
-        """Schedule the copying of these slots to ``node``; `tick` does the work. Slots that are
-        partly sent keep their older ticket."""
+        """Schedule the copying of these slots to ``node``; `tick` does the work.
+
+        The ticket tells the receiver which of its losses the backfill makes up for. Slots that are
+        partly sent keep their older ticket.
+        """
         epoch = self._sender.epoch(node)
         job = self._jobs.get(node)
         if job is None or job.epoch != epoch:
@@ -138,15 +148,19 @@ class Backfill:
 
     def repair(self, node: str, keys: Sequence[bytes]) -> None:
         """Schedule the copying of these keys to a replica, or to this node if ``node`` is empty.
-        Any that are not copied will be asked for again."""
+
+        Keys may be dropped, because the receiver asks again for those that it still lacks.
+        """
         if node and not self._sender.epoch(node):
             return
         job = self._repairs.setdefault(node, _BackfillJob(node, 0))
         job.wanted |= dict.fromkeys(keys[: max(MAX_WANTED - len(job.wanted), 0)])
 
     def stop(self) -> None:
-        """Abandon all backfills, as when the holders have changed. Those who still lack entries
-        will ask again."""
+        """Abandon all backfills, as when the holders have changed.
+
+        Nodes that still lack entries will ask again.
+        """
         self._jobs.clear()
         self._repairs.clear()
         self._own_look_at = 0.0
@@ -162,12 +176,15 @@ class Backfill:
         )
 
     def gives_up(self, now: float) -> bool:
-        """Whether to pass over the entries in this node's failed tiers, because backfills have
-        waited long enough for those tiers, or other members stand in for its disk."""
+        """Return whether backfills should skip the entries in this node's failed tiers.
+
+        They do after waiting OUTAGE_S for those tiers, or once other members hold the copies in
+        place of this node's disk.
+        """
         return self._store.tier_health.is_unplaced or now > self._no_outage_at + OUTAGE_S
 
     def _pressure(self, job: _BackfillJob) -> int:
-        """The `Pressure` flags of the node that receives the copies: a replica, or this node."""
+        """Return the `Pressure` flags of the job's receiver, which is a replica or this node."""
         return self._sender.pressure_of(job.node) if job.node else self._tiering.pressure
 
     def _is_due(self, job: _BackfillJob, now: float) -> bool:
@@ -181,7 +198,7 @@ class Backfill:
         return not is_pressed and sender.backlog(job.node) < MAX_AHEAD_BYTES
 
     def _meets_clients(self, job: _BackfillJob, now: float) -> bool:
-        """Whether this node or the job's receiver has clients."""
+        """Return whether this node or the job's receiver is serving clients."""
         has_asked_to_rest = now < self._sender.rests_until(job.node) + QUIET_S
         return has_asked_to_rest or self._background.has_clients(now)
 
@@ -189,13 +206,15 @@ class Backfill:
         return step_of(is_small=self._meets_clients(job, now))
 
     def _pay(self, job: _BackfillJob, now: float) -> None:
-        """Charge the budget for the job's step, and let the job rest."""
+        """Charge the job's last step to the background budget, and delay its next accordingly."""
         job.due = max(job.due, self._lane.spend(job.unpaid_s, now))
         job.unpaid_s = 0.0
 
     def tick(self, now: float) -> None:
-        """Take one step of each backfill. Drop those that are done, whose stream has ended, or
-        whose receiver has no room."""
+        """Advance each backfill and repair by one step.
+
+        Drop the jobs that are done, whose stream has ended, or whose receiver has no room.
+        """
         if not self._store.has_entries_out:
             self._no_outage_at = now
         if self._completeness.incomplete and _SELF not in self._jobs:
@@ -203,7 +222,7 @@ class Backfill:
         for job in list(self._repairs.values()):
             self._advance_repair(job, now)
         for node, job in list(self._jobs.items()):
-            is_cut = node and not 0 < job.epoch == self._sender.epoch(node)
+            is_cut = node and (job.epoch <= 0 or job.epoch != self._sender.epoch(node))
             if is_cut or not job.tickets or self._pressure(job) & Pressure.NO_ROOM:
                 del self._jobs[node]
             elif self._is_due(job, now):
@@ -211,7 +230,10 @@ class Backfill:
                 (self._fetch if job.keys else self._list)(job, now)
 
     def _advance_repair(self, job: _BackfillJob, now: float) -> None:
-        """Copy the next keys. The node's backfill waits, and then asks anew what the node has."""
+        """Start to copy the next keys that a holder has asked for.
+
+        A backfill to the same node pauses meanwhile, and then asks again what that node has.
+        """
         if backfill := self._jobs.get(job.node):
             backfill.due = now + REPAIRS_S
             backfill.check = None
@@ -229,23 +251,29 @@ class Backfill:
             self._lookup.run(query, now)
 
     def _repaired(self, job: _BackfillJob, keys: Keys, outcomes: list[Outcome], now: float) -> None:
-        """Keys that had no room in this step stay for the next, unless all had none."""
+        """Copy the entries that a repair's lookup has found.
+
+        Keys that the lookup has deferred stay queued for the next step, unless it deferred all.
+        """
         job.is_busy = False
         if self._repairs.get(job.node) is not job:
             return
-        is_stuck = all(one is LATER for one in outcomes)
-        for (key, slot), one in zip(keys, outcomes, strict=True):
-            if one is not LATER or is_stuck:
+        is_stuck = all(outcome is LATER for outcome in outcomes)
+        for (key, slot), outcome in zip(keys, outcomes, strict=True):
+            if outcome is not LATER or is_stuck:
                 del job.wanted[key]
             is_ours = self._store.directory.owned[slot]
-            if is_ours and isinstance(one, Found) and (job.node or one.place == REMOTE):
-                self._copy(job, key, slot, one, now)
+            if is_ours and isinstance(outcome, Found) and (job.node or outcome.place == REMOTE):
+                self._copy(job, key, slot, outcome, now)
         self._pay(job, now)
         self._tiering.make_room(now)
 
     def _begin_own(self, now: float) -> None:
-        """Start to fetch from the replicas what this node lacks in the slots that it owns. That
-        takes a look at every incomplete slot, so clients do not wait for it at each tick."""
+        """Start to fetch from the replicas what this node lacks in the slots that it owns.
+
+        This examines every incomplete slot. While there are clients it therefore runs only every
+        OWN_LOOK_S, or after a new loss.
+        """
         is_recent = now < self._own_look_at and self._own_ticket == self._completeness.ticket
         if is_recent and self._background.has_clients(now):
             return
@@ -267,7 +295,8 @@ class Backfill:
 
         To backfill this node, ask the replicas for a page of their keys. To backfill a replica, ask
         which versions the replica has, compare those with our disk, and then list the remaining
-        keys."""
+        keys.
+        """
         if not any(slot >= job.position >> WORD_BITS for slot in job.tickets):
             job.position = 0
             job.check = None
@@ -290,8 +319,10 @@ class Backfill:
             self._walk.keys(listing, partial(self._listed, job, listing.fetched), now)
 
     def _offered(self, job: _BackfillJob, check: Check | None, now: float) -> None:
-        """Save the replica's list of the versions on its disk, so that those entries are not sent
-        again. If no list came, ask again after a pause."""
+        """Save the list of versions on the replica's disk, so that those entries are not sent.
+
+        If no list came, ask again after a pause.
+        """
         job.check = check
         job.is_busy = False
         job.due = now if check else now + PAUSE_S
@@ -317,15 +348,17 @@ class Backfill:
         job.unpaid_s += PAGE_S + work_of(checks=len(keys))
         job.page = [slot for slot in job.page if slot << WORD_BITS < job.position]
         job.keys = [(key, slot_of(key)) for key in keys]
-        job.seen = {address: one for address, one in seen.items() if isinstance(one, Record)}
+        job.seen = {
+            address: record for address, record in seen.items() if isinstance(record, Record)
+        }
         self._fetch(job, now)
 
     def _fetch(self, job: _BackfillJob, now: float) -> None:
-        """Read the values of the page's next keys, from our tiers or from the replicas, so that
-        `_deliver` can copy them."""
+        """Read the values of the page's next keys, locally or from replicas, for `_deliver`."""
         if not job.node:
             job.keys = [(key, slot) for key, slot in job.keys if self._lacks(key, slot, now)]
-        act, seen, job.seen = partial(self._deliver, job), job.seen, {}
+        act = partial(self._deliver, job)
+        seen, job.seen = job.seen, {}
         query = Query(job.keys, act, None, now + 2 * TIMEOUT_S, fetched=seen)
         query.max_bytes = self._step(job, now).size_bytes
         query.shows_out = True
@@ -339,7 +372,9 @@ class Backfill:
 
     def _deliver(self, job: _BackfillJob, outcomes: list[Outcome], now: float) -> None:
         """Copy the entries that the lookup has found, except those that the replica already has.
-        Keys whose outcome is unknown stay for the next step."""
+
+        Keys whose outcome is unknown stay for the next step.
+        """
         job.is_busy = False
         if self._jobs.get(job.node) is not job:
             return
@@ -351,15 +386,17 @@ class Backfill:
         if OUT in outcomes:
             del self._jobs[job.node]
             return
-        keys, job.keys, check, same = job.keys, [], job.check, list[Same]()
-        for (key, slot), one in zip(keys, outcomes, strict=True):
-            if isinstance(one, Unknown):
+        keys, job.keys = job.keys, []
+        check = job.check
+        same = list[Same]()
+        for (key, slot), outcome in zip(keys, outcomes, strict=True):
+            if isinstance(outcome, Unknown):
                 job.keys.append((key, slot))
-            elif one is not None and check and check.has(slot, one.version):
-                same.append((slot, one.version, one.expires))
-                job.unpaid_s += work_of(len(one.value))
-            elif one is not None and (job.node or one.place == REMOTE):
-                self._copy(job, key, slot, one, now)
+            elif outcome is not None and check and check.has(slot, outcome.version):
+                same.append((slot, outcome.version, outcome.expires))
+                job.unpaid_s += work_of(len(outcome.value))
+            elif outcome is not None and (job.node or outcome.place == REMOTE):
+                self._copy(job, key, slot, outcome, now)
         if check:
             self._checks.vouch(check, same)
         self._pay(job, now)
@@ -372,9 +409,9 @@ class Backfill:
             self._end_page(job)
 
     def _note_progress(self, job: _BackfillJob) -> None:
-        """Count each step within a slot, because a whole slot may take minutes."""
+        """Report the progress within each slot, because finishing a slot may take minutes."""
         for slot in job.page:
-            unlisted = max((slot + 1 << WORD_BITS) - job.position, 0)
+            unlisted = max(((slot + 1) << WORD_BITS) - job.position, 0)
             self._background.progress.advance(("slot", job.node, slot), unlisted, len(job.keys))
 
     def _copy(self, job: _BackfillJob, key: bytes, slot: int, found: Found, now: float) -> None:
@@ -392,9 +429,8 @@ class Backfill:
             self._intake.take(found.record(key), slot, found.expires, now)
 
     def _end_page(self, job: _BackfillJob) -> None:
-        """Mark the slots that end within this page as complete, here or through the replica's
-        stream."""
-        done = tuple(slot for slot in job.page if slot + 1 << WORD_BITS <= job.position)
+        """Mark the slots that end within this page as complete on the receiving node."""
+        done = tuple(slot for slot in job.page if (slot + 1) << WORD_BITS <= job.position)
         job.page = job.page[len(done) :]
         if job.check and job.position >= job.check.end:
             job.check = None

@@ -24,7 +24,8 @@ class Barrier:
 
     Attributes:
         stream: The stream to that replica.
-        names: Tells whether it holds an answer about these keys. It holds all that name no key.
+        names: Returns whether an answer about the given keys must wait. Answers to requests
+            without keys always wait.
         seq: The message that the replica must confirm.
         position: The other replicas must remember the changes after this position meanwhile.
         due: The commit that the replica's ledger must make; 0 for none.
@@ -45,10 +46,11 @@ class Barrier:
 
 
 class Barriers:
-    """Raises and lifts the barriers of one owner.
+    """Delays an owner's answers while a replica lacks a change log or a commit to its disk.
 
     Attributes:
-        raised: Empty in a healthy cluster, so requests test that first.
+        raised: The active barriers. The list is empty in a healthy cluster, so requests test that
+            first.
     """
 
     def __init__(self, answers: HeldAnswers, change_log: ChangeLog) -> None:
@@ -57,12 +59,15 @@ class Barriers:
         self.raised: list[Barrier] = []
 
     def await_logs(self, stream: Stream, slots: frozenset[int], position: int) -> None:
-        """Hold the answers about the keys in these slots' logs, which have just been queued."""
+        """Delay answers about the keys in these slots' change logs until the replica has them.
+
+        The logs must have just been queued in the stream.
+        """
         names = partial(self._is_logged, slots)
         self._raise(Barrier(stream, names, stream.seq, position, slots=slots))
 
     def await_commit(self, stream: Stream, message: Message, lagging: Lagging) -> None:
-        """Hold the answers about a confirmed message's keys until the replica's ledger has it."""
+        """Delay answers about a message's keys until the replica has committed it to disk."""
         self._raise(Barrier(stream, lagging.names, message.seq, message.position, due=lagging.due))
 
     def _is_logged(self, slots: Container[int], keys: Sequence[bytes]) -> bool:
@@ -74,7 +79,13 @@ class Barriers:
         self.raised.append(barrier)
 
     def lift(self, stream: Stream, applied: float, durable: float) -> None:
-        """Lift the stream's barriers up to this message and this commit of its replica."""
+        """Remove the barriers that a replica has passed, and stop delaying their answers.
+
+        Args:
+            stream: The stream to the replica.
+            applied: The number of the last message that the replica has applied.
+            durable: The number of the last commit of its ledger.
+        """
         barriers = self.raised
         self.raised = []
         for barrier in barriers:

@@ -66,8 +66,13 @@ class Check:
 
 
 class Checks:
-    """The owner's and the replica's side of a check. ``kept`` counts the entries that owners did
-    not have to send to this node."""
+    """Finds the entries that a replica still has on disk, so that a backfill can skip them.
+
+    This class has both the owner's and the replica's side of the exchange.
+
+    Attributes:
+        kept: How many entries the owners did not have to send to this node.
+    """
 
     def __init__(
         self,
@@ -97,8 +102,10 @@ class Checks:
         then: Callable[[Check | None, float], None],
         now: float,
     ) -> None:
-        """Ask a replica which versions it has on disk, from position ``first`` on. ``then`` gets
-        None if no offer comes."""
+        """Ask a replica which versions it has on disk, from position ``first`` on.
+
+        ``then`` is called with the result, or with None if no valid answer comes.
+        """
 
         def finish(reply: Reply | None, now: float) -> None:
             offer = reply.fields if reply else None
@@ -119,9 +126,11 @@ class Checks:
             then(None, now)
 
     def compare(self, check: Check, then: Callable[[list[Same], float], None], now: float) -> None:
-        """Find the entries in the next range of our disk that the replica has too, so that the
-        backfill need not send their values. ``then`` gets the entries that both nodes have at that
-        moment. The backfill looks up all others by their keys."""
+        """Find the entries in the next range of this node's disk that the replica has too.
+
+        ``then`` is called with the entries that both nodes have at that moment, whose values need
+        not be sent. The backfill looks up all others by their keys.
+        """
         slots = sorted(check.offered)
 
         def known(end: int, now: float) -> None:
@@ -156,9 +165,17 @@ class Checks:
         may_answer: Callable[[Sequence[int], int], bool],
         now: float,
     ) -> Answer | None:
-        """Tell an owner (`ask`) which versions are on a page of our disk, so that its backfill can
-        skip them. None means that the answer follows through the outbox, once the page is read.
-        ``may_answer`` is `ReplicationReceiver.may_answer`."""
+        """Tell an owner which versions are on a page of this disk, so its backfill can skip them.
+
+        Args:
+            request: The owner's `ReplicaVersions` request.
+            origin: Where to send the answer.
+            may_answer: `ReplicationReceiver.may_answer`.
+            now: Monotonic seconds.
+
+        Returns:
+            A refusal, or None if the answer will follow through the outbox once the page is read.
+        """
         asked = request.fields
         assert isinstance(asked, ReplicaVersions)
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
@@ -171,9 +188,9 @@ class Checks:
 
         def known(end: int, now: float) -> None:
             by_slot = {
-                slot: its
+                slot: slot_versions
                 for slot, words in spans(slots, first, end)
-                if (its := [row[-1] for row in self._versions.rows(slot, words)])
+                if (slot_versions := [row[-1] for row in self._versions.rows(slot, words)])
             }
             counts = tuple(map(len, by_slot.values()))
             versions = tuple(chain(*by_slot.values()))
@@ -184,8 +201,10 @@ class Checks:
         return None
 
     def keep(self, keep: Keep) -> None:
-        """Make the entries visible that the owner has declared current. If any is gone by now, the
-        slot needs another backfill."""
+        """Make visible the entries that the owner has declared current.
+
+        If any is gone by now, the slot needs another backfill.
+        """
         count = self._versions.confirm(*keep)
         self.kept += count
         # 1. We offer x. Then the disk evicts it, or fails.

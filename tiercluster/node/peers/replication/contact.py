@@ -34,13 +34,18 @@ class Contact:
         self.handing_over: set[str] = set()  # members that stop once all are fully synced
 
     def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
-        """Track the other members that are UP in a new map. A new incarnation does not inherit the
-        silence or the clock of the previous one, and is watched until it answers."""
+        """Track the other members that are UP in a new map.
+
+        A new incarnation does not inherit the silence or the clock of the previous one, and is
+        watched until it answers.
+        """
         if version != self._version:
             self._version = version
             self._version_at = now
         known, self._incarnations = self._incarnations, incarnations
-        same = {node for node, one in incarnations.items() if known.get(node) == one}
+        same = {
+            node for node, incarnation in incarnations.items() if known.get(node) == incarnation
+        }
         self._heard = {node: at for node, at in self._heard.items() if node in same}
         self._asked &= same
         self.has_suspended = {node: has for node, has in self.has_suspended.items() if node in same}
@@ -52,14 +57,19 @@ class Contact:
         self.handing_over = {n for n in self.handing_over if known.get(n) == incarnations.get(n)}
 
     def ping_received(self, node: str, fully_synced_in: int, hands_over: bool) -> None:
-        """Record whether a member is fully synced, and whether it waits to hand over its slots. A
-        drain needs both facts before it may rely on the member's copies."""
+        """Record whether a member is fully synced, and whether it waits to hand over its slots.
+
+        A drain needs both facts before it may rely on the member's copies.
+        """
         self.fully_synced_in[node] = fully_synced_in
         if hands_over:
             self.handing_over.add(node)
 
     def note_commit(self, node: str, commit: int) -> None:
-        """Record a commit of a member's ledger. A disk that returns without it is an older copy."""
+        """Record the newest known commit of a member's ledger.
+
+        If the member returns with a disk that lacks this commit, the disk is an outdated copy.
+        """
         if commit > self.commits.get(node, 0):
             self.commits[node] = commit
 
@@ -69,22 +79,29 @@ class Contact:
         self.expect(self._incarnations, now)
 
     def expect(self, nodes: Iterable[str], now: float) -> None:
-        """Start timing the silence of these members, so that `silent` names those that answer no
-        ping. A timer that is already running is kept."""
+        """Start timing these members' silence, so that `silent` finds those that answer no ping.
+
+        A timer that is already running is kept.
+        """
         for node in nodes:
             if node in self._incarnations:
                 self._heard.setdefault(node, now)
                 self._asked.add(node)
 
     def watched(self, needed: Collection[str]) -> list[str]:
-        """Return the members to ping: those ``needed``, and those whose answer is outstanding. Stop
-        watching all others."""
+        """Return the members to ping: those ``needed``, and those whose answer is outstanding.
+
+        Stop timing the silence of all others.
+        """
         self._heard = {n: at for n, at in self._heard.items() if n in needed or n in self._asked}
         return list(dict.fromkeys([*needed, *self._heard]))
 
     def pong_received(self, node: str, now: float, map_version: int = 0) -> None:
-        """Reset a watched member's silence. Also note when its map version last rose, because
-        `is_overdue` gives more time to a member that is still applying maps."""
+        """Restart a watched member's silence timer.
+
+        Also note when its map version last rose, because `is_overdue` gives more time to a member
+        that is still applying maps.
+        """
         if node in self._heard:
             self._heard[node] = now
             self._asked.discard(node)
@@ -94,17 +111,22 @@ class Contact:
     def note_clock(
         self, node: str, incarnation: str, clock: float, asked_at: float, now: float
     ) -> None:
-        """Update the estimate of a member's clock, which showed ``clock`` at some time between
-        ``asked_at`` and ``now`` (Cristian, 1989). The estimate moves only as far as these bounds
-        force it to, so a slow answer does not spoil what a quick one has shown."""
+        """Update the estimate of the offset between a member's clock and this node's.
+
+        The member's clock showed ``clock`` at some time between ``asked_at`` and ``now`` (Cristian,
+        1989). The estimate moves only as far as these bounds force it to, so a slow answer does not
+        spoil what a quick one has shown.
+        """
         if self._incarnations.get(node) == incarnation:
             least = clock - now
             most = clock - asked_at
             self._offsets[node] = min(max(self._offsets.get(node, most), least), most)
 
     def clock_ms(self, node: str, now: float) -> int:
-        """``now`` on the member's clock; 0 until the member has answered a ping. A replica counts
-        TTLs from this time, so that a delayed message does not lengthen them."""
+        """Convert ``now`` to milliseconds on the member's clock; 0 until it has answered a ping.
+
+        A replica counts TTLs from this time, so that a delayed message does not lengthen them.
+        """
         offset = self._offsets.get(node)
         return 0 if offset is None else max(math.ceil((now + offset) * 1000), 0)
 
@@ -126,5 +148,5 @@ class Contact:
         self._heard = dict.fromkeys(self._heard, now)
 
     def silent(self, now: float, after_s: float) -> set[str]:
-        """The watched members that have not answered for ``after_s``."""
+        """Return the watched members that have answered no ping for ``after_s``."""
         return {node for node, at in self._heard.items() if now - at > after_s}

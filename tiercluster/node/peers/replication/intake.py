@@ -34,7 +34,15 @@ NO_ROOM = RowState.FULL, RowState.TOO_LARGE
 
 
 class _Wish(NamedTuple):
-    """A row that is to come. The stream brings neither its ``hits`` nor what it may evict."""
+    """What this node knows about a persistent entry of which it expects a copy.
+
+    The replication stream does not carry these facts.
+
+    Attributes:
+        hits: How often the entry has been read.
+        evicts: What may be evicted to make room for it.
+        asked_at: When the owner was last asked for it.
+    """
 
     hits: int
     evicts: Evicts
@@ -42,7 +50,11 @@ class _Wish(NamedTuple):
 
 
 class Intake:
-    """``declined`` counts the copies that were not taken for lack of room."""
+    """Decides which copies of existing entries this node stores when its disk is full.
+
+    Attributes:
+        declined: How many copies were refused for lack of room.
+    """
 
     def __init__(
         self, view: MapView, store: EntryStore, tiering: Tiering, rule: SecondCopies
@@ -53,20 +65,22 @@ class Intake:
         self._rule = rule
         self._log = store.log
         self._budget = store.budget
+        # The entries of which a copy is expected, oldest first; at most MAX_WANTED.
         self._wishes = OrderedDict[bytes, _Wish]()
         self._unasked: list[bytes] = []
         self._postponed: set[int] = set()  # slots that wait for the end of a short outage
-        self._judged: tuple[int, set[str]] = 0, set()  # under this map, and with these outages
+        # The map version and the absent members with which `_postponed` was last examined.
+        self._judged: tuple[int, set[str]] = 0, set()
         self.declined = 0
 
     # --- copies -----------------------------------------------------------------------------------
 
     def takes_all(self, flags: bytes) -> bool:
-        """Whether copies with these flags need no `take`, and may be stored like writes."""
+        """Return whether copies with these flags may all be stored without a check for room."""
         return max(flags) < PERSISTENT and not self._log.is_crowded
 
     def take(self, record: Record, slot: int, expires: float, now: float) -> None:
-        """Store a copy that a backfill has brought, or decline it."""
+        """Store a copy that a backfill has brought, unless the disk has no room for it."""
         store = self._store
         key = record.key
         wish = self._wishes.get(key)
@@ -95,9 +109,11 @@ class Intake:
             store.completeness.thin((slot,))
 
     def place(self, record: Record, slot: int, expires: float, now: float) -> None:
-        """Store an entry that is no new write, with the reads that this node knows of.
+        """Store a copy of an existing entry, and preserve the entry's known hit count.
 
-        Its row is replaced even if it has the same version: only the disk knows that version."""
+        An existing ledger row is replaced even if it has the same version, because its version is
+        recorded only on disk.
+        """
         ledger = self._store.ledger
         wish = self._wishes.pop(record.key, None)
         hits = max(wish.hits if wish else 0, hits_in(ledger.worth(record.key, slot)))
@@ -106,7 +122,7 @@ class Intake:
             ledger.note_hits(record.key, slot, hits)
 
     def tick(self, now: float) -> None:
-        """Have slots backfilled again once the outage is over, or has become long."""
+        """Resume the backfills postponed for a member's outage, once that ends or lasts long."""
         if not self._postponed:
             return
         view = self._view
@@ -135,7 +151,7 @@ class Intake:
     # --- offers -----------------------------------------------------------------------------------
 
     def without_need(self, key: bytes, slot: int, worth: int, now: float) -> RowState | None:
-        """Why there is nothing to fetch of this row; None if this node should have it."""
+        """Return the reason why an offered entry need not be fetched, or None if it should be."""
         store = self._store
         if bytes_in(worth) > self._budget.largest:
             return RowState.HELD if store.ledger.worth(key, slot) else RowState.TOO_LARGE
@@ -143,8 +159,11 @@ class Intake:
         return RowState.HELD if is_here or self._is_beyond_quota(key, worth) else None
 
     def _is_beyond_quota(self, key: bytes, worth: int) -> bool:
-        """Each holder keeps a namespace within its quota by itself. If that is full of valuable
-        rows it has evicted this one, or would evict an equal for it."""
+        """Return whether the quota of the key's namespace leaves no room for this entry.
+
+        Each holder enforces quotas by itself. If a quota is filled with valuable entries, this node
+        has either evicted this entry already, or would evict an equally valuable one for it.
+        """
         account = self._store.accounts.of(key) if self._store.accounts else None
         if account is None:
             return False
@@ -160,8 +179,19 @@ class Intake:
         put_off: Container[int],
         now: float,
     ) -> RowState:
-        """Answer for one row of an offer. ``put_off``: the slots that this node holds only while
-        another restarts."""
+        """Decide whether to fetch one entry that another holder has offered.
+
+        Args:
+            key: The entry's key.
+            slot: The key's slot.
+            worth: The entry's size, cost and hits, packed into one number.
+            offer: The message that contains the entry.
+            put_off: The slots that this node holds only while another member restarts.
+            now: Monotonic seconds.
+
+        Returns:
+            The answer for the offering node.
+        """
         evicts = self._rule.evicts(self._view.node, slot, now)
         if offer.is_last:
             evicts = Evicts.CHEAP if offer.returns else Evicts.ALWAYS
@@ -207,6 +237,6 @@ class Intake:
             self._wishes.popitem(last=False)
 
     def pop_unasked(self) -> list[bytes]:
-        """The keys for which to ask their owners now."""
+        """Remove and return the wanted keys that have yet to be requested from their owners."""
         keys, self._unasked = self._unasked, []
         return keys

@@ -20,7 +20,7 @@ Clear = tuple[bytes, tuple[int, ...], int]  # prefix, slots, version
 
 
 class OwnLag:
-    """This node's lag in one stream, which it reports to the other end."""
+    """Tracks which messages of a stream this node has applied but not yet committed to disk."""
 
     __slots__ = ("_awaited", "_seq", "due")
 
@@ -30,7 +30,7 @@ class OwnLag:
         self.due = 0  # the commit that ends the lag; 0 if there is none
 
     def note(self, ledger: LedgerTable, seq: int, keys: Sequence[bytes], prefix: bytes) -> bool:
-        """Return whether the ledger may lack a change of this message, which is applied here."""
+        """Record an applied message, and return whether its changes still await a ledger commit."""
         due = ledger.due_for((*keys, prefix))
         if due:
             self._seq = max(self._seq, seq)
@@ -38,12 +38,15 @@ class OwnLag:
         return due > 0
 
     def hold_answers(self, ledger: LedgerTable) -> None:
-        """Have the owner's answers wait until the present lag has ended."""
+        """Ask the owner to delay its answers until this node has committed the pending changes."""
         self._awaited = self.due
         ledger.awaited = max(ledger.awaited, self.due)
 
     def report(self, ledger: LedgerTable) -> LedgerLag | None:
-        """A ledger that is void has no dirty keys, and so no lag."""
+        """Return the lag to report to the stream's other end, or None if all is committed.
+
+        A voided ledger has no uncommitted keys, and so no lag.
+        """
         if self.due <= ledger.durable or not (ledger.dirty or ledger.cleared):
             self.due = self._awaited = 0
             return None
@@ -58,17 +61,18 @@ class Lagging(NamedTuple):
     clear: Clear | None
 
     def names(self, keys: Sequence[bytes]) -> bool:
-        """Return whether it changes one of these keys."""
+        """Return whether the message changes any of these keys."""
         is_cleared = self.clear is not None and any(key.startswith(self.clear[0]) for key in keys)
         return is_cleared or not self.keys.isdisjoint(keys)
 
 
 class ReplicaLag:
-    """What an owner remembers of a replica's lag.
+    """An owner's record of the messages that a replica has applied but not committed to disk.
 
     Attributes:
-        messages: The lagging ones, oldest first.
-        unknown_until: The commit before which there are more than these; 0 if there are not.
+        messages: Those messages, oldest first.
+        unknown_until: If ``messages`` has overflowed, the replica's commit after which it is
+            complete again; otherwise 0.
     """
 
     __slots__ = ("_keys", "messages", "unknown_until")
@@ -79,7 +83,11 @@ class ReplicaLag:
         self._keys = 0
 
     def add(self, message: Lagging, *, is_awaited: bool) -> None:
-        """Awaited messages are limited by the answers that wait for them."""
+        """Remember a message that the replica has not committed, up to MAX_LAGGING_KEYS keys.
+
+        A message for which answers wait is always remembered, because the number of waiting answers
+        is limited already.
+        """
         if self._keys < MAX_LAGGING_KEYS or is_awaited:
             self.messages.append(message)
             self._keys += len(message.keys) + 1
@@ -87,7 +95,7 @@ class ReplicaLag:
             self.unknown_until = message.due
 
     def forget(self, durable: float) -> None:
-        """Forget what the commits up to this one have made durable."""
+        """Forget the messages that the replica's commits up to number ``durable`` include."""
         while self.messages and self.messages[0].due <= durable:
             self._keys -= len(self.messages.popleft().keys) + 1
         if self.unknown_until <= durable:

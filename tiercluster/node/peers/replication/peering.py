@@ -43,7 +43,11 @@ LINGER_S = 10.0  # for which the logs stay after the last member is back
 
 
 class Peering:
-    """Opens, sends and closes the logs of changed keys, and restores rows by them."""
+    """Logs the keys that change while a holder is away, so that it can restore all others.
+
+    A slot's log is divided into *intervals*. A new one begins whenever the slot changes its owner
+    or loses a holder.
+    """
 
     def __init__(
         self, view: MapView, store: EntryStore, state: ReplicaState, sender: ReplicationSender
@@ -54,22 +58,26 @@ class Peering:
         self._state = state
         self._sender = sender
         self._map = TierMap()  # the last one that was applied
-        self._began = [0] * SLOTS  # the version with which each slot's interval began, or a later
+        # By slot, an upper bound on the map version with which its current interval began.
+        self._began = [0] * SLOTS
         self._held_in = 0  # the version of the last map in which this node held slots
+        # By slot, the changes that were unsettled when this node or its predecessor stopped.
         self._inherited: Mapping[int, Changes] = {}
         self._saved_logs: dict[int, SlotHistory] = {}  # of an adopted disk, until the next map
         self._unshared: dict[int, Changes] = {}  # unsettled until the replicas have the slot's log
         self._ticket = 0  # of the last loss that the logs know of
+        # When the logs may be discarded; infinite while a member is away.
         self._close_at = inf
 
     def unsettled(
         self, lagging: Container[str] = (), *, only_rows: bool = False
     ) -> defaultdict[int, Changes]:
-        """Return the unsettled changes by slot.
+        """Return, by slot, the changes that some holder or its ledger may still lack.
 
         Args:
-            lagging: Replicas whose ledgers count here, although no answer waits for them.
-            only_rows: Leave out all but the keys that have rows in this node's ledger.
+            lagging: Replicas whose uncommitted changes are included although no answer waits for
+                them.
+            only_rows: Include only the keys that have rows in this node's ledger.
         """
         store = self._store
         found = defaultdict[int, Changes](Changes)
@@ -94,22 +102,29 @@ class Peering:
     def inherit(
         self, version: int, unsettled: Mapping[int, Changes], logs: Iterable[SlotHistory]
     ) -> None:
-        """Continue from an adopted disk, which was written under the map of this version. The next
-        `use_map` logs what was unsettled then, and continues the ``logs``. Nobody may have served
-        their slots since they were saved."""
+        """Take over the change logs from an earlier process's disk, for the next `use_map`.
+
+        Args:
+            version: The map version under which the disk was written.
+            unsettled: By slot, the changes that another holder may have lacked then.
+            logs: The saved logs. No node may have served their slots since they were saved.
+        """
         self._saved_logs = {log.slot: log for log in logs}
         self._held_in = version
         self._inherited = unsettled
 
     def seal(self) -> Mapping[int, Changes]:
-        """Return what is unsettled now, and keep it: the streams end with the next map."""
+        """Return the changes that another holder may lack, and remember them for later calls.
+
+        They are derived from the replication streams, which end with the next map.
+        """
         self._inherited = self.unsettled()
         return self._inherited
 
     # --- the map ----------------------------------------------------------------------------------
 
     def suspend(self) -> None:
-        """Suspend the rows that `ReplicaState` is about to hide."""
+        """Set aside the ledger rows that `ReplicaState` is about to hide, to restore them later."""
         store = self._store
         if store.ledger.is_used and (slots := store.hidden_by(self._state.min_epochs)):
             # Rows have no baseline if only skipped maps hide them:
@@ -120,7 +135,7 @@ class Peering:
             store.suspend(dict.fromkeys(logged, Baseline(self._held_in)), self.unsettled())
 
     def _surely_logged(self) -> set[int]:
-        """Return the slots in which an interval has begun since the last map that was applied."""
+        """Return the slots whose holders have certainly begun to log changes since the last map."""
         old = self._map
         new = self._view.map
         me = self._view.me
@@ -134,8 +149,10 @@ class Peering:
         }
 
     def use_map(self, now: float) -> list[SlotHistory]:
-        """Begin the new intervals, and return the logs to send. Call this after the store has the
-        new slots, and before the sender does."""
+        """Update the change logs for a new map, and return those to send to the replicas.
+
+        Call this after the store has the new slots, and before the sender does.
+        """
         old = self._map
         new = self._map = self._view.map
         self._close_at = inf if _is_anybody_away(new) else now + LINGER_S
@@ -189,14 +206,20 @@ class Peering:
         return moved
 
     def _is_one_change(self, old: TierMap, new: TierMap) -> bool:
-        """Whether the slots have had no holders but those of these two maps."""
+        """Return whether no skipped map between these two can have named other holders."""
         if not old.version or new.recovery != old.recovery:
             return False
         has_run_on = self._view.node in _stayed(old, new)  # so no stop of the cluster was skipped
         return new.follows(old) or (has_run_on and new.previous_holders_version <= old.version)
 
     def _begin_interval(self, slot: int, last: int, *, is_anew: bool) -> SlotLog:
-        """``last``: the version with which the previous interval began."""
+        """Start a new interval in a slot's change log, and return the log.
+
+        Args:
+            slot: The slot. Its log is created if it has none.
+            last: The map version with which the previous interval began.
+            is_anew: Whether this node's copy of the slot has just started from scratch.
+        """
         log = self._logs.setdefault(slot, SlotLog(last, last, lacks=is_anew))
         log.began = self._began[slot]
         if self._store.directory.owned[slot]:
@@ -220,8 +243,11 @@ class Peering:
         log.trim()
 
     def _gives_way(self, slot: int, old: TierMap) -> bool:
-        """Whether this node is to take the slot from a whole replica after a crash (`restart`). It
-        may then serve changes that were unsettled, without knowing which."""
+        """Return whether the slot is to be recovered from a replica that survived a crash intact.
+
+        This node may then serve changes that had not reached all holders, without knowing which
+        (see `restart`).
+        """
         members = self._view.members
         replicas = self._state.table[slot][1:] if old.is_stopped else ()
         return any(members[node].whole_in for node in replicas)
@@ -229,7 +255,7 @@ class Peering:
     # --- losses -----------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Close the logs when they are needed no longer, or send those of slots with a new loss."""
+        """Discard the change logs if nobody needs them; send those of slots that lost entries."""
         if self._unshared and not self._sender.unpeered():
             self._unshared = {}
         if self._logs:
@@ -244,7 +270,10 @@ class Peering:
         self._store.change_log.is_awaited = self._close_at == inf or has_suspended
 
     def _note_losses(self) -> list[int]:
-        """Return the owned slots that have had their first loss since their logs were opened."""
+        """Mark and return the owned slots that have just lost entries for the first time.
+
+        Only losses since a slot's change log was opened count.
+        """
         store = self._store
         lost = store.completeness.lost_since(self._ticket) if self._logs else ()
         self._ticket = store.completeness.ticket
@@ -264,7 +293,7 @@ class Peering:
         return [self._logs[slot].history(slot) for slot in slots if len(table[slot]) > 1]
 
     def follow(self, owner: str, histories: Sequence[SlotHistory]) -> None:
-        """Take the logs in an owner's stream, and restore this node's rows by them."""
+        """Adopt the change logs that an owner has sent, and restore the rows that are unchanged."""
         slots = []
         for history in histories:
             slot = history.slot
@@ -313,7 +342,7 @@ def _begins_interval(was: Sequence[str], nodes: Sequence[str], stayed: set[str])
 
 
 def _stayed(old: TierMap, new: TierMap) -> set[str]:
-    """The members that have the same incarnation in both maps."""
+    """Return the ids of the members that have the same incarnation in both maps."""
     incarnations = {member.incarnation for member in old.members}
     return {member.id for member in new.members if member.incarnation in incarnations}
 

@@ -143,15 +143,19 @@ class ReplicationReceiver:
         self._min_epochs = list(replica_state.min_epochs)  # as of the last `use_min_epochs`
         self.temporary_replicas = TemporaryReplicas(node)
         self._view = view
+        # By owner, how far its stream has been applied. Only current incarnations are listed.
         self._sources: dict[str, _Source] = {}
+        # When backfills may next be requested.
         self._request_at = 0.0
         self.is_asking = self.is_put_off = False
         self._messages_then = 0  # `_messages` at the last request for a backfill
         self._messages = self._applied_ops = self._refused = 0
 
     def use_map(self, now: float) -> None:
-        """Forget the streams of owners that are gone or have restarted, and let the next tick ask
-        for backfills at once."""
+        """Forget the streams of owners that are gone or have restarted.
+
+        The next tick asks for any needed backfills at once.
+        """
         known = {m.id: m.incarnation for m in self._view.map.members if m.state is NodeState.UP}
         for node, source in list(self._sources.items()):
             if known.get(node) != source.incarnation:
@@ -161,8 +165,10 @@ class ReplicationReceiver:
         self.is_asking = True
 
     def use_min_epochs(self) -> None:
-        """Drop the uncommitted suffix of slots whose minimum epoch has changed. Their entries are
-        now invisible, and must not be sent on if this node becomes the owner."""
+        """Forget the uncommitted changes of slots whose minimum epoch has changed.
+
+        Their entries are now invisible, and must not be sent on if this node becomes the owner.
+        """
         before, self._min_epochs = self._min_epochs, list(self._replica_state.min_epochs)
         if self._uncommitted:
             self._uncommitted.pop(
@@ -174,7 +180,8 @@ class ReplicationReceiver:
 
         A slot is *torn* if its divergent writes may belong to one transaction, and the new owner
         has changed the slot since (`uncommitted_suffix`). If that owner goes before its backfill
-        has ended, this method removes the slot's divergent writes."""
+        has ended, this method removes the slot's divergent writes.
+        """
         # 1. A transaction writes x and y. It reaches us but not the other replica B, which takes
         #    over.
         # 2. B writes x, or its backfill brings us the earlier x. B dies before its y arrives.
@@ -185,14 +192,18 @@ class ReplicationReceiver:
             self._forget_divergent_writes(slots)
 
     def _source_of_slot(self) -> Callable[[int], str]:
-        """A function that gives the incarnation of a slot's current owner; "" for none. The
-        uncommitted suffix uses the function to recognize the changes of previous owners."""
+        """Return a function from a slot to its current owner's incarnation, or "" for none.
+
+        The uncommitted suffix uses the function to recognize the changes of previous owners.
+        """
         sources = {member.id: member.incarnation for member in self._view.map.members}
         return lambda slot: sources.get(self._replica_state.owner_of(slot), "")
 
     def use_owners(self, now: float) -> None:
-        """Mark the uncommitted changes of previous owners as divergent, and request a backfill of
-        their slots: the new owners may lack those changes."""
+        """Mark previous owners' uncommitted changes as divergent, and have their slots backfilled.
+
+        The new owners may lack those changes.
+        """
         state = self._replica_state
         slots = self._uncommitted.mark_divergent(self._source_of_slot())
         if slots:
@@ -200,7 +211,7 @@ class ReplicationReceiver:
             self._store.set_min_epochs(state.min_epochs, state.epoch)
 
     def release_unchecked(self, now: float) -> None:
-        """Give up the unchecked entries for which no check will come, to free their space."""
+        """Free the space of hidden, possibly stale entries that no owner is going to validate."""
         store = self._store
         min_epochs = store.directory.min_epochs
         me = self._view.me
@@ -225,9 +236,18 @@ class ReplicationReceiver:
     # --- messages from owners -------------------------------------------------------------------
 
     def replicate(self, request: Request, now: float, is_closing: bool = False) -> Answer:
-        """Apply a message if it is the next one of its stream. The answer says how far the stream
-        is applied, and why the message was refused if it was. A duplicate or a query only gets
-        that answer."""
+        """Apply an owner's message if it is the next one of its stream.
+
+        Duplicates and queries are only answered.
+
+        Args:
+            request: The `Replicate` message, with its values in the body.
+            now: Monotonic seconds.
+            is_closing: Whether this node's store is being closed, so that it must refuse.
+
+        Returns:
+            An answer that says how far the stream is applied, and the reason for any refusal.
+        """
         message = request.fields
         assert isinstance(message, Replicate)
         mine = self._replica_state.incarnation
@@ -268,22 +288,30 @@ class ReplicationReceiver:
         return OK, confirmed, b""
 
     def _count_copies(self, message: Replicate, now: float) -> int:
-        """Take note of a backfill's step, and return the milliseconds until its next."""
+        """Charge received backfill copies to the budget; return the ms the owner should pause."""
         self._checks_due = now + UNCHECKED_S
         ops = zip(message.kinds, message.sizes, strict=True)
         sizes = [size for kind, size in ops if kind == _COPY]
         return self._lane.spend_for_peer(work_of(sum(sizes), len(sizes)), now)
 
     def may_answer(self, slots: Sequence[int], version: int) -> bool:
-        """Whether this node may answer an owner's question about these slots: it replicates them,
-        and their holders are the same in its map and in the owner's map of ``version``."""
+        """Return whether this node may answer an owner's question about these slots.
+
+        It must replicate all of them, and its map must name the same holders as the owner's map,
+        which has ``version``.
+        """
         state = self._replica_state
         is_kept = all(self._node in state.table[slot][1:] for slot in slots)
         return is_kept and state.has_table_of(version)
 
     def _refusal(self, message: Replicate, version: int, mine: str) -> str:
-        """Why the message must not be applied; "" if it may be. ``version``: of the sender's map.
-        ``mine``: this node's incarnation."""
+        """Return why a replication message must not be applied, or "" if it may be.
+
+        Args:
+            message: The owner's message.
+            version: The version of the sender's map.
+            mine: This node's incarnation.
+        """
         if version > self._view.version:
             return _BEHIND
         sender = self._view.map.member(message.node)
@@ -303,9 +331,11 @@ class ReplicationReceiver:
         return _OLD_MAP if version < self._replica_state.since_version else ""
 
     def _apply(self, message: Replicate, body: bytes, now: float) -> None:
-        """Apply an accepted message in one step. Its contents come in the order in which the owner
-        queued them: changes of keys, entries to keep, a prefix delete, and the end of a
-        backfill."""
+        """Apply an accepted message atomically.
+
+        Its contents come in the order in which the owner queued them: changes of keys, entries to
+        keep, a prefix delete, and the end of a backfill.
+        """
         source = self._sources.get(message.node)
         if source is None or source.epoch != message.epoch:
             require(source is None or source.epoch < message.epoch, "stream epochs only rise")
@@ -327,15 +357,14 @@ class ReplicationReceiver:
             self._peering.follow(message.node, message.logs)
         columns = self._apply_ops(message, body, sent_at, now)
         clear = None
-        for keep in keeps_in(message, sent_at) if message.kept else ():
-            if 0 <= keep.slot < SLOTS and self._replica_state.owner_of(keep.slot) == message.node:
-                self._checks.keep(keep)
+        if message.kept:
+            self._apply_keeps(message, sent_at)
         if message.kept or message.backfilled:
             self._checks_due = now + UNCHECKED_S
         if message.cleared and message.prefix:
             table = enumerate(self._replica_state.table)
-            its = {s for s, who in table if who[:1] == (message.node,) and self._node in who}
-            slots = sorted(its.intersection(message.cleared))
+            replicated = {s for s, who in table if who[:1] == (message.node,) and self._node in who}
+            slots = sorted(replicated.intersection(message.cleared))
             self._purge.clear(message.prefix, slots, message.cleared_version, now)
             clear = message.prefix, tuple(slots), message.cleared_version
         if self._store.ledger.dirty or self._store.ledger.cleared:
@@ -351,16 +380,28 @@ class ReplicationReceiver:
             )
         self._tiering.make_room(now)
 
+    def _apply_keeps(self, message: Replicate, sent_at: float) -> None:
+        """Make visible the entries on this disk that their owner has declared current."""
+        for keep in keeps_in(message, sent_at):
+            if 0 <= keep.slot < SLOTS and self._replica_state.owner_of(keep.slot) == message.node:
+                self._checks.keep(keep)
+
     def _note_lag(self, lag: OwnLag, message: Replicate, slots: Sequence[int]) -> None:
-        """The owner's answers wait for this node's ledger only where it stands in for its own."""
+        """Record whether an applied message still awaits a commit of this node's ledger.
+
+        The owner's answers wait for that commit only in slots where this ledger takes the place of
+        the owner's.
+        """
         ledger = self._store.ledger
         is_lagging = lag.note(ledger, message.seq, message.keys, message.prefix)
         if is_lagging and not ledger.stands_in.isdisjoint((*slots, *message.cleared)):
             lag.hold_answers(ledger)
 
     def _add_to_uncommitted(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
-        """Remember the message's changes, which another replica may lack if the owner dies. Forget
-        the earlier changes that, according to the message, have reached all replicas."""
+        """Remember the message's changes, which another replica may lack if the owner dies.
+
+        Forget the earlier changes that, according to the message, have reached all replicas.
+        """
         if self._store.completeness.incomplete:
             self._uncommitted.tear(message.incarnation, ops)
         lag = message.lag
@@ -370,19 +411,22 @@ class ReplicationReceiver:
         self._uncommitted.mark_replicated(message.incarnation, message.replicated, durable)
 
     def _forget_divergent_writes(self, slots: set[int]) -> None:
-        """Remove the divergent writes in these slots that the owner has not overwritten. Otherwise
-        this node could later take over, and serve values that the owner never had."""
+        """Delete a previous owner's writes in these slots that the current owner never had.
+
+        Otherwise this node could later take over, and serve those values.
+        """
         for op in self._uncommitted.pop_divergent_writes(slots):
             self._store.forget(op.key, op.slot)
 
     def _apply_ops(self, message: Replicate, body: bytes, sent_at: float, now: float) -> Batch:
-        """Store a message's changes, and record their idempotency keys so that this node recognizes
-        retries if it becomes the owner. Return the changes as columns."""
-        tiering, slots, values = (
-            self._tiering,
-            slots_of(message.keys),
-            values_of(body, message.sizes),
-        )
+        """Store a message's changes, and return them as columns.
+
+        Their idempotency keys are recorded, so that this node recognizes retries if it becomes the
+        owner.
+        """
+        tiering = self._tiering
+        slots = slots_of(message.keys)
+        values = values_of(body, message.sizes)
         expiries = [NEVER] * len(slots)
         if message.ttls.count(None) < len(slots):
             expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.ttls]
@@ -412,7 +456,9 @@ class ReplicationReceiver:
         marks = message.idempotency_keys[CLIENT_ID_BYTES::IDEMPOTENCY_KEY_BYTES]
         if BY_KEY in marks:
             self._outbox += sets_in(message)
-        for at, mark in enumerate(marks) if marks.count(BY_KEY) < len(marks) else ():
+        if marks.count(BY_KEY) == len(marks):
+            return columns
+        for at, mark in enumerate(marks):
             if mark == BY_KEY:
                 continue
             idempotency_key = message.idempotency_keys[
@@ -432,8 +478,7 @@ class ReplicationReceiver:
     def _remember_write(
         self, idempotency_key: bytes, slot: int, kind: int, version: int, flags: int, value: bytes
     ) -> None:
-        """Rebuild the owner's answer from a replicated change, and save it for the write's
-        retry."""
+        """Rebuild the owner's answer to a replicated write, and save it in case of a retry."""
         client, rid, left_s, is_incr = read_idempotency_key(idempotency_key)
         if kind == _ANSWER:
             answer = (OK, Transacted(), value) if value else NOT_KEPT
@@ -446,7 +491,7 @@ class ReplicationReceiver:
             total = integer_of(value)
             if total is None:
                 return  # not a valid INCR result
-            fields = Counter(True, True, total, version)
+            fields = Counter(found=True, integer=True, value=total, version=version)
         else:
             fields = Stored((version,))
         self._outbox.append(Remembered(client, rid, left_s, (OK, fields, b""), slot))
@@ -474,14 +519,15 @@ class ReplicationReceiver:
             slots = [s for s in wanted if s not in put_off]
             self.is_put_off |= len(slots) < len(wanted)
             if member is not None and slots:
-                self.is_asking, ticket = True, self._store.completeness.ticket
+                self.is_asking = True
+                ticket = self._store.completeness.ticket
                 fields = StartBackfill(
                     self._node, me.incarnation, member.incarnation, tuple(slots), ticket
                 )
                 self._outbox.append(ToPeer(owner, Kind.BACKFILL, fields, b"", 0))
 
     def put_off(self, now: float) -> set[int]:
-        """The slots that get no backfill now; see `TemporaryReplicas`."""
+        """Return the slots whose backfill is postponed because their usual holder is restarting."""
         return self.temporary_replicas.slots(self._view.map, self._contact.handing_over, now)
 
     @property
@@ -492,8 +538,10 @@ class ReplicationReceiver:
         return bool(state.incomplete) and (is_full or not state.backfillable)
 
     def start_backfill(self, request: Request) -> Answer:
-        """As the owner, start the backfill that a replica asks for. Slots that this node does not
-        own, or that the sender does not hold, are ignored."""
+        """As the owner, start the backfill that a replica asks for.
+
+        Slots that this node does not own, or that the sender does not hold, are ignored.
+        """
         message = request.fields
         assert isinstance(message, StartBackfill)
         me = self._view.me
@@ -538,8 +586,7 @@ class TemporaryReplicas:
         self._held: set[int] = set()  # ever since the last of those stops
 
     def use_map(self, tier_map: TierMap, now: float) -> None:
-        """Track what `slots` needs to postpone backfills: when each member made its planned stop,
-        and which slots this node has held ever since the last such stop."""
+        """Record when members made planned stops, and the slots held here since the last stop."""
         before = self._stopped_at
         self._stopped_at = {
             m.id: before.get(m.id, now)
@@ -551,7 +598,7 @@ class TemporaryReplicas:
             self._held = held if self._stopped_at.keys() - before.keys() else held & self._held
 
     def expected(self, tier_map: TierMap, now: float) -> set[str]:
-        """The members that are likely to be back from a planned restart soon."""
+        """Return the members that are likely to be back from a planned restart soon."""
         return {
             m.id
             for m in tier_map.members
@@ -559,15 +606,24 @@ class TemporaryReplicas:
         }
 
     def usual_holders(self, tier_map: TierMap, now: float) -> Sequence[tuple[str, ...]]:
-        """The holders of each slot once those members are back; empty if nothing waits for that."""
+        """Return the holders that each slot will have once the restarting members are back.
+
+        The result is empty if no member is expected back, or during a rebalance.
+        """
         if tier_map.old_ring or not (expected := self.expected(tier_map, now)):
             return ()
         among = serving_nodes(tier_map) | expected
         return ring_of(tier_map).best(among, tier_map.copies, tier_map.unplaced)
 
     def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
-        """The slots whose backfill is postponed now. ``leaving``: the members that wait to hand
-        over their slots, which they can do only when the others are fully synced."""
+        """Return the slots whose backfill is postponed now.
+
+        Args:
+            tier_map: The current map.
+            leaving: The members that wait to hand over their slots. They need all others fully
+                synced, so nothing is postponed while any of them serves.
+            now: Monotonic seconds.
+        """
         if not (usual := self.usual_holders(tier_map, now)):
             return set()
         serving = {m.id for m in tier_map.serving}
@@ -586,7 +642,8 @@ def _is_expected(member: Member, away_s: float) -> bool:
     """Whether a member that stopped ``away_s`` seconds ago is likely to take its slots back soon.
 
     A member that cannot be backfilled serves only once its temporary replicas are complete
-    (`control/replica_health`). If those replicas waited for the member, neither would proceed."""
+    (`control/replica_health`). If those replicas waited for the member, neither would proceed.
+    """
     if not member.is_backfilling:
         return away_s < RESTART_S
     return not member.out_of_sync and member.tier(Tier.COLD).is_usable and away_s < BACKFILLED_S

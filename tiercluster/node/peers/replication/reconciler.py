@@ -63,13 +63,17 @@ from .intake import NO_ROOM, Intake
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
 
-TURN_ROWS = 8192  # looked at in one turn, and the rest of their slot
+# After examining this many rows, a pass finishes the current slot and waits for the next tick.
+TURN_ROWS = 8192
 OFFERED_BYTES = 16 * 2**20  # of the values in one offer
 OFFERED_STEPS = 4  # an offer has the rows for so many steps of a repair
 POLL_S = 0.05  # between two offers of rows that are on their way
-PATIENCE_S = 2.0  # for the next of those to arrive
-MIN_PAUSE_S, MAX_PAUSE_S = 0.5, 300.0  # between two passes
-PAUSE_FACTOR = 10  # times the length of a pass that has achieved nothing, or of its futile share
+# How long to keep offering a batch if none of its rows arrives at the other holders.
+PATIENCE_S = 2.0
+MIN_PAUSE_S = 0.5  # between two passes
+MAX_PAUSE_S = 300.0
+# The pause after a pass is this many times as long as the time wasted on refused rows.
+PAUSE_FACTOR = 10
 YOUNG_S = 0.5  # for which a row may be newer than the one that another holder has evicted
 MAX_UNDECIDED = 8192  # young rows; further ones stay, and count as lacking a copy
 
@@ -79,13 +83,14 @@ _Disk = tuple[str, str, int]  # a member, its incarnation, and the generation of
 
 
 class _Copies(Enum):
-    """What is known of the rows that may lack a copy, and so how they are reported.
+    """Whether the valuable rows are known to have all their copies, which decides what is reported.
 
         any --the holders change--> CHECKING --a pass leaves no row--> COMPLETE
         any --a holder has not taken a row--> LACKING --a pass leaves no row--> COMPLETE
 
     A full disk evicts alone all the time, and gets the row back with the next pass. Those rows are
-    not reported while the state is COMPLETE, or a healthy cluster would never be called safe."""
+    not reported while the state is COMPLETE, or a healthy cluster would never be called safe.
+    """
 
     COMPLETE = auto()
     CHECKING = auto()  # as `rows_to_copy`
@@ -93,7 +98,12 @@ class _Copies(Enum):
 
 
 class Reconciler:
-    """``put_off``: given the time, the slots that this node holds only while another restarts."""
+    """Shares read counts and evictions with a slot's other holders, and restores lost copies.
+
+    A *row* is a persistent entry in the ledger. It is *valuable* if it was costly to compute or is
+    often read. The argument ``put_off`` takes the time, and returns the slots that this node holds
+    only while another member restarts.
+    """
 
     def __init__(
         self,
@@ -122,14 +132,26 @@ class Reconciler:
         self._rule = rule
         self._outbox = outbox
         self._put_off = put_off
-        self._offers = _Offers(view, store, reads, peers, rule, self._evict, background)
-        self._young_after = self._last_row = 0  # numbers of rows
+        self._offers = _Offers(
+            view=view,
+            store=store,
+            reads=reads,
+            peers=peers,
+            rule=rule,
+            evict=self._evict,
+            background=background,
+        )
+        # Rows numbered above `_young_after` were written recently. Every YOUNG_S it advances to
+        # `_last_row`, the ledger's newest row one period earlier.
+        self._young_after = self._last_row = 0
         self._aged_at = -inf
 
     @property
     def lacking(self) -> int:
-        """The valuable rows that may lack a copy. If this node or its disk is leaving: those that
-        may be on no member that stays."""
+        """The number of valuable rows that another holder may lack.
+
+        If this node or its disk is leaving, only rows that no remaining member may have count.
+        """
         return self._offers.lacking
 
     @property
@@ -146,13 +168,13 @@ class Reconciler:
 
     @property
     def at_risk(self) -> int:
-        """The valuable rows that are known to have too few copies."""
+        """The number of valuable rows that are known to have too few copies."""
         offers = self._offers
         return self._rows(offers.short_slots, offers.copies is _Copies.LACKING).values
 
     @property
     def last_copies(self) -> Amount:
-        """The valuable rows that no other member is known to have."""
+        """The number and size of the valuable rows that no other member is known to have."""
         offers = self._offers
         rows = self._rows(offers.sole_slots, offers.copies is not _Copies.COMPLETE)
         return Amount(rows.values, self._store.budget.room_of_rows(rows.size_bytes))
@@ -162,7 +184,10 @@ class Reconciler:
         return self._offers.keeps_last_copies
 
     def _rows(self, slots: set[int], with_lacking: bool) -> Amount:
-        """All valuable rows of these slots; ``with_lacking``: and others that may lack a copy."""
+        """Return the number and size of the valuable rows in these slots.
+
+        If ``with_lacking`` is true, add the rows of other slots that may lack a copy.
+        """
         worths = self._ledger.worths
         whole = worths.valuable.of(slots)
         if not (with_lacking and self.lacking):
@@ -190,7 +215,13 @@ class Reconciler:
         self._offers.tick(now)
 
     def handle(self, args: NoteReads | RowsEvicted | OfferRows | WantRows, now: float) -> Answer:
-        """Take another holder's message. Keys of slots that this node does not hold are ignored."""
+        """Handle another holder's message about reads, evictions, or offered or wanted rows.
+
+        Keys of slots that this node does not hold are ignored.
+
+        Returns:
+            For an offer, a `RowState` for each key. Otherwise an acknowledgment.
+        """
         if self._store.is_sealed:
             return (OK, RowStates(b""), b"") if isinstance(args, OfferRows) else _ACK
         match args:
@@ -205,7 +236,10 @@ class Reconciler:
         return _ACK
 
     def _tell(self, node: str, kind: Kind, make: Callable[[slice], Fields], count: int) -> None:
-        """Send so many keys in as many messages as it takes, without waiting for answers."""
+        """Send ``count`` keys to a node in batches, without waiting for answers.
+
+        ``make`` builds the message for one slice of the keys.
+        """
         for at in range(0, count, MAX_OFFERED_ROWS):
             fields = make(slice(at, at + MAX_OFFERED_ROWS))
             self._outbox.append(ToPeer(node, kind, fields, b"", 0))
@@ -221,7 +255,7 @@ class Reconciler:
     # --- reads ------------------------------------------------------------------------------------
 
     def share_reads(self, now: float) -> None:
-        """Count the latest reads for their rows, here and on the replicas."""
+        """Add the latest reads to the hit counts of their rows, here and on the replicas."""
         ledger = self._ledger
         counts = self._recent.pop(now, is_wanted=ledger.is_used or self._sender.is_on)
         keys = [*zip(counts, slots_of([*counts]), strict=True)]
@@ -231,15 +265,18 @@ class Reconciler:
             worths[key] = with_hits(worth, hits_in(worth) + counts[key])
             if worth:
                 ledger.note_hits(key, slot, hits_in(worths[key]), is_read=True)
-        for node, its in self._by_other_holder(keys).items():
-            note = partial(self._reads_of, tuple(its), tuple(map(worths.__getitem__, its)))
-            self._tell(node, Kind.NOTE_READS, note, len(its))
+        for node, held in self._by_other_holder(keys).items():
+            note = partial(self._reads_of, tuple(held), tuple(map(worths.__getitem__, held)))
+            self._tell(node, Kind.NOTE_READS, note, len(held))
 
     def _reads_of(self, keys: tuple[bytes, ...], worths: tuple[int, ...], some: slice) -> Fields:
         return NoteReads(self._view.node, keys[some], worths[some])
 
     def _note_reads(self, note: NoteReads, now: float) -> None:
-        """A value may have become valuable only after this node had evicted or declined it."""
+        """Record the reads that an owner reports, and tell it which valuable rows are missing here.
+
+        A value may have become valuable only after this node had evicted or declined it.
+        """
         store = self._store
         lacking = list[bytes]()
         for key, slot, worth in zip(note.keys, slots_of(note.keys), note.worths, strict=True):
@@ -256,8 +293,11 @@ class Reconciler:
             self._say_evicted(note.node, lacking, NOT_TO_FOLLOW)
 
     def _note_read_without_row(self, key: bytes, slot: int, hits: int) -> None:
-        """An owner without the row, as one whose disk is out, cannot tell the holders that lack it
-        that it has become valuable. So this node offers it to them."""
+        """Record reads of a key for which the owner has no row, as when its disk has failed.
+
+        Such an owner cannot tell the other holders that the row has become valuable. So this node
+        marks the row, to offer it to them.
+        """
         ledger = self._ledger
         before = ledger.worth(key, slot) if ledger.is_used else 0
         self._store.note_read_elsewhere(key, slot, hits)
@@ -267,7 +307,11 @@ class Reconciler:
     # --- evictions --------------------------------------------------------------------------------
 
     def note_evicted(self, keys: Keys) -> None:
-        """This node's ledger has evicted these entries."""
+        """Tell the other holders that this node's ledger has evicted these entries.
+
+        Args:
+            keys: Pairs of a key and its slot.
+        """
         budget = self._store.budget
         owned = self._store.directory.owned
         if not self._view.map.is_replicating or self._store.is_sealed:
@@ -286,14 +330,17 @@ class Reconciler:
                 self._sender.drop(slot, key)
             else:
                 alone.append((key, slot))
-        for node, its in self._by_other_holder(alone).items():
-            self._say_evicted(node, its, budget.standing)
-        for node, its in self._by_other_holder(wanted_back).items():
-            self._say_evicted(node, its, NOT_TO_FOLLOW)
+        for node, held in self._by_other_holder(alone).items():
+            self._say_evicted(node, held, budget.standing)
+        for node, held in self._by_other_holder(wanted_back).items():
+            self._say_evicted(node, held, NOT_TO_FOLLOW)
 
     def _doubt_misses(self) -> None:
-        """Have misses ask the larger holders, once this disk has been full. Marking each eviction
-        is not enough: a read can find a row gone before the commit is reported."""
+        """Once this disk has been full, make misses consult the holders that have larger disks.
+
+        Marking the slot at each eviction is not enough: a read can find a row gone before the
+        eviction's commit is reported.
+        """
         store = self._store
         slots = self._rule.filled_first(self._view.node).difference(store.completeness.thinned)
         if slots and (self._intake.declined or store.left["evicted"]):
@@ -302,10 +349,10 @@ class Reconciler:
     def _say_too_large(self) -> None:
         keys = [*self._ledger.too_large.items()]
         self._ledger.too_large = {}
-        # The log may take such an entry, but evicts it without a word.
+        # The log may take such an entry, but evicts it without telling the other holders.
         self._store.completeness.thin(slot for _, slot in keys)
-        for node, its in self._by_other_holder(keys).items():
-            self._say_evicted(node, its, NOT_TO_FOLLOW)
+        for node, held in self._by_other_holder(keys).items():
+            self._say_evicted(node, held, NOT_TO_FOLLOW)
 
     def _say_evicted(self, node: str, keys: list[bytes], standing: tuple[int, bool]) -> None:
         def message(some: slice) -> Fields:
@@ -314,7 +361,7 @@ class Reconciler:
         self._tell(node, Kind.ROWS_EVICTED, message, len(keys))
 
     def _follow(self, evicted: RowsEvicted, now: float) -> None:
-        """Evict what another holder has, or else remember that it lacks a copy."""
+        """Handle another holder's evictions: evict each row too, or mark it as lacking a copy."""
         ledger = self._ledger
         budget = self._store.budget
         for key, slot in zip(evicted.keys, slots_of(evicted.keys), strict=True):
@@ -344,7 +391,7 @@ class Reconciler:
     # --- copies -----------------------------------------------------------------------------------
 
     def _consider(self, offer: OfferRows, now: float) -> bytes:
-        """A `RowState` for each key. Those that are wanted are asked for, at their owners."""
+        """Return a `RowState` for each offered key, and ask the owners for the wanted keys."""
         table = self._replica_state.table
         put_off = self._put_off(now)
         states = bytearray()
@@ -367,12 +414,12 @@ class Reconciler:
 
 
 class _Offers:
-    """Offers the rows that may lack a copy to the other holders, in passes.
+    """Repeatedly offers the other holders those persistent entries that they may lack.
 
     Attributes:
-        short_slots: Those of this node that have too few working disks for their copies.
-        sole_slots: Those whose rows no other member can have.
-        too_large: The rows that were too large for another holder in the last pass.
+        short_slots: The slots of this node that have too few working disks for their copies.
+        sole_slots: The slots whose rows no other member can have.
+        too_large: How many rows were too large for another holder in the last pass.
         keeps_last_copies: This node is stopping, and a valuable row has found no room.
 
     ``evict`` removes a key, with its slot, as one that another holder has evicted.
@@ -397,11 +444,15 @@ class _Offers:
         self._evict = evict
         self._lane = background.lane()
         self._progress = background.progress
-        self._undecided: dict[int, float] = {}  # see `evict_if_refused`; when to offer each
-        self._expected: set[str] = set()  # by that rule, when the last pass began
-        self._disks: list[tuple[_Disk, ...]] = [()] * SLOTS  # that should have each slot's rows
+        # By row id, when to offer a row that is to be evicted if refused (`evict_if_refused`).
+        self._undecided: dict[int, float] = {}
+        # The absent members that were expected back soon, when the last pass began.
+        self._expected: set[str] = set()
+        # By slot, the disks of the other members that should have its rows.
+        self._disks: list[tuple[_Disk, ...]] = [()] * SLOTS
         self.is_leaving = False
-        self._needs_all = True  # of those disks; otherwise one
+        # Whether a row must reach all of those disks. Otherwise one is enough.
+        self._needs_all = True
         self.copies = _Copies.COMPLETE
         self.short_slots: set[int] = set()
         self.sole_slots: set[int] = set()
@@ -424,7 +475,7 @@ class _Offers:
 
     @property
     def lacking(self) -> int:
-        """Until the rows of a slot are marked, it counts as one."""
+        """The number of rows that may lack a copy, plus one for each slot not yet examined."""
         return self._ledger.worths.lacking.count + len(self._doubted) if self._can_offer else 0
 
     @property
@@ -432,8 +483,11 @@ class _Offers:
         return self._pass.is_idle and not (self._doubted and self._can_offer)
 
     def evict_if_refused(self, id: int) -> None:
-        """Another holder has evicted this young row, or only an older value of its key. The offer
-        tells which. If the row stayed in one copy, a healthy cluster would not be called safe."""
+        """Schedule an offer of a recently written row, and evict the row if that is refused.
+
+        Another holder has evicted either this row or an older value of its key, and the offer
+        reveals which. If the row stayed in one copy, a healthy cluster would not be called safe.
+        """
         # The offer waits, because it could overtake the stream:
         # 1. The replica evicts x = 1, while x = 2 is on its way there.
         # 2. It is offered x, which it lacks and has no room for.
@@ -442,7 +496,10 @@ class _Offers:
             self._undecided[id] = self._now + YOUNG_S
 
     def use_holders(self, table: Sequence[tuple[str, ...]]) -> None:
-        """A leaving node needs only one copy that stays: that member makes the others."""
+        """Update which disks should have each slot's rows, and recheck the slots that changed.
+
+        A leaving node needs only one copy on a member that stays, which then makes the others.
+        """
         view = self._view
         disks = {
             m.id: (m.id, m.incarnation, m.tier(Tier.COLD).generation)
@@ -460,9 +517,9 @@ class _Offers:
             return
         if needs_all and not self._needs_all:  # one of the holders has confirmed a row, not all
             before = [()] * SLOTS
-        for slot, (was, its) in enumerate(zip(before, self._disks, strict=True)):
+        for slot, (was, current) in enumerate(zip(before, self._disks, strict=True)):
             # If one copy is enough, it may have been on the holder that has gone.
-            if not set(was).issuperset(its) or (its != was and not self._needs_all):
+            if not set(was).issuperset(current) or (current != was and not self._needs_all):
                 self._doubted.add(slot)
         self.is_leaving = is_leaving
         self._needs_all = needs_all
@@ -551,7 +608,10 @@ class _Offers:
             yield batch
 
     def _keys_of(self, ids: list[int]) -> Steps[dict[bytes, int]]:
-        """The ids by key, of the rows that are to be offered and could be read."""
+        """Read the keys of these rows from disk, and return the row ids by key.
+
+        Rows that are unreadable, or need no offer now, are left out.
+        """
         ledger = self._ledger
         worths = self._ledger.worths
         wanted = dict[int, NeedsFetch]()
@@ -570,18 +630,20 @@ class _Offers:
         rows = {}
         for id, (slot, address) in wanted.items():
             if isinstance(record := fetched[address], Record):
-                its_id, expires = ledger.find(record.key, slot) or (0, 0.0)
+                current_id, expires = ledger.find(record.key, slot) or (0, 0.0)
                 is_cleared = self._store.is_cleared(record.key, slot, record.version)
-                if its_id == id and expires > self._now and not is_cleared:
+                if current_id == id and expires > self._now and not is_cleared:
                     rows[record.key] = id
                 else:
                     self._settle(id)
         return rows
 
     def _place(self, rows: dict[bytes, int]) -> Steps[list[int]]:
-        """Get these rows their copies; return a `RowState` for each that still lacks one. A last
-        copy evicts what a write would, but only if no holder takes it as a second copy, and this
-        disk does not return."""
+        """Offer rows to the other holders; return a `RowState` for each that still lacks a copy.
+
+        A leaving node offers the refused rows again, as last copies. Unless its disk is going to
+        return, the receiver then evicts for them whatever it would evict for a write.
+        """
         undecided = {k: id for k, id in rows.items() if self._undecided.get(id, inf) <= self._now}
         left = yield from self._offer(rows, is_last=False)
         self._decide(undecided, left)
@@ -599,7 +661,7 @@ class _Offers:
         return [*left.values()]
 
     def _decide(self, rows: dict[bytes, int], left: dict[bytes, int]) -> None:
-        """Evict those of these rows that a full holder has refused, and take them from ``left``."""
+        """Evict the ``rows`` that a full holder has refused, and remove them from ``left``."""
         ledger = self._ledger
         for key, id in rows.items():
             if left.get(key) == RowState.FULL and ledger.is_open:
@@ -612,8 +674,13 @@ class _Offers:
                 self._undecided.pop(id, None)
 
     def _offer(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, int]]:
-        """Offer these rows until none is wanted any more. So the next ones wait for them. Return
-        why each of the others lacks a copy."""
+        """Repeat the offer of these rows until no holder is still fetching any, or time is up.
+
+        This also keeps the next batch from starting too early.
+
+        Returns:
+            By key, the `RowState` of each row that still lacks a copy.
+        """
         until = self._now + PATIENCE_S
         left = dict[bytes, int]()
         worths = self._ledger.worths
@@ -643,13 +710,17 @@ class _Offers:
         return max(min(takes_s, PATIENCE_S) / 2, POLL_S)
 
     def _ask(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
-        """What the other holders say of each row. One that does not answer may lack it. A last copy
-        is offered only to the first."""
+        """Offer the rows once, and return the `RowState`s that the holders answer for each key.
+
+        No answer counts as LACKING. A last copy is offered only to the first holder.
+        """
         by_node = defaultdict[str, list[bytes]](list)
         worths = self._ledger.worths
         for key, id in rows.items():
             disks = self._disks[id >> ROW_BITS] if worths.get(id) else ()
-            for node, _, _ in disks[:1] if is_last else disks:
+            if is_last:
+                disks = disks[:1]
+            for node, _, _ in disks:
                 by_node[node].append(key)
         calls = []
         for node, keys in by_node.items():

@@ -60,8 +60,10 @@ _NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"
 
 
 class ReplicaReads:
-    """The owner's side: fetches entries and lists of keys from the replicas of incomplete slots. A
-    replica that answers no ping for ``silent_s * timeout_multiplier`` counts as failed."""
+    """Lets an owner fetch entries and lists of keys from the replicas of incomplete slots.
+
+    A replica that answers no ping for ``silent_s * timeout_multiplier`` counts as failed.
+    """
 
     def __init__(
         self,
@@ -92,22 +94,30 @@ class ReplicaReads:
         return slot in self._whole and self.exist(slot)
 
     def get(self, keys: Keys, query: Query, then: Callable[[float], None], now: float) -> bool:
-        """Fetch entries that this owner may lack from all their replicas, so that a local loss does
-        not become a miss.
+        """Ask all replicas for entries that this owner may lack, so a local loss is no miss.
 
-        The outcomes are collected in ``query.from_replicas``. ``then`` is called when all replicas
-        have answered or timed out. False if there is no replica to ask."""
+        Args:
+            keys: Pairs of a key and its slot.
+            query: The lookup. The outcomes are collected in ``query.from_replicas``.
+            then: Called with the time, once all replicas have answered or timed out.
+            now: Monotonic seconds.
+
+        Returns:
+            False if there is no replica to ask. ``then`` is not called in that case.
+        """
         entries = query.from_replicas
         by_node = defaultdict[str, list[bytes]](list)
         for key, slot in keys:
             for node in self._sender.replicas_of(slot):
                 by_node[node].append(key)
         batches = [
-            (node, some[at : at + ASKED_KEYS])
-            for node, some in by_node.items()
-            for at in range(0, len(some), ASKED_KEYS)
+            (node, node_keys[at : at + ASKED_KEYS])
+            for node, node_keys in by_node.items()
+            for at in range(0, len(node_keys), ASKED_KEYS)
         ]
-        waiting, sent_at, refused = len(batches), now, list[bytes]()
+        waiting = len(batches)
+        sent_at = now
+        refused = list[bytes]()
 
         def finish(node: str, asked: list[bytes], reply: Reply | None, now: float) -> None:
             nonlocal waiting
@@ -117,16 +127,18 @@ class ReplicaReads:
             is_silent = reply is None and node in self._sender.contact.silent(now, silent_s)
             unknown: list[Outcome] = [FAILED if is_silent else LATER] * len(asked)
             found = _found(reply, len(asked), sent_at) or unknown
-            for key, one in zip(asked, found, strict=True):
-                if one is None or key not in entries:
+            for key, outcome in zip(asked, found, strict=True):
+                if outcome is None or key not in entries:
                     continue
-                if isinstance(one, Found) and one.place in (DIVERGENT, PARTIAL):
-                    if one.place == DIVERGENT or self._state.was_never_complete(slot_of(key)):
-                        self._adopt(key, one, now)
+                if isinstance(outcome, Found) and outcome.place in (DIVERGENT, PARTIAL):
+                    if outcome.place == DIVERGENT or self._state.was_never_complete(slot_of(key)):
+                        self._adopt(key, outcome, now)
                     else:
                         refused.append(key)
                 elif not isinstance(entries[key], Found):
-                    entries[key] = one._replace(place=REMOTE) if isinstance(one, Found) else one
+                    entries[key] = (
+                        outcome._replace(place=REMOTE) if isinstance(outcome, Found) else outcome
+                    )
             waiting -= 1
             if not waiting:
                 lost = (k for k in refused if k in entries and not isinstance(entries[k], Found))
@@ -151,9 +163,11 @@ class ReplicaReads:
         return bool(batches)
 
     def _adopt(self, key: bytes, divergent_write: Found, now: float) -> None:
-        """Store and replicate a replica's divergent write as our own, so that the older value
-        cannot return after a client has read this one. Like any change, this removes the key from
-        the pending answers, so the key is looked up again."""
+        """Store and replicate a previous owner's write that had reached only a replica.
+
+        Otherwise the older value could return after a client has read this one. Like any change,
+        this removes the key from the pending answers, so the key is looked up again.
+        """
         slot = slot_of(key)
         self._tiering.place_copy(divergent_write.record(key), slot, divergent_write.expires, now)
         self._sender.adopt(slot, key, divergent_write)
@@ -173,9 +187,17 @@ class ReplicaReads:
         most: int = 0,
         to_delete: bool = False,
     ) -> None:
-        """List one page of the replicas' keys in these slots, from position ``first``, for a scan
-        or a backfill. ``then`` gets the keys and the next position, or None if the page must be
-        retried. ``most``: see `ReplicaKeys`."""
+        """List one page of the replicas' keys, for a scan or a backfill.
+
+        Args:
+            prefix: What the keys must begin with; empty for a backfill.
+            slots: The slots to list.
+            first: The position at which the page begins.
+            then: Called with the keys and the next position, or None if the page must be retried.
+            now: Monotonic seconds.
+            most: The page size for each replica; 0 for the default.
+            to_delete: Whether the keys are listed in order to delete them (see `ReplicaKeys`).
+        """
         if not self._sender.unpeered().isdisjoint(slots):
             then(None, now)
             return
@@ -207,8 +229,10 @@ class ReplicaReads:
             is_in_doubt = page and cleared and any(key.startswith(cleared) for key in page[0])
             then(None if is_in_doubt else page, now)
 
-        for node, its in by_node.items():
-            asked = ReplicaKeys(prefix, tuple(its), *divmod(first, 1 << WORD_BITS), most, to_delete)
+        for node, held in by_node.items():
+            asked = ReplicaKeys(
+                prefix, tuple(held), *divmod(first, 1 << WORD_BITS), most, to_delete
+            )
             if not self._peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, TIMEOUT_S):
                 finish(None, now)
         if not by_node:
@@ -216,11 +240,14 @@ class ReplicaReads:
 
 
 def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
-    """Decode a replica's reply into an outcome for each of the ``count`` requested keys: the entry,
-    None for a miss, or LATER if the replica left the key out. The list is empty if the reply is
-    missing or malformed.
+    """Decode a replica's reply into an outcome for each of the ``count`` requested keys.
 
-    TTLs count from the time of the request (``sent_at``), so that a delay cannot lengthen them."""
+    TTLs count from the time of the request (``sent_at``), so that a delay cannot lengthen them.
+
+    Returns:
+        For each key the entry, None for a miss, or LATER if the replica left the key out. The list
+        is empty if the reply is missing or malformed.
+    """
     values = reply.fields if reply else None
     if reply is None or not isinstance(values, Values):
         return []
@@ -241,11 +268,19 @@ def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
 def _joined(
     pages: list[ReplicaPage | None], late: dict[bytes, bool], first: int, hashes: KeyHashes
 ) -> tuple[list[bytes], int] | None:
-    """Merge the replicas' pages into one list of keys and the position of the next page, which
-    starts where the shortest page ends. None if any replica gave no page.
+    """Merge the pages of keys that several replicas have listed.
 
-    ``late``: for each key with a change that the replicas may lack, whether the key exists now.
-    This overrides the pages. ``first``: the position at which the pages begin."""
+    Args:
+        pages: Each replica's page, or None if it gave none.
+        late: For each key with a change that the replicas may lack, whether the key exists now.
+            This overrides the pages.
+        first: The position at which the pages begin.
+        hashes: Gives the position of a key.
+
+    Returns:
+        The keys and the position of the next page, which starts where the shortest page ends. None
+        if any page is missing.
+    """
     given = [page for page in pages if page is not None]
     if len(given) < len(pages):
         return None
@@ -260,7 +295,8 @@ class ReplicaAnswers:
 
     ``may_answer``: whether this node replicates the slots, in its own map and in the owner's
     (`ReplicationReceiver.may_answer`). ``gives_up``: whether backfills have stopped waiting for
-    this node's failed tiers (`Backfill.gives_up`)."""
+    this node's failed tiers (`Backfill.gives_up`).
+    """
 
     def __init__(
         self,
@@ -283,8 +319,12 @@ class ReplicaAnswers:
         self._lane = background.lane()
 
     def get(self, request: Request, origin: Origin, now: float) -> Answer | None:
-        """Answer an owner's request for entries, marking the divergent ones; None if the answer
-        waits for the disk. The holders are checked again after such a wait."""
+        """Answer an owner's request for entries, marking writes that the owner may never have had.
+
+        Returns:
+            The answer, or None if it will follow after a disk read. The slots' holders are checked
+            again after that read.
+        """
         asked = request.fields
         assert isinstance(asked, ReplicaGet)
         slots = slots_of(asked.keys)
@@ -295,15 +335,15 @@ class ReplicaAnswers:
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             if not self._may_answer(slots, request.map_version):
                 return _NO_REPLICA
-            sizes = [MISS if one is None else LEFT_OUT for one in outcomes]
-            gathering = Gathering(True, sizes, [0] * count, [b""] * count)
-            for index, one in enumerate(outcomes):
-                if isinstance(one, Found) and divergent_writes[index]:
+            sizes = [MISS if outcome is None else LEFT_OUT for outcome in outcomes]
+            gathering = Gathering(meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count)
+            for index, outcome in enumerate(outcomes):
+                if isinstance(outcome, Found) and divergent_writes[index]:
                     place = PARTIAL if slots[index] in in_doubt else DIVERGENT
-                    gathering.fill(index, one._replace(place=place))
-                elif isinstance(one, Found):
-                    value = head_of(one.value, one.flags) if asked.heads else one.value
-                    gathering.fill(index, one._replace(value=value))
+                    gathering.fill(index, outcome._replace(place=place))
+                elif isinstance(outcome, Found):
+                    value = head_of(outcome.value, outcome.flags) if asked.heads else outcome.value
+                    gathering.fill(index, outcome._replace(value=value))
             if asked.step_bytes:
                 self._lane.spend(work_of(sum(map(len, gathering.values)), checks=count), now)
             return gathering.answer(now, MAX_VALUE_BYTES)
@@ -320,8 +360,14 @@ class ReplicaAnswers:
         return self._lookup.run(query, now)
 
     def keys(self, request: Request, origin: Origin, now: float) -> Answer | None:
-        """Answer an owner's request for a page of keys. The page also names the slots in which this
-        node lacks entries for good, so that the owner can count a loss."""
+        """Answer an owner's request for a page of keys.
+
+        The page also names the slots in which this node lacks entries for good, so that the owner
+        can count a loss.
+
+        Returns:
+            A refusal, or None if the answer goes through the outbox.
+        """
         asked = request.fields
         assert isinstance(asked, ReplicaKeys)
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})

@@ -155,12 +155,12 @@ class ReplicaState:
         return SLOTS - self.min_epochs.count(NOBODYS)
 
     def owner_of(self, slot: int) -> str:
-        """The owner of the slot, "" for none."""
+        """Return the id of the slot's owner, or "" if it has none."""
         kept_by = self.table[slot]
         return kept_by[0] if kept_by else ""
 
     def wanted(self, now: float = math.inf) -> dict[str, list[int]]:
-        """The incomplete slots for which to ask another node for a backfill now, by owner."""
+        """Return the incomplete slots whose backfill should be requested now, by their owner."""
         by_owner: dict[str, list[int]] = {}
         for slot in self._completeness.due(now):
             by_owner.setdefault(self.owner_of(slot), []).append(slot)
@@ -170,8 +170,11 @@ class ReplicaState:
     # --- the map --------------------------------------------------------------------------------
 
     def use_map(self, new: TierMap) -> bool:
-        """Take a newer map: start and stop keeping slots, and hide the entries that a gap may have
-        made stale. True if the table of holders may have changed."""
+        """Apply a newer map: start and stop keeping slots, and hide entries that may be stale.
+
+        Returns:
+            Whether the table of holders may have changed.
+        """
         old, self._map = self._map, new
         self._custody.version = new.version
         self.begun = set()
@@ -208,8 +211,10 @@ class ReplicaState:
         return True
 
     def _write_off_thinned(self, before: Choices) -> None:
-        """Write off the slots of which a holder has gone with rows that had no room here. A drain
-        hands those over, or reports them."""
+        """Record a loss in slots whose departed holder had rows for which this disk had no room.
+
+        Drained members are exempt, because a drain hands such rows over or reports them.
+        """
         gone = {m.id for m in self._map.members if not m.serves and _keeps_disk(m)}
         slots = [
             slot
@@ -227,12 +232,15 @@ class ReplicaState:
     def resume(
         self, held_under: TierMap, saved: Mapping[int, int], incomplete: Iterable[int]
     ) -> None:
-        """Take over the slots of an earlier incarnation after a clean stop, so that its entries
-        stay visible. Call `use_map` next.
+        """Take over an earlier incarnation's slots after a clean stop, keeping its entries visible.
 
-        ``held_under`` is that incarnation's last map, changed to name this incarnation. ``saved``
-        has the slots whose entries are still valid, with their minimum epochs. Those of the
-        other slots are hidden.
+        Call `use_map` next.
+
+        Args:
+            held_under: That incarnation's last map, changed to name this incarnation.
+            saved: The slots whose entries are still valid, with their minimum epochs. The entries
+                of all other slots are hidden.
+            incomplete: The slots in which that incarnation lacked entries.
         """
         me = held_under.member(self._node)
         assert me is not None
@@ -249,13 +257,14 @@ class ReplicaState:
         self._completeness.lose(held - (saved.keys() - incomplete))
 
     def count_lost(self, slots: Iterable[int]) -> None:
-        """Count these slots in ``slots_lost``, for the operator: no other node can supply the
-        entries that they lack."""
+        """Add these slots to ``slots_lost``, because no node can supply their missing entries."""
         self.slots_lost += self._completeness.write_off(slots)
 
     def lacked_by_all(self, slots: Iterable[int]) -> None:
-        """Handle slots whose replicas have all reported that they permanently lack entries. Count
-        such a slot as lost if this node permanently lacks entries of it, too."""
+        """Handle slots whose replicas have all reported that they permanently lack entries.
+
+        Count such a slot as lost if this node permanently lacks entries of it, too.
+        """
         # The map cannot tell whether a remaining holder has all entries:
         # 1. A restarts. B is its temporary replica, and copies nothing. A returns, and backfills.
         # 2. The owner dies. A and B both lack entries, and each counts on the other.
@@ -268,11 +277,16 @@ class ReplicaState:
     def _lost_slots(
         self, before: Choices, incarnations: set[str], has_gap: bool, copies: int
     ) -> list[int]:
-        """The slots that have lost entries with this map: this node lacks some, and no other holder
-        has stayed. ``incarnations``: those that may have had the entries.
+        """Return the slots in which this node lacks entries and no other holder has stayed.
 
         A slot that is new to this node is counted only if the node owns it. With ``replicas = 1``,
         losing the only copy is expected and not counted.
+
+        Args:
+            before: Each slot's holders in the previous map.
+            incarnations: The incarnations that may have had the entries.
+            has_gap: Whether this node has skipped maps in which it may not have been a replica.
+            copies: The number of copies that the previous map required.
         """
         lost = []
         stayed = {m.id for m in self._map.members if m.incarnation in incarnations}
@@ -283,14 +297,13 @@ class ReplicaState:
                 lacks = (is_void or self._completeness.may_lack(slot)) and self._node in kept_by
             else:
                 lacks = kept_by[:1] == (self._node,)
-            is_second_fault = len(was) > (copies == 1)
+            is_second_fault = len(was) > (1 if copies == 1 else 0)
             if lacks and is_second_fault and stayed.intersection(was, kept_by) <= {self._node}:
                 lost.append(slot)
         return lost
 
     def _drop_all(self, old: TierMap) -> bool:
-        """Release every slot, because this process holds nothing in the map. False if it held
-        nothing before either."""
+        """Release every slot, and return whether this process was a holder until now."""
         if not self.incarnation:
             return False
         self.incarnation = ""
@@ -302,9 +315,15 @@ class ReplicaState:
         return True
 
     def _compare(self, before: Choices, has_gap: bool, old: TierMap) -> None:
-        """Update this node's copy of each slot after a change of holders: release the copy, start
-        it from scratch, or close its deduplication window. ``before``: the previous holders.
-        ``has_gap``: this node has skipped maps, under which it may not have been a replica."""
+        """Update this node's copy of each slot after a change of holders.
+
+        An affected copy is released, starts from scratch, or has its deduplication window closed.
+
+        Args:
+            before: Each slot's previous holders.
+            has_gap: Whether this node has skipped maps in which it may not have been a replica.
+            old: The previous map.
+        """
         if self.table is before and not has_gap:
             return
         epoch = self.epoch + 1
@@ -325,8 +344,11 @@ class ReplicaState:
     def _event_for(
         self, slot: int, was: tuple[str, ...], has_gap: bool, has_skipped: bool, old: TierMap
     ) -> CopyEvent | None:
-        """What the new map means for a slot that this node keeps in it; None if the copy stays as
-        it is. ``was``: the slot's holders in the ``old`` map, the owner first."""
+        """Return how the new map affects this node's copy of a slot, or None if it does not.
+
+        This node must hold the slot in the new map. ``was`` lists the slot's holders in the ``old``
+        map, the owner first.
+        """
         node = self._node
         kept_by = self.table[slot]
         owner = kept_by[0]
@@ -362,26 +384,33 @@ class ReplicaState:
             self._completeness.release((slot,), old.version)
 
     def _enter_epoch(self, slot: int, event: CopyEvent) -> None:
-        """Move the slot to its next `CopyState`, and record the current epoch in ``since``. The
-        caller must have raised the epoch first."""
+        """Move the slot to its next `CopyState`, and record the current epoch in ``since``.
+
+        The caller must have raised the epoch first.
+        """
         # In an epoch that the slot has been in before, old entries would pass for new ones.
         require(self.since[slot] < self.epoch, "each event of a slot has a higher epoch")
         self.states[slot] = next_state(self.states[slot], event)
         self.since[slot] = self.epoch
 
     def _forget_writes(self, slot: int, event: CopyEvent) -> None:
-        """Apply the event to the slot, and close the slot's deduplication window. Entries are not
-        affected.
+        """Apply the event to the slot, and stop judging retries by the writes seen so far.
+
+        This closes the slot's deduplication window. Entries are not affected.
 
         After the event, the copy may gain writes that this node never saw, or lose writes that it
         saw. A retry that was judged by the earlier writes could be applied twice, or be
-        acknowledged although its write is gone."""
+        acknowledged although its write is gone.
+        """
         self._enter_epoch(slot, event)
         self.dedup_window.begin(slot)
 
     def _begin(self, slot: int, event: CopyEvent) -> None:
-        """Start the copy from scratch, after a GAINED event or WRITES_MISSED: hide the entries that
-        may be stale (I3), and mark the slot for a backfill if other holders may have entries."""
+        """Start this node's copy of a slot from scratch, after a GAINED event or WRITES_MISSED.
+
+        Hide the entries that may be stale (invariant I3), and mark the slot for a backfill if other
+        holders may have entries.
+        """
         # The entries that this node still has of the slot must not come back:
         # 1. We replicate a key, and then stop keeping its slot. The entry stays in a tier.
         # 2. The key is deleted, and nobody tells us.
@@ -398,13 +427,17 @@ class ReplicaState:
     # --- what the node knows of earlier writes --------------------------------------------------
 
     def was_never_complete(self, slot: int) -> bool:
-        """Whether this node has lacked entries of the slot ever since gaining the slot. Such an
-        owner may adopt even the divergent writes of a transaction (`replica_reads`)."""
+        """Return whether this node has lacked entries of the slot ever since it gained the slot.
+
+        Such an owner may adopt even the divergent writes of a transaction (`replica_reads`).
+        """
         return slot in self._completeness.never_complete
 
     def note_time(self, now: float) -> None:
-        """Record when the current epoch and table began, for decisions about retries. Call this
-        after either has changed."""
+        """Record when the current epoch and table of holders began, for decisions about retries.
+
+        Call this after either has changed.
+        """
         self.dedup_window.use_table(self.table, now)
         if self.epoch > self._noted:
             self._noted = self.epoch
@@ -417,8 +450,10 @@ class ReplicaState:
         return self.since_version <= version <= self._map.version
 
     def is_new(self, slots: Sequence[int], now: float) -> bool:
-        """Whether any of these slots has had an event so recently that a client may still retry a
-        write from before it, of which this node knows nothing."""
+        """Return whether a client may still retry a write to these slots that this node never saw.
+
+        That is possible for NEW_S after a `CopyEvent`, such as a change of owner.
+        """
         return any(now - self._began.get(self.since[slot], -math.inf) < NEW_S for slot in slots)
 
     def began_empty(self, slots: Sequence[int]) -> bool:
@@ -428,14 +463,18 @@ class ReplicaState:
     # --- the writes of the owners ---------------------------------------------------------------
 
     def backfilled(self, owner: str, slots: tuple[int, ...], ticket: int | None = None) -> None:
-        """Mark slots as complete, because their owner has sent all its entries. Slots of other
-        owners are ignored, and so are those with a loss after ``ticket``."""
-        its = [slot for slot in slots if 0 <= slot < SLOTS and self.owner_of(slot) == owner]
-        self._completeness.complete(its, ticket)
+        """Mark slots as complete, because their owner has sent all its entries.
+
+        Slots of other owners are ignored, and so are those with a loss after ``ticket``.
+        """
+        owned = [slot for slot in slots if 0 <= slot < SLOTS and self.owner_of(slot) == owner]
+        self._completeness.complete(owned, ticket)
 
     def doubt(self, slots: Iterable[int], now: float) -> None:
-        """Request a backfill for slots with divergent writes, which their new owners may lack. The
-        entries stay visible until the backfill replaces or removes them."""
+        """Request a backfill for slots in which this node has writes that the new owner may lack.
+
+        The entries stay visible until the backfill replaces or removes them.
+        """
         self.epoch += 1
         self.note_time(now)
         for slot in slots:
@@ -443,9 +482,11 @@ class ReplicaState:
             self._completeness.lose((slot,), DIVERGENT)
 
     def adopted(self, slot: int, now: float) -> None:
-        """Record that this node has taken a divergent write from a replica, without its idempotency
-        key, and so cannot recognize its retry. One reply may bring a thousand such writes, so this
-        must not loop over all slots or epochs."""
+        """Record that this node has taken over a write from a replica without its idempotency key.
+
+        The node therefore cannot recognize a retry of that write. One reply may bring a thousand
+        such writes, so this must not loop over all slots or epochs.
+        """
         self.epoch += 1
         self._enter_epoch(slot, CopyEvent.DIVERGED)
         self.dedup_window.since[slot] = max(self.dedup_window.since[slot], now)
@@ -457,13 +498,15 @@ def _keeps_disk(member: Member) -> bool:
 
 
 def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
-    """Choose the one replica that keeps its copy of a slot when the new owner was not a holder. The
-    replicas may differ, so all others start from scratch. ``owner``: the lost owner.
+    """Choose the one replica that keeps its copy of a slot when the new owner was not a holder.
+
+    The replicas may differ, so all others start from scratch. ``owner`` is the lost owner.
 
     Replicas that were out of sync or catching up, with that owner or with one before it on the
     slot's list, come last, and those without a disk before them. Among the rest, those outside the
     owner's failure domain come first: the others may be dead too, and not voted out yet. A guest is
-    chosen only if there is nobody else."""
+    chosen only if there is nobody else.
+    """
     order = ring_of(old).preference(slot)
     owners = set(order[: order.index(owner) + 1])
     behind = {m.id for m in old.members if not owners.isdisjoint(m.out_of_sync + m.catching_up)}
@@ -476,8 +519,11 @@ def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
 
 
 def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:
-    """Whether the new owner may have writes that ``node`` lacks: both were replicas of a lost
-    owner, whose last writes may have reached only one of them."""
+    """Return whether the new owner may have writes that ``node`` lacks.
+
+    That is so if both were replicas of a lost owner, whose last writes may have reached only one of
+    them.
+    """
     return owner not in (node, was[0]) and was[0] != node and owner in was
 
 
@@ -506,8 +552,11 @@ class DeduplicationWindow:
         self.written_at = -math.inf  # when a client's write last came in a stream
 
     def ready_at(self, agreed_at: float) -> float:
-        """When a backfilling member may take over its slots without failing retries: after
-        ``agreed_at``, and, if clients are writing, once it has watched their writes for WATCH_S."""
+        """Return when a backfilling member may take over its slots without making retries fail.
+
+        That is ``agreed_at`` (see `SlotOwnership`). If clients are writing, the member must first
+        observe their writes for up to WATCH_S more.
+        """
         # With few entries, a backfill is quicker than a slow call:
         # 1. The owner applies a SET, whose answer waits for a replica on a busy host.
         # 2. We backfill, get the value without its idempotency key, and take the slot over.
@@ -515,30 +564,40 @@ class DeduplicationWindow:
         return max(agreed_at, min(agreed_at, self.written_at) + WATCH_S)
 
     def owners_agreed(self, now: float) -> None:
-        """Record that only the table's owners can serve from now on: each previous owner has
-        applied the map or lost its lease."""
+        """Record that every previous owner has applied the current map or lost its lease.
+
+        From now on, only the owners in the current table can serve.
+        """
         if not self._is_agreed:
             self._is_agreed = True
             self._sole_since = [min(since, now) for since in self._sole_since]
 
     def is_sure(self, slots: Iterable[int], began: float) -> bool:
-        """Whether only the last owner of these slots can have applied a write that was first sent
-        at ``began``, and this node was getting that owner's stream by then.
+        """Return whether this node would have seen a write first sent at ``began``, if applied.
+
+        That requires that only the last owner of these slots can have applied the write, and that
+        this node was receiving that owner's stream by then.
 
         If so, an unknown retry is safe to apply even just after a change of owner, when
-        `shard.retries` would otherwise refuse it."""
+        `shard.retries` would otherwise refuse it.
+        """
         return all(began > max(self._sure_since[slot], self.since[slot]) for slot in slots)
 
     def begin(self, slot: int) -> None:
-        """Close the slot's window, because the copy may now hold writes that this node has not
-        seen. The next message from the slot's owner opens a new window."""
+        """Close the slot's window, because the copy may now hold writes that this node never saw.
+
+        The next message from the slot's owner opens a new window.
+        """
         self.since[slot] = math.inf
         self._closed = None
 
     def use_table(self, table: Choices, now: float) -> None:
-        """Shorten the windows of slots whose owner has changed, so that no window covers more than
-        one change of owner. Also open the windows of the slots that this node owns, which need no
-        message from another node."""
+        """Adjust the deduplication windows to a new table of holders.
+
+        Shorten the windows of slots whose owner has changed, so that none covers more than one
+        change of owner. Open the windows of this node's own slots, which need no message from
+        another node.
+        """
         if table is not self._table:
             for slot, (was, kept_by) in enumerate(zip(self._table, table, strict=True)):
                 if was[:1] != kept_by[:1]:
@@ -564,6 +623,7 @@ class DeduplicationWindow:
         """Open the closed windows of this owner's slots.
 
         Its message must prove that the owner uses the same table of holders, and so sends this node
-        every write from now on."""
+        every write from now on.
+        """
         for slot in self.closed().pop(owner, ()):
             self.since[slot] = now

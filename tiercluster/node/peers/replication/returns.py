@@ -30,7 +30,10 @@ AGAIN_S = 0.5  # between two attempts
 
 
 class Returns:
-    """Works off `Completeness.passed_over`, once no tier with entries is out any more."""
+    """Tells other holders when entries that a backfill had to skip are readable again.
+
+    The slots come from `Completeness.passed_over`, once all tiers with entries are back in service.
+    """
 
     def __init__(
         self, view: MapView, store: EntryStore, state: ReplicaState, peers: PeerRequests
@@ -45,7 +48,7 @@ class Returns:
         self._unanswered: list[tuple[int, ...]] = []  # the slots of each message under way
 
     def use_map(self) -> None:
-        """Count the loss if such a slot has left this node: its entries here are given up now."""
+        """Count as lost the skipped, still unreadable entries of slots that have left this node."""
         store = self._store
         slots = self._completeness.passed_over
         if not slots or not store.has_entries_out:
@@ -71,11 +74,11 @@ class Returns:
             for node in self._to_tell(slot):
                 by_node[node].append(slot)
         slots.clear()
-        for node, its in by_node.items():
-            self._tell(node, tuple(its), now)
+        for node, held in by_node.items():
+            self._tell(node, tuple(held), now)
 
     def has_told(self, slots: set[int]) -> bool:
-        """Return whether the others have confirmed all that was ready to be told of these slots."""
+        """Return whether no notification about these slots is still unsent or unanswered."""
         return all(map(slots.isdisjoint, (self._untold, *self._unanswered)))
 
     @property
@@ -85,8 +88,10 @@ class Returns:
 
     @property
     def _is_taking_over(self) -> bool:
-        """Whether this node is about to be the only holder of its slots, so that their present
-        owners would fetch its entries in vain."""
+        """Whether this node is about to become the only holder of its slots.
+
+        Their present owners would then fetch its entries in vain.
+        """
         me = self._view.me
         return self._view.map.copies == 1 and me is not None and me.is_backfilling
 
@@ -112,8 +117,15 @@ class Returns:
             self._untold.update(slots)
 
     def heard(self, told: StartBackfill, version: int) -> Answer:
-        """Another holder has more entries of these slots than this node has been sent. The sender
-        must try again unless its map, of this version, names the same holders as ours."""
+        """Handle another holder's notice that it has entries which this node was never sent.
+
+        Args:
+            told: The notice, with the slots.
+            version: The version of the sender's map.
+
+        Returns:
+            An acknowledgment, or a request to retry if the two maps may name different holders.
+        """
         table = self._state.table
         node = self._view.node
         are_held = all(0 <= slot < SLOTS and node in table[slot] for slot in told.slots)

@@ -109,12 +109,16 @@ class ReplicationSender:
         self._incarnation = ""
         self._ring_version = 0
         self.owned = OwnedSlots(node)
+        # By replica node. After each `use_map` there is exactly one for each of `owned.peers`.
         self._streams: dict[str, Stream] = {}
         self._epoch = 0  # of the newest stream; a receiver refuses messages of older ones
         self.uncommitted = UncommittedSuffix()
         self._position = 0  # bytes queued in slots with more than one replica
-        self._replicated = 0  # of those, the ones before every unconfirmed message
-        self._pressure: dict[str, int] = {}  # of the peers that report any
+        # The position up to which all replicas have confirmed; never above `_position`.
+        self._replicated = 0
+        # By replica, its last `Pressure` flags. Replicas without any are left out.
+        self._pressure: dict[str, int] = {}
+        # The members whose cold tier is readable.
         self._with_disk: set[str] = set()
         self.is_pressed = False
         self.contact = Contact()
@@ -133,9 +137,15 @@ class ReplicationSender:
         now: float,
         logs: Sequence[SlotHistory] = (),
     ) -> None:
-        """Take a new map: give up the answers about keys that have moved, and end and begin streams
-        so that each replica has one. ``table``: the holders of each slot; ``incarnation``: that of
-        this node, "" for none; ``logs``: see `send_logs`."""
+        """Apply a new map: give each replica a stream, and abandon answers about moved keys.
+
+        Args:
+            tier_map: The new map.
+            incarnation: This node's incarnation, or "" if it has none.
+            table: The holders of each slot, the owner first.
+            now: Monotonic seconds.
+            logs: The change logs to send ahead of any later change (`send_logs`).
+        """
         self.now = now
         if incarnation != self._incarnation:
             self._answers.fail_all()
@@ -182,9 +192,11 @@ class ReplicationSender:
         self._check_invariants()
 
     def _check_invariants(self) -> None:
-        """Raise `InvariantError` if the streams do not fit the map. A replica without a stream
-        would silently miss writes (I4), and an answer that waits for no message would wait
-        forever."""
+        """Raise `InvariantError` if the streams do not fit the map.
+
+        A replica without a stream would silently miss writes (I4), and an answer that waits for no
+        message would wait forever.
+        """
         require(self._streams.keys() == self.owned.peers.keys(), "each replica has a stream")
         is_waiting = self._answers.has_dirty or (
             len(self._answers) > 0 and not self._barriers.raised
@@ -195,25 +207,28 @@ class ReplicationSender:
         )
 
     def send_uncommitted(self) -> None:
-        """Send the uncommitted suffix of the slots that this node has taken over. The other
-        replicas of the previous owner may lack those changes."""
+        """Resend the previous owner's last changes in the slots that this node has taken over.
+
+        The other replicas of the previous owner may lack those changes.
+        """
         clears, ops = self.uncommitted.pop(self.owned.replicas)
         for clear in clears:
             self.clear(*clear)
-        for slot, its in groupby(sorted(ops, key=_slot_of), _slot_of):
+        for slot, slot_ops in groupby(sorted(ops, key=_slot_of), _slot_of):
             with self.together(slot):  # they may be of one transaction
-                for op in its:
+                for op in slot_ops:
                     self._queue(op._replace(kind=_RESENT) if op.kind == _PUT else op)
 
     def unreplicated(self) -> list[Change]:
-        """What a clean stop must save for the next incarnation: the changes that another holder may
-        lack."""
+        """Return the changes that another holder may lack, for a clean stop to save."""
         self._keep_unconfirmed(set(self.owned.replicas))
         return self.uncommitted.changes()
 
     def inherit(self, incarnation: str, changes: Iterable[Change]) -> None:
-        """Take over what the previous incarnation's `unreplicated` returned, before any stream
-        begins."""
+        """Load the changes that the previous incarnation's `unreplicated` returned.
+
+        Call this before any stream begins.
+        """
         self._incarnation = incarnation
         for source, ops, clear in changes:
             # Position 1: the owner sends the change again at position 0, and reports 1 or more once
@@ -221,8 +236,10 @@ class ReplicationSender:
             self.uncommitted.add(source, 1, ops, clear)
 
     def _keep_unconfirmed(self, lost: set[int]) -> None:
-        """Move the unconfirmed changes of slots that this node no longer owns to the uncommitted
-        suffix. The new owner may lack them, and this node may own the slots again."""
+        """Save the unconfirmed changes of the ``lost`` slots in the uncommitted suffix.
+
+        The new owner may lack them, and this node may own the slots again.
+        """
         for message in self._unconfirmed():
             ops = [op for op in message.ops if op.slot in lost]
             clear = message.clear
@@ -239,23 +256,30 @@ class ReplicationSender:
         self._streams[node].position = self._position
 
     def _end(self, stream: Stream) -> None:
-        """End the stream to a node, and stop waiting for its confirmations. That is safe because
-        the node is gone, has restarted, or no longer replicates our slots."""
+        """End the stream to a node, and stop waiting for its confirmations.
+
+        That is safe because the node is gone, has restarted, or no longer replicates our slots.
+        """
         self._barriers.lift(stream, inf, inf)
         self._mark_replicated(stream.abandon())
 
     def _give_up_moved(self, is_same_ring: bool) -> None:
-        """Give up answers about keys that this node no longer owns. If the ring has changed,
-        answers about all keys are given up too: they may miss keys that this node has gained."""
+        """Abandon the waiting answers about keys that this node no longer owns.
+
+        If the ring has changed, also abandon answers that cover all keys, such as listings: they
+        may miss keys that this node has gained.
+        """
         owns = self.owned.has_all
         self._answers.give_up(
             lambda held: not owns(held.origin.keys) or not (held.origin.keys or is_same_ring)
         )
 
     def _forget_moved(self) -> None:
-        """Drop the queued changes of slots that this node no longer owns, or that the peer no
-        longer replicates. Resent under the new map, such a change could overwrite a newer value.
-        Messages keep their numbers, so the streams have no holes."""
+        """Drop the queued changes of slots that have left this node, or the stream's replica.
+
+        Resent under the new map, such a change could overwrite a newer value. Messages keep their
+        numbers, so the streams have no holes.
+        """
         for node, stream in self._streams.items():
             gone = stream.forget(partial(self.owned.is_kept_by, node))
             self._answers.confirmed(map(key_of, gone))
@@ -268,12 +292,18 @@ class ReplicationSender:
         return bool(self._streams)
 
     def replicas_of(self, slot: int) -> Sequence[str]:
-        """The replicas of an owned slot."""
+        """Return the replicas of a slot; none unless this node owns it."""
         return self.owned.replicas.get(slot, ())
 
     def can_keep(self, slot: int, needs_disk: bool) -> bool:
-        """Whether a replica of the slot can hold an entry, so that a write can succeed although no
-        tier of this node takes the entry. ``needs_disk``: the entry fits only on disk."""
+        """Return whether a replica could store an entry that no tier of this node takes.
+
+        If so, the write can still succeed.
+
+        Args:
+            slot: The entry's slot.
+            needs_disk: Whether the entry fits only on disk.
+        """
         return any(not needs_disk or node in self._with_disk for node in self.replicas_of(slot))
 
     def watch(self, entries: ReplicaEntries, keys: Sequence[bytes]) -> None:
@@ -297,26 +327,33 @@ class ReplicationSender:
         self._answers.watches.pop(id(entries), None)
 
     def _strike(self, prefix: bytes) -> None:
-        """Remove the keys with this prefix from every `watch`: answers for them may be outdated."""
+        """Invalidate the pending reads from replicas (see `watch`) of keys with this prefix."""
         for entries in self._answers.watches.values():
             for key in [key for key in entries if key.startswith(prefix)]:
                 del entries[key]
 
     def unconfirmed_keys(self, slots: Container[int], now: float) -> dict[bytes, bool]:
-        """The keys in these slots with a change that some replica may lack, and whether each key
-        exists after its last change. `ReplicaReads.keys` corrects the replicas' listings with the
-        result."""
-        ops = (op for one in self._unconfirmed() for op in one.ops if op.kind != _ANSWER)
+        """Return the keys in these slots with a change that some replica may lack.
+
+        Each key maps to whether it exists after its last change. `ReplicaReads.keys` corrects the
+        replicas' listings with the result.
+        """
+        ops = (op for message in self._unconfirmed() for op in message.ops if op.kind != _ANSWER)
         return {op.key: op.kind != _DROP and op.expires > now for op in ops if op.slot in slots}
 
     def unconfirmed_clears(self) -> tuple[bytes, ...]:
-        """The prefixes of the prefix deletes that some replica has not confirmed. A replica's
-        answer about a key with such a prefix could bring a deleted entry back."""
+        """Return the prefixes of the prefix deletes that some replica has not confirmed.
+
+        A replica's answer about a key with such a prefix could bring a deleted entry back.
+        """
         return tuple([message.clear[0] for message in self._unconfirmed() if message.clear])
 
     def unconfirmed_versions(self) -> set[int]:
-        """The versions of the changes that some replica may not have yet. The copy in a backfill
-        is no change: its receiver knows that it lacks entries until that is confirmed."""
+        """Return the versions of the changes that some replica may not have yet.
+
+        Copies sent by a backfill are left out, because their receiver knows that it lacks entries
+        until the backfill ends.
+        """
         ops = (op for message in self._unconfirmed() for op in message.ops)
         return {op.version for op in ops if op.kind != _COPY}
 
@@ -336,8 +373,11 @@ class ReplicationSender:
         return bool(self._ledger.suspended)
 
     def unsettled(self, lagging: Container[str]) -> tuple[list[bytes], list[Clear]]:
-        """Return the changed keys and the prefix deletes that another holder may lack, or a ledger
-        that answers wait for, or that of a replica in ``lagging``."""
+        """Return the changed keys and the prefix deletes that another holder may lack.
+
+        Changes that a replica has applied but not committed to its ledger are included if answers
+        wait for that commit, or if the replica is in ``lagging``.
+        """
         changes = [(ops, clear) for _, ops, clear in self.uncommitted.changes()]
         versions = self.unconfirmed_versions()
         for message in self._unconfirmed():
@@ -355,12 +395,12 @@ class ReplicationSender:
         return keys, clears
 
     def knows_lag(self, node: str, slot: int) -> bool:
-        """Return whether `unsettled` can name all that this replica's ledger lacks in the slot."""
+        """Return whether this node knows all the slot's changes that a replica's disk lacks."""
         is_ours = self.owned.is_kept_by(node, slot)
         return is_ours and not self._streams[node].replica_lag.unknown_until
 
     def send_logs(self, logs: Sequence[SlotHistory]) -> None:
-        """Send these logs to their slots' replicas. Answers about their keys wait for that."""
+        """Send change logs to their slots' replicas; delay answers about their keys meanwhile."""
         for node, stream in self._streams.items():
             if theirs := [log for log in logs if self.owned.is_kept_by(node, log.slot)]:
                 stream.put_logs(theirs, self.now)
@@ -368,12 +408,14 @@ class ReplicationSender:
                 self._barriers.await_logs(stream, slots, self._position)
 
     def unpeered(self) -> set[int]:
-        """Return the slots in which a replica may be about to restore rows, by a log that it has
-        not confirmed yet. Until then, its answers do not prove that a key is absent."""
+        """Return the slots whose change logs some replica has not confirmed yet.
+
+        That replica may be about to restore rows, so its answers do not prove that a key is absent.
+        """
         return set[int]().union(*[barrier.slots for barrier in self._barriers.raised])
 
     def _note_lag(self, stream: Stream, reply: Confirmed, messages: list[Message]) -> None:
-        """Take what a replica says of its ledger, with the messages that it has just confirmed."""
+        """Record which newly confirmed messages a replica has yet to commit to its ledger."""
         if reply.applied + len(stream.unconfirmed) < stream.seq:  # a later reply has overtaken it
             return
         lag = reply.lag
@@ -399,11 +441,11 @@ class ReplicationSender:
     # --- back-pressure --------------------------------------------------------------------------
 
     def pressure(self, slots: Sequence[int]) -> int:
-        """What the replicas of these slots cannot take now, as `Pressure` flags."""
+        """Return the union of the `Pressure` flags that the replicas of these slots report."""
         flags = 0
-        for node, its in self._pressure.items():
+        for node, reported in self._pressure.items():
             if any(self.owned.is_kept_by(node, slot) for slot in slots):
-                flags |= its
+                flags |= reported
         return flags
 
     def pressure_of(self, node: str) -> int:
@@ -428,8 +470,7 @@ class ReplicationSender:
         return is_behind and self._has_several(slots)
 
     def _has_several(self, slots: Sequence[int]) -> bool:
-        """Whether any of these slots has several replicas, which can then differ from each
-        other."""
+        """Return whether any of these slots has several replicas, which can then diverge."""
         return any(len(self.owned.replicas.get(slot, ())) > 1 for slot in slots)
 
     # --- changes --------------------------------------------------------------------------------
@@ -444,7 +485,17 @@ class ReplicationSender:
         value: bytes,
         idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
     ) -> None:
-        """Replicate the key's new value."""
+        """Replicate a key's new value.
+
+        Args:
+            slot: The key's slot. Nothing is sent unless this node owns it and it has replicas.
+            key: The encoded key.
+            version: The version of the new entry.
+            flags: The entry's flags.
+            expires: Its expiry in monotonic seconds, or NEVER.
+            value: Its value.
+            idempotency_key: Lets a replica recognize a retry of the client's request.
+        """
         self._queue(_op((_PUT, slot, key, version, flags, expires, value, idempotency_key)))
 
     def adopt(self, slot: int, key: bytes, found: Found) -> None:
@@ -453,8 +504,11 @@ class ReplicationSender:
         self.put(slot, key, *found[:4])
 
     def put_all(self, batch: Batch, idempotency_key: bytes) -> None:
-        """Replicate the new values of a write to one or more keys. Like `put` for each key, but
-        keys with the same replicas are queued together, which is faster."""
+        """Replicate the new values of a write to one or more keys.
+
+        Like `put` for each key, but keys with the same replicas are queued together, which is
+        faster.
+        """
         if len(batch.keys) == 1:  # there is nothing to group
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
             self.put(slot, key, version, flags, expires, value, idempotency_key)
@@ -477,8 +531,15 @@ class ReplicationSender:
         was_there: bool = False,
         idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
     ) -> None:
-        """Replicate the removal of the key. ``was_there``: the result of the delete, with which a
-        replica answers the client's retry after a failover."""
+        """Replicate the removal of a key.
+
+        Args:
+            slot: The key's slot.
+            key: The encoded key.
+            was_there: The result of the delete, with which a replica answers the client's retry
+                after a failover.
+            idempotency_key: Identifies the client's request, if there is one.
+        """
         self._queue(_op((_DROP, slot, key, 0, was_there, NEVER, b"", idempotency_key)))
 
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
@@ -486,15 +547,18 @@ class ReplicationSender:
         self._queue(_op((_TOUCH, slot, key, version, 0, expires, b"", NO_IDEMPOTENCY_KEY)))
 
     def answered(self, slot: int, key: bytes, idempotency_key: bytes, body: bytes) -> None:
-        """Replicate the answer to a transaction on this key, for its retry at the next owner. An
-        empty ``body`` says that the answer is not kept."""
+        """Replicate the answer to a transaction, so that the next owner can answer its retry.
+
+        An empty ``body`` says that the answer is not kept.
+        """
         self._queue(_op((_ANSWER, slot, key, 0, 0, NEVER, body, idempotency_key)))
 
     @contextmanager
     def together(self, slot: int) -> Iterator[None]:
-        """Put the changes that are queued within this context into one message to each replica of
-        the slot. A replica applies a message in one step, so it never takes over with only some of
-        them."""
+        """Put all changes queued within this context into one message to each replica of the slot.
+
+        A replica applies a message in one step, so it never takes over with only some of them.
+        """
         replicas = self.owned.replicas.get(slot, ())
         streams = [self._streams[node] for node in replicas]
         for stream in streams:
@@ -505,8 +569,10 @@ class ReplicationSender:
             stream.is_pinned = False
 
     def _queue(self, op: Op, nodes: Sequence[str] = ()) -> None:
-        """Queue a change for ``nodes``, by default all replicas of the change's slot. The key
-        counts as unconfirmed (see `must_wait`) until those nodes confirm the change."""
+        """Queue a change for ``nodes``, by default all replicas of the change's slot.
+
+        The key counts as unconfirmed (see `must_wait`) until those nodes confirm the change.
+        """
         replicas = self.owned.replicas.get(op.slot, ())
         if len(replicas) > 1:
             self._position += cost_of((op,))
@@ -517,10 +583,11 @@ class ReplicationSender:
     def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
         """Replicate the removal of the entries with this prefix, up to this version."""
         self._strike(prefix)
-        self._position += OP_BYTES * self._has_several(slots)
+        if self._has_several(slots):
+            self._position += OP_BYTES
         for node, stream in self._streams.items():
-            its = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
-            stream.message(self.now).clear = prefix, its, version
+            held = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
+            stream.message(self.now).clear = prefix, held, version
 
     def send_backfill(
         self,
@@ -533,8 +600,10 @@ class ReplicationSender:
         value: bytes,
         is_optional: bool = True,
     ) -> None:
-        """Send an existing entry to one replica, as part of its backfill. If it ``is_optional``, a
-        full disk may decline it."""
+        """Send an existing entry to one replica, as part of its backfill.
+
+        If ``is_optional`` is true, a replica with a full disk may decline the entry.
+        """
         if self.owned.is_kept_by(node, slot):
             kind = _COPY if is_optional else _PUT
             self._queue(
@@ -548,13 +617,12 @@ class ReplicationSender:
         return stream is not None and stream.copied_in > stream.seq - len(stream.unconfirmed)
 
     def rests_until(self, node: str) -> float:
-        """Return the end of the last rest from copies for which this replica has asked."""
+        """Return the time until which this replica has asked its backfill to pause."""
         stream = self._streams.get(node)
         return stream.rests_until if stream is not None else -NEVER
 
     def keep(self, node: str, keeps: Sequence[Keep]) -> None:
-        """Tell one replica, as part of its backfill, which of the entries on its disk are
-        current."""
+        """Tell one replica, as part of its backfill, which entries on its disk are current."""
         good = [keep for keep in keeps if self.owned.is_kept_by(node, keep.slot)]
         if good and (stream := self._streams.get(node)):
             stream.keep(good, self.now)
@@ -569,16 +637,21 @@ class ReplicationSender:
             message.backfilled += good  # after the ops of the message
 
     def backlog(self, node: str) -> int:
-        """The bytes that this node, or the slowest of several replicas, has yet to confirm; -1 if
-        there is no stream to the node. A backfill pauses while this is high."""
+        """Return the bytes that a replica has yet to confirm, or -1 if it has no stream.
+
+        Where slots have several replicas, the slowest one counts. A backfill pauses while the
+        backlog is high.
+        """
         stream = self._streams.get(node)
         if stream is None:
             return -1
         return max(stream.size, self._position - self._replicated)
 
     def epoch(self, node: str) -> int:
-        """The epoch of the current stream to the node; 0 if there is none. A backfill compares
-        epochs to detect that its stream has ended."""
+        """Return the epoch of the current stream to the node, or 0 if there is none.
+
+        A backfill compares epochs to detect that its stream has ended.
+        """
         stream = self._streams.get(node)
         return stream.epoch if stream is not None else 0
 
@@ -596,8 +669,10 @@ class ReplicationSender:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any change or message is unconfirmed, or not reported as committed. The shard
-        then ticks more often, so that lost messages are resent promptly."""
+        """Whether any change or message is unconfirmed, or not yet reported as committed.
+
+        The shard then ticks more often, so that lost messages are resent promptly.
+        """
         if self._answers.has_dirty or self._barriers.raised:
             return True
         for stream in self._streams.values():  # noqa: SIM110 - asked for each request
@@ -606,8 +681,10 @@ class ReplicationSender:
         return False
 
     def hold(self, origin: Origin, answer: Answer) -> None:
-        """Hold the answer until everything queued so far has been confirmed, so that no client sees
-        a change that could be lost with this node (I4)."""
+        """Delay an answer until the replicas have confirmed everything queued so far.
+
+        Thus no client sees a change that could be lost with this node (invariant I4).
+        """
         newest = [s.unconfirmed[-1].held for s in self._streams.values() if s.unconfirmed]
         if self._barriers.raised:
             newest += self._barriers.holding(origin)
@@ -620,16 +697,21 @@ class ReplicationSender:
         self.now = now
         for stream in self._streams.values():
             stream.position = self._position
-            for message in stream.to_send() if stream.unconfirmed else ():
+            if not stream.unconfirmed:
+                continue
+            for message in stream.to_send():
                 if message.sent_at:
                     self.resent += 1
                 stream.sent(message, now)
                 self._send(stream, message, now)
 
     def _send(self, stream: Stream, message: Message, now: float) -> None:
-        """Send one message, or a query. The message carries the time on the replica's clock, from
-        which TTLs count, and the queued and fully replicated positions and our ledger's lag,
-        by which the replica trims its uncommitted suffix."""
+        """Send one message or query to a replica.
+
+        It carries the time on the replica's clock, from which TTLs count. It also carries the
+        queued position, the fully replicated position and the lag of this node's ledger, by which
+        the replica trims its uncommitted suffix.
+        """
         self.sent += 1
         sent_ms = self.contact.clock_ms(stream.node, now)
         may_lag = self._ledger.dirty or self._ledger.cleared or stream.own_lag.due
@@ -641,21 +723,24 @@ class ReplicationSender:
         self._outbox.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
 
     def not_sent(self, node: str, seq: int, now: float) -> None:
-        """The link did not take this message: send it and all later ones after a query."""
+        """Handle a message that could not be sent: query the replica, then resend from ``seq``."""
         stream = self._streams.get(node)
         if stream is not None:
             stream.not_sent(seq, now)
 
     def confirmed(self, node: str, reply: Confirmed, now: float) -> None:
-        """Take a replica's report of how far it has applied the stream, and release the answers
-        that waited for that. A report about an earlier stream is ignored."""
+        """Record how far a replica has applied the stream, and release the answers that waited.
+
+        A report about an earlier stream is ignored.
+        """
         stream = self._streams.get(node)
         if stream is None or (reply.incarnation, reply.epoch) != (stream.to, stream.epoch):
             return
         messages = stream.confirm(reply, now)
         if reply.durable:
             self.contact.note_commit(node, reply.durable)
-        self.refused += bool(reply.why)
+        if reply.why:
+            self.refused += 1
         if reply.rest_ms:
             stream.rests_until = end_of_rest(reply.rest_ms, now)
         if reply.pressure or node in self._pressure:
@@ -670,8 +755,10 @@ class ReplicationSender:
         self._mark_replicated(messages)
 
     def _mark_replicated(self, messages: list[Message]) -> None:
-        """Stop waiting for messages that the peer has confirmed or no longer needs, and advance the
-        position up to which all replicas have everything."""
+        """Stop waiting for messages that a replica has confirmed or no longer needs.
+
+        Also advance the position up to which all replicas have everything.
+        """
         for message in messages:
             self._answers.confirmed(map(key_of, message.ops))
             self._answers.count_confirmation(message.held)
@@ -685,7 +772,8 @@ class ReplicationSender:
 
         A replica reports its pressure in confirmations, so an idle stream gets an empty message.
         Otherwise writes and backfills would keep waiting after the pressure has ended. NO_ROOM
-        alone needs no poll (`note_room`)."""
+        alone needs no poll (`note_room`).
+        """
         for stream in self._streams.values():
             if not stream.unconfirmed and now >= stream.waiting_since + self._poll_s(stream):
                 stream.is_unsettled = False
@@ -694,7 +782,7 @@ class ReplicationSender:
                 self._send(stream, query, now)
 
     def _poll_s(self, stream: Stream) -> float:
-        """After how long an idle stream gets an empty message."""
+        """Return after how many seconds to poll an idle replica with an empty message."""
         is_awaited = any(barrier.stream is stream for barrier in self._barriers.raised)
         if is_awaited or self.pressure_of(stream.node) > Pressure.NO_ROOM:
             return POLL_S
@@ -708,19 +796,20 @@ class ReplicationSender:
     # --- peers that do not answer ---------------------------------------------------------------
 
     def stalled(self, now: float) -> None:
-        """Restart the timers for silent replicas: this process was paused, so it could not hear
-        them."""
+        """Restart the replicas' timeouts, because this process was paused and heard nothing."""
         self.contact.stalled(now)
         for stream in self._streams.values():
             stream.waiting_since = now
 
     def awaited(self, since: float) -> list[str]:
-        """The replicas to keep pinging: those that have confirmed nothing new since ``since``."""
+        """Return the replicas that owe a confirmation and have sent none since ``since``."""
         return [s.node for s in self._streams.values() if s.is_sending and s.waiting_since < since]
 
     def unreachable(self, now: float, after_s: float) -> frozenset[str]:
-        """The members that have answered no ping, or confirmed nothing new, for ``after_s``. Writes
-        would wait for such a replica until the replica is marked out of sync."""
+        """Return the members that answered no ping, or confirmed nothing new, for ``after_s``.
+
+        Writes would wait for such a replica until the replica is marked out of sync.
+        """
         behind = {
             stream.node
             for stream in self._streams.values()

@@ -60,8 +60,11 @@ KEPT_BYTES = 17  # counted for each entry that a replica is to keep
 
 
 class Op(NamedTuple):
-    """One change of one key. ``expires`` is in monotonic seconds. ``idempotency_key`` identifies
-    the write, so that any node recognizes its retry; NO_IDEMPOTENCY_KEY for none."""
+    """One change of one key.
+
+    ``expires`` is in monotonic seconds. ``idempotency_key`` identifies the write, so that any node
+    recognizes its retry; NO_IDEMPOTENCY_KEY for none.
+    """
 
     kind: int  # OpKind
     slot: int
@@ -74,8 +77,13 @@ class Op(NamedTuple):
 
 
 class Keep(NamedTuple):
-    """An owner's statement that entries on a replica's disk are current (`check`). ``words``: the
-    range of the slot's index that they lie in. ``expiries``: by version, in monotonic seconds."""
+    """An owner's statement that entries on a replica's disk are current (see `check`).
+
+    Attributes:
+        slot: The slot of the entries.
+        words: The range of key hashes, in the slot's index, in which the entries lie.
+        expiries: By the version of each entry, its expiry in monotonic seconds.
+    """
 
     slot: int
     words: range
@@ -83,7 +91,7 @@ class Keep(NamedTuple):
 
 
 def keeps_in(message: Replicate, sent_at: float) -> Iterator[Keep]:
-    """Decode a message's `Keep`s. ``sent_at``: the time from which its TTLs count."""
+    """Decode a message's `Keep`s, counting their TTLs from ``sent_at``."""
     expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.kept_ttls]
     entries = list(zip(message.kept, expiries, strict=True))
     end = 0
@@ -98,7 +106,7 @@ _value_of = attrgetter("value")
 
 
 def cost_of(ops: Sequence[Op]) -> int:
-    """The size of these changes, as counted against the limits of messages and streams."""
+    """Return the bytes that these changes count against the limits of messages and streams."""
     return (
         sum(map(len, map(key_of, ops))) + sum(map(len, map(_value_of, ops))) + OP_BYTES * len(ops)
     )
@@ -142,8 +150,11 @@ class Message:
 
     @property
     def is_closed(self) -> bool:
-        """Whether further changes need a new message. A replica applies a clear or a keep after the
-        message's changes, so a later change in the same message would overtake it."""
+        """Whether further changes need a new message.
+
+        A replica applies a prefix delete or a `Keep` after the message's changes, so a later change
+        in the same message would overtake it.
+        """
         is_full = len(self.ops) >= MESSAGE_OPS or self.size >= MESSAGE_BYTES
         return is_full or self.clear is not None or bool(self.keeps)
 
@@ -166,7 +177,7 @@ class Stream:
     - ``position``: the sender's count of queued bytes, as of its last flush.
     - ``is_pinned``: the open message may exceed the usual limits, to keep a transaction together.
     - ``copied_in``: the number of the newest message with copies of a backfill.
-    - ``rests_until``: when the replica's clients last left room for further copies, or will.
+    - ``rests_until``: until when the replica has asked its backfill to pause, for its clients.
     - ``own_lag``, ``replica_lag``: what the ledgers at the two ends lack of the messages (`lag`).
     - ``is_unsettled``: a message since the last poll has told the replica to remember some changes.
     """
@@ -217,14 +228,17 @@ class Stream:
 
     @property
     def is_sending(self) -> bool:
-        """Whether a message was sent and is unconfirmed. One that is only queued does not count:
-        the peer would be blamed for a write that has not left this node yet."""
+        """Whether a message has been sent and is not confirmed yet.
+
+        One that is only queued does not count: the peer would be blamed for a write that has not
+        left this node yet.
+        """
         return bool(self.unconfirmed) and self.unconfirmed[0].sent_at > 0
 
     # --- queueing -------------------------------------------------------------------------------
 
     def message(self, now: float) -> Message:
-        """The message to add changes to. A new one is opened if the last is full or was flushed."""
+        """Return the message to add changes to, opening one if the last is full or was flushed."""
         if not self.unconfirmed:
             self.waiting_since = now
         if self.open is None or (self.open.is_closed and not self._stays_open(self.open)):
@@ -262,7 +276,7 @@ class Stream:
     def keep(self, keeps: Sequence[Keep], now: float) -> None:
         """Queue the statement that these entries on the replica's disk are current."""
         message = self.message(now)
-        cost = KEPT_BYTES * sum([len(one.expiries) for one in keeps])
+        cost = KEPT_BYTES * sum([len(keep.expiries) for keep in keeps])
         message.keeps = keeps
         message.size += cost
         self.size += cost
@@ -275,8 +289,7 @@ class Stream:
         self.open = None
 
     def forget(self, is_kept: Callable[[int], bool]) -> list[Op]:
-        """Drop the ops of slots that the peer does not keep, so that they are not sent (again), and
-        return them."""
+        """Remove and return the queued changes of slots that the replica no longer holds."""
         all_gone: list[Op] = []
         for message in self.unconfirmed:
             gone = [op for op in message.ops if not is_kept(op.slot)]
@@ -304,7 +317,7 @@ class Stream:
         return list(islice(self.unconfirmed, WINDOW))
 
     def due_query(self, now: float) -> Message | None:
-        """The query to send, if the replica has been silent for too long or has refused."""
+        """Return a query for the replica's progress if it has long been silent or has refused."""
         if not self.unconfirmed or now < self._next_query_at():
             return None
         if self._phase is _SENDING:
@@ -317,7 +330,10 @@ class Stream:
         return Message(QUERY_SEQ, self.position)
 
     def _next_query_at(self) -> float:
-        """Silence counts from the last new confirmation, as TCP's timer does (RFC 6298, 5.3)."""
+        """Return when to ask the replica how far it has applied the stream.
+
+        Silence counts from the last new confirmation, as TCP's timer does (RFC 6298, 5.3).
+        """
         if self._phase is Phase.QUERYING:
             return self._query_at
         if self._phase is _SENDING and self.is_sending:
@@ -341,8 +357,11 @@ class Stream:
         lag: LedgerLag | None,
         durable: int,
     ) -> tuple[Replicate, bytes]:
-        """Encode a message for the wire, as fields and body. ``node`` and ``incarnation`` identify
-        the sender; `ReplicationSender._send` explains the last five arguments."""
+        """Encode a message for the wire, as fields and body.
+
+        ``node`` and ``incarnation`` identify the sender; `ReplicationSender._send` explains the
+        last five arguments.
+        """
         prefix, cleared, version = message.clear or (b"", (), 0)
         columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
         kinds, _, keys, versions, flags, expiries, values, idempotency_keys = columns
@@ -383,7 +402,7 @@ class Stream:
         message.sent_at = now
 
     def not_sent(self, seq: int, now: float) -> None:
-        """The link did not take this message: send it and all later ones after a query."""
+        """Mark message ``seq`` and all later ones as unsent, to be resent after a query."""
         self._query_after(REFUSED_PAUSE_S, now)
         for message in self.unconfirmed:
             if message.seq >= seq:
@@ -410,8 +429,7 @@ class Stream:
         return self._pop_up_to(self.seq)
 
     def _pop_up_to(self, seq: int) -> list[Message]:
-        """Remove and return the messages up to ``seq``, which may be any number that a peer
-        sent."""
+        """Remove and return the messages up to ``seq``, which may be any number from a peer."""
         popped: list[Message] = []
         while self.unconfirmed and self.unconfirmed[0].seq <= seq:
             message = self.unconfirmed.popleft()
@@ -433,7 +451,7 @@ def _kept(
     """Encode `Keep`s for the wire; `keeps_in` decodes them."""
     versions = tuple([version for keep in keeps for version in keep.expiries])
     expiries = tuple([expires for keep in keeps for expires in keep.expiries.values()])
-    spans = [(slot, words[0], words[-1], len(its)) for slot, words, its in keeps]
+    spans = [(slot, words[0], words[-1], len(entries)) for slot, words, entries in keeps]
     return versions, _ttls(expiries, now), tuple(chain(*spans))
 
 
@@ -477,8 +495,10 @@ class HeldAnswers:
         return not self._dirty.keys().isdisjoint(keys) if self._dirty else False
 
     def queued(self, keys: Iterable[bytes]) -> None:
-        """Count one more unconfirmed change for each key, so that answers about the key wait. Also
-        remove the key from all watches, because a replica's pending answer is now outdated."""
+        """Count one more unconfirmed change for each key, so that answers about the key wait.
+
+        Also remove the key from all watches, because a replica's pending answer is now outdated.
+        """
         dirty = self._dirty
         watches = self.watches
         for key in keys:
@@ -488,19 +508,26 @@ class HeldAnswers:
                     entries.pop(key, None)
 
     def confirmed(self, keys: Iterable[bytes]) -> None:
-        """Count one unconfirmed change less for each key. At zero, new answers about the key no
-        longer wait."""
+        """Count one unconfirmed change less for each key.
+
+        At zero, new answers about the key no longer wait.
+        """
         dirty = self._dirty
         for key in keys:
             if left := dirty.pop(key, 1) - 1:
                 dirty[key] = left
 
     def hold(self, origin: Origin, answer: Answer, waited: list[list[HeldAnswer]]) -> None:
-        """Hold the answer until replicas have confirmed every message that it depends on (I4).
-        ``waited``: the `Message.held` list of each such message. With none, release the answer
-        now."""
+        """Delay an answer until replicas have confirmed every message that it depends on (I4).
+
+        Args:
+            origin: The request that is answered.
+            answer: Its answer.
+            waited: The `Message.held` list of each such message. If there are none, the answer is
+                released at once.
+        """
         if not waited:
-            self._outbox.append(Release(origin, answer, True))
+            self._outbox.append(Release(origin, answer, is_good=True))
             return
         held = HeldAnswer(origin, answer)
         for others in waited:
@@ -523,15 +550,18 @@ class HeldAnswers:
                 raise InvariantError("each message counts once for an answer that waits for it")
             if not held.waits and held in self._held:
                 del self._held[held]
-                self._outbox.append(Release(held.origin, held.answer, True))
+                # True is `is_good`. A keyword would slow down every replicated write.
+                self._outbox.append(Release(held.origin, held.answer, True))  # noqa: FBT003
 
     def give_up(self, is_lost: Callable[[HeldAnswer], bool]) -> None:
-        """Stop holding the answers that match ``is_lost``, for which no valid confirmation can
-        come. They are released with an unknown outcome, never as acknowledgments."""
+        """Stop holding the answers that match ``is_lost``, since no valid confirmation can come.
+
+        They are released with an unknown outcome, never as acknowledgments.
+        """
         for held in list(self._held):
             if is_lost(held):
                 del self._held[held]
-                self._outbox.append(Release(held.origin, held.answer, False))
+                self._outbox.append(Release(held.origin, held.answer, is_good=False))
 
     def fail_all(self) -> None:
         """Give up all answers and changes: their outcomes are unknown."""

@@ -40,9 +40,16 @@ _PUT, _DROP, _TOUCH, _ANSWER, _COPY, _RESENT = map(int, OpKind)
 
 @dataclass(slots=True, eq=False)
 class _Changeset:
-    """The changes of one message. ``source``: the incarnation of the owner that sent it.
-    ``position``: they are on all replicas once that owner reports this position as replicated.
-    ``due``: the commit of its ledger that has them; 0 if it has no older values."""
+    """The changes of one replication message.
+
+    Attributes:
+        source: The incarnation of the owner that sent the message.
+        position: All replicas have the changes once that owner reports this position as replicated.
+        keys: The changed keys. The answer to a transaction is listed by its slot.
+        clear: The message's prefix delete, if any.
+        due: The commit of the owner's ledger that includes the changes; 0 if that ledger has no
+            older values of the keys.
+    """
 
     source: str
     position: int
@@ -55,8 +62,11 @@ Change = tuple[str, tuple[Op, ...], Clear | None]  # from an incarnation; "": it
 
 
 class UncommittedSuffix:
-    """The last uncommitted change of each key, and the uncommitted prefix deletes. The owners limit
-    its size (`sender.MAX_UNREPLICATED_BYTES`)."""
+    """The recent changes that this node has, and another holder of their slot may lack.
+
+    It keeps prefix deletes and the last change of each key. The owners limit its size
+    (`sender.MAX_UNREPLICATED_BYTES`).
+    """
 
     def __init__(self) -> None:
         # Changes by key, answers by slot. A change without a changeset is divergent.
@@ -70,8 +80,10 @@ class UncommittedSuffix:
     def add(
         self, source: str, position: int, ops: Iterable[Op], clear: Clear | None, due: int = 0
     ) -> None:
-        """Remember a message's changes, until `mark_replicated` reaches ``position``. A prefix
-        delete turns the remembered changes that it covers into deletes."""
+        """Remember a message's changes, until `mark_replicated` reaches ``position``.
+
+        A prefix delete turns the remembered changes that it covers into deletes.
+        """
         changeset = _Changeset(source, position, clear=clear, due=due)
         self._changesets[source].append(changeset)
         for op in ops:
@@ -82,16 +94,19 @@ class UncommittedSuffix:
             prefix = clear[0]
             slots = set(clear[1])
             version = clear[2]
-            for key, (op, its) in self._ops.items():
+            for key, (op, op_changeset) in self._ops.items():
                 is_under = op.kind != _ANSWER and op.key.startswith(prefix)
                 if is_under and op.slot in slots and op.version <= version:
-                    self._ops[key] = op._replace(kind=_DROP, flags=0, value=b""), its
+                    self._ops[key] = op._replace(kind=_DROP, flags=0, value=b""), op_changeset
 
     def _after(self, op: Op) -> Op:
-        """Merge a change with the key's remembered one. A touch must not displace the value that it
-        applies to, and an answer is kept without its body.
+        """Return the change to remember for a key, given its remembered change and a new one.
 
-        Every value is remembered as a put: even a copy may stand for an unconfirmed write."""
+        A touch must not displace the value that it applies to, and an answer is kept without its
+        body.
+
+        Every value is remembered as a put: even a copy may stand for an unconfirmed write.
+        """
         if op.kind == _TOUCH and op.key in self._ops:
             return self._ops[op.key][0]._replace(expires=op.expires)
         if op.kind in (_COPY, _RESENT):
@@ -99,8 +114,10 @@ class UncommittedSuffix:
         return op._replace(value=b"") if op.kind == _ANSWER else op
 
     def mark_replicated(self, source: str, position: int, durable: float = inf) -> None:
-        """Forget what this owner had sent up to ``position``: all holders have it. But keep
-        what its ledger lacks after the commit ``durable``."""
+        """Forget the changes that an owner sent up to ``position``, since all holders have them.
+
+        Keep those that the owner's ledger, whose last commit is ``durable``, still lacks.
+        """
         lagging = []
         changesets = self._changesets[source]
         while changesets and changesets[0].position <= position:
@@ -116,22 +133,34 @@ class UncommittedSuffix:
             del self._changesets[source]
 
     def pop(self, slots: Container[int]) -> tuple[list[Clear], list[Op]]:
-        """Remove and return the prefix deletes and the changes in these slots, for a new owner to
-        resend, or to be discarded after a gap. The prefix deletes must be applied first."""
+        """Remove and return the prefix deletes and the changes in these slots.
+
+        A new owner resends them, the prefix deletes first. A node that has missed writes discards
+        them.
+        """
         clears: list[Clear] = []
         for changeset in chain.from_iterable(self._changesets.values()):
             if changeset.clear:
-                prefix, its, version = changeset.clear
-                changeset.clear = prefix, tuple(slot for slot in its if slot not in slots), version
-                if taken := tuple(slot for slot in its if slot in slots):
+                prefix, cleared, version = changeset.clear
+                changeset.clear = (
+                    prefix,
+                    tuple(slot for slot in cleared if slot not in slots),
+                    version,
+                )
+                if taken := tuple(slot for slot in cleared if slot in slots):
                     clears.append((prefix, taken, version))
         keys = [key for key, (op, _) in self._ops.items() if op.slot in slots]
         return clears, [self._ops.pop(key)[0] for key in keys]
 
     def mark_divergent(self, source_of: Callable[[int], str]) -> set[int]:
-        """After a change of owner, mark the previous owner's changes as divergent, and return their
-        slots, which need a backfill to match the new owner. ``source_of`` gives the incarnation of
-        a slot's owner."""
+        """Mark the changes from previous owners as divergent: the new owners may lack them.
+
+        Args:
+            source_of: Returns the incarnation of a slot's current owner.
+
+        Returns:
+            The slots of those changes, which need a backfill to match their new owners.
+        """
         doubtful: set[int] = set()
         for key, (op, changeset) in self._ops.items():
             if changeset and changeset.source != source_of(op.slot):
@@ -140,9 +169,9 @@ class UncommittedSuffix:
         for source, changesets in list(self._changesets.items()):
             for changeset in changesets:
                 if changeset.clear:
-                    prefix, its, version = changeset.clear
-                    moved = {slot for slot in its if source_of(slot) != source}
-                    kept = tuple(slot for slot in its if slot not in moved)
+                    prefix, cleared, version = changeset.clear
+                    moved = {slot for slot in cleared if source_of(slot) != source}
+                    kept = tuple(slot for slot in cleared if slot not in moved)
                     changeset.clear = prefix, kept, version
                     doubtful |= moved
             self._changesets[source] = deque(filter(self._has_any, changesets))
@@ -157,19 +186,28 @@ class UncommittedSuffix:
         return any(key in self._ops and self._ops[key][1] is changeset for key in changeset.keys)
 
     def changes(self) -> list[Change]:
-        """The contents, in a form from which `add` rebuilds them after a restart."""
+        """Return all remembered changes, in a form that `add` can load after a restart."""
         changesets = chain.from_iterable(self._changesets.values())
-        clears: list[Change] = [(one.source, (), one.clear) for one in changesets if one.clear]
-        return clears + [(of.source if of else "", (op,), None) for op, of in self._ops.values()]
+        clears: list[Change] = [
+            (changeset.source, (), changeset.clear) for changeset in changesets if changeset.clear
+        ]
+        return clears + [
+            (origin.source if origin else "", (op,), None) for op, origin in self._ops.values()
+        ]
 
     def is_divergent(self, key: bytes | int) -> bool:
-        """Whether the key's last change is a divergent write, which the new owner may lack. Given a
-        slot number instead of a key: whether the slot's last transaction is divergent."""
+        """Return whether the key's last change is from a previous owner, and the new may lack it.
+
+        Given a slot number instead of a key, answer for the slot's last transaction.
+        """
         return key in self._ops and self._ops[key][1] is None
 
     def slots_in_doubt(self, slots: Iterable[int]) -> set[int]:
-        """The slots whose divergent writes must not be adopted one by one: those of ``slots`` in
-        which several may belong to one transaction, and all torn slots."""
+        """Return the slots in which adopting a single divergent write could split a transaction.
+
+        These are the ``slots`` in which several divergent writes may belong to one transaction, and
+        all torn slots (see `tear`).
+        """
         marked = set(filter(self.is_divergent, slots))
         divergent_writes = (
             (op for op, changeset in self._ops.values() if not changeset) if marked else ()
@@ -178,17 +216,21 @@ class UncommittedSuffix:
         return {slot for slot in marked if counts[slot] > 1} | self._torn.keys()
 
     def tear(self, source: str, ops: Iterable[Op]) -> None:
-        """Record which slots may now mix a divergent transaction with the new owner's values, so
-        that the mixture is never served.
+        """Mark the slots that may now mix a previous owner's transaction with the new one's values.
+
+        Such a mixture must never be served.
 
         Each slot in doubt (`slots_in_doubt`) that the owner ``source`` changes with ``ops`` becomes
-        torn. A put that only repeats a remembered one does not count."""
+        torn. A put that only repeats a remembered one does not count.
+        """
         slots = {op.slot for op in ops if not self._has(op)}
         self._torn |= dict.fromkeys(slots & self.slots_in_doubt(slots), source)
 
     def slots_left_torn(self, source_of: Callable[[int], str]) -> set[int]:
-        """The torn slots whose owner has gone before its backfill could repair them. The caller
-        must remove their divergent writes."""
+        """Return the torn slots whose owner has gone before its backfill could repair them.
+
+        They may hold half of a transaction, so the caller must remove their divergent writes.
+        """
         return {slot for slot, source in self._torn.items() if source != source_of(slot)}
 
     def _has(self, op: Op) -> bool:

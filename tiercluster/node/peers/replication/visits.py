@@ -35,7 +35,10 @@ _Questions = deque[tuple[str, HasFetched]]  # with the holder to ask
 
 
 class Visits:
-    """Decides which slots this node wants to visit, and answers the guests of its own slots.
+    """Lets a returning member bring its persistent entries to slots that have moved meanwhile.
+
+    The member *visits* such a slot as a *guest*: a temporary, additional replica. This class
+    chooses the slots to visit, and answers the guests of this node's own slots.
 
     Attributes:
         brought: The slots whose rows have outlasted an absence, and may be lacking elsewhere.
@@ -71,7 +74,10 @@ class Visits:
         return tuple(sorted(s for s in self.brought if self._view.node not in residents[s]))
 
     def use_holders(self) -> None:
-        """Ask all holders anew. A new owner may not have been told of the restored rows."""
+        """Restart the questions to the visited slots' holders, after the holders have changed.
+
+        A new owner may not have been told of the restored rows.
+        """
         completeness = self._store.completeness
         before = self._owners
         self._owners = {slot: self._state.owner_of(slot) for slot in completeness.visited}
@@ -82,7 +88,7 @@ class Visits:
                 completeness.passed_over.add(slot)
 
     def tick(self, now: float) -> None:
-        """Ask the next holder, or end the visit."""
+        """Ask the next holder if it has fetched this node's rows; end the visit if all have."""
         if not self.brought:
             return
         store = self._store
@@ -103,8 +109,11 @@ class Visits:
             self._ask(self._questions, now)
 
     def _leave(self, slots: set[int]) -> None:
-        """Leave these slots, except where rows could not be restored. Only a backfill shows which
-        of those are lost, so the guest takes one, and stays until `losses` has counted them."""
+        """End the visit to these slots, except where rows could not be restored.
+
+        Only a backfill shows which of those rows are lost. So the guest requests one, and stays
+        until `losses` has counted them.
+        """
         store = self._store
         refused = {slot for slot, rows in store.ledger.suspended.items() if rows.is_refused}
         uncounted = store.missing.slots.keys() - store.completeness.incomplete
@@ -112,7 +121,10 @@ class Visits:
         self.brought -= slots - refused - uncounted
 
     def _questions_about(self, slots: set[int]) -> _Questions:
-        """The owners come first, because they tell the replicas that there is more to fetch."""
+        """Return a `HasFetched` question for each holder of these slots, in the order of asking.
+
+        The owners come first, because they tell the replicas that there is more to fetch.
+        """
         relied = {member.id for member in relied_on(self._view.map.serving)}
         owned = defaultdict[str, list[int]](list)
         replicated = defaultdict[str, list[int]](list)
@@ -139,7 +151,15 @@ class Visits:
             self._ask_at = now + ASK_AGAIN_S
 
     def answer(self, question: HasFetched, version: int) -> Answer:
-        """Tell a guest, whose map has this version, whether this holder can do without it."""
+        """Tell a guest (a temporary replica) whether this holder has fetched all its entries.
+
+        Args:
+            question: The slots that the guest wants to leave.
+            version: The version of the guest's map.
+
+        Returns:
+            An acknowledgment if the guest may leave, and otherwise a request to ask again.
+        """
         slots = set(question.slots)
         is_peered = self._state.has_table_of(version) and slots.isdisjoint(self._sender.unpeered())
         is_relied_on = self._view.me in relied_on(self._view.map.serving)
