@@ -45,8 +45,10 @@ REQUESTS_LIMIT = 1000
 
 @dataclass(slots=True)
 class _Waiting:
-    """A requested command without an outcome. It is proposed next at ``again_at``, and times out at
-    ``until``."""
+    """A requested command whose outcome is not known yet.
+
+    It is proposed next at ``again_at``, and times out at ``until``.
+    """
 
     token: int
     command_id: str
@@ -102,8 +104,10 @@ class AdminRequests:
     def _propose(
         self, token: int, frame: bytes, state: MapState, now: float
     ) -> AdminAnswer | RecoverVoters | None:
-        """Queue a command, unless it is invalid or decided already. `RecoverVoters` is returned
-        instead, because it is meant for a cluster that cannot commit."""
+        """Queue a command for proposing, or answer at once if it is invalid or decided already.
+
+        `RecoverVoters` is returned instead, because it is meant for a cluster that cannot commit.
+        """
         try:
             command = decode_command(frame)
         except ValueError as error:
@@ -127,19 +131,23 @@ class AdminRequests:
         return [AdminAnswer(token, Status.OK, _probe_report(report)) for token, _ in waiting]
 
     def denied(self, report: ProbeDenied, now: float) -> list[AdminAnswer]:
-        """Reschedule a probe that the open breaker denied, and answer the requests that would time
-        out before the breaker is half-open."""
+        """Reschedule a probe that the tier's open breaker has denied.
+
+        Returns:
+            The answers to the requests that would time out before the breaker is half-open.
+        """
         tier = report.tier
         at = now + report.wait_s
         text = f"its breaker is open: the next probe is allowed in {report.wait_s:.1f} s"
-        answers = self._give_up_probes(tier, at, _report(tier, False, "not_now", text, 0.0))
+        answers = self._give_up_probes(
+            tier, at, _report(tier, ok=False, failure="not_now", detail=text, took_s=0.0)
+        )
         if self._probes[tier]:
             self._probe_at[tier] = at
         return answers
 
     def probes_due(self, now: float) -> list[Tier]:
-        """Remove and return the tiers to probe again now, for operators whose requested probe an
-        open breaker has postponed (`denied`)."""
+        """Remove and return the tiers whose probe was postponed by `denied`, and is due now."""
         due = [tier for tier, at in self._probe_at.items() if now >= at]
         for tier in due:
             del self._probe_at[tier]
@@ -152,6 +160,7 @@ class AdminRequests:
 
         Args:
             quorum_lost_s: How long there has been no quorum; 0 if there is one.
+            now: Monotonic seconds.
             why: The cause of the missing quorum, if known.
         """
         answers = self._late_probes(now)
@@ -183,7 +192,13 @@ class AdminRequests:
         """Answer the probe requests that have timed out."""
         late: list[AdminAnswer] = []
         for tier in filter(self._probes.get, TIERS):
-            report = _report(tier, False, "timeout", "the probe was not answered", PROBE_S)
+            report = _report(
+                tier,
+                ok=False,
+                failure="timeout",
+                detail="the probe was not answered",
+                took_s=PROBE_S,
+            )
             late += self._give_up_probes(tier, now, report)
         return late
 

@@ -41,7 +41,7 @@ class _Timer:
 
 
 class Autopilot:
-    """Offers this node's vote while it is a candidate. As a voter, it ends a step that is stuck.
+    """Offers this node as a Raft voter, or as a voter, cancels a change of voters that is stuck.
 
     Attributes:
         obstacle: Why this candidate's last offer has not succeeded; empty if none has failed.
@@ -57,7 +57,13 @@ class Autopilot:
         self.obstacle = ""
 
     def proposals(self, tier_map: TierMap, obstacle: str, now: float) -> list[Proposal]:
-        """``obstacle``: why this node, as a learner, cannot vote yet (`NextVoters.obstacle`)."""
+        """Return the command, if one is due, that offers this node's vote or ends a stuck step.
+
+        Args:
+            tier_map: The current map.
+            obstacle: Why this node, as a Raft learner, cannot vote yet (`NextVoters.obstacle`).
+            now: Monotonic seconds.
+        """
         me = tier_map.member(self._settings.id)
         if me is None:
             return []
@@ -72,7 +78,7 @@ class Autopilot:
         return [Proposal(SUBJECT, tier_map.version, offer)]
 
     def _note_outcome(self, tier_map: TierMap, me: Member, obstacle: str, now: float) -> None:
-        """Make the pause longer when an offer of this node ends without success."""
+        """Double the pause before the next offer, if this node's offer to vote has just failed."""
         was_learning, self._is_learning = self._is_learning, tier_map.voter_change.learner == me.id
         if self._is_learning:
             self.obstacle = obstacle
@@ -83,8 +89,11 @@ class Autopilot:
             self._failed_at = now
 
     def _is_stable(self, tier_map: TierMap, me: Member, now: float) -> bool:
-        """Whether this node has been a sound candidate for `stable_s`, under the same voters. So
-        an operator who adds one voter after the other is not overtaken."""
+        """Return whether this node has been a healthy candidate for `stable_s`.
+
+        A change of voters restarts the wait, so that the autopilot does not interfere with an
+        operator who adds one voter after another.
+        """
         stable_s = self._settings.stable_s
         is_sound = me.serves and not me.unreachable_by and me in growth.candidates(tier_map)
         age_s = self._stable.age_s((is_sound, me.incarnation, tier_map.voters_since), now)

@@ -124,6 +124,7 @@ class Coordinator:
     ) -> None:
         self._settings = settings
         self._jitter = jitter
+        # The last applied state. The version of its map never falls.
         self._state = MapState()
         self._quorum = QuorumStatus(token, settings.joins_through, now, settings.join)
         self.counters: Counter[str] = Counter()
@@ -131,7 +132,8 @@ class Coordinator:
         self._identity = Identity(settings, token, saved.map, now)
         self._room = RoomCheck(settings, room)
         self._resumption = Resumption(settings)
-        self._turn = ShardTurn(now, frozenset())  # the last one
+        # The shard's last periodic report.
+        self._turn = ShardTurn(now, frozenset())
         self._tiers = TierFailover(settings.id, settings.recovery)
         self._slow = SlowTiers(settings)
         self._detector = FailureDetector(settings.detector, settings.id)
@@ -140,19 +142,24 @@ class Coordinator:
         self._losses = LossReports(settings.id)
         self._rebalance = Rebalancer(settings.id)
         self._forced_drains = ForcedDrains()
-        self._progress: dict[str, int] = {}  # as each member has last reported
+        # By member, its last reported counter of copying progress.
+        self._progress: dict[str, int] = {}
         self._next_voters = NextVoters(settings.id)
         self._autopilot = Autopilot(settings)
         self._proposer = Proposer(new_id)
         self._admin = AdminRequests()
-        self._serving = ServingChanged(False, "starting", 0)
+        self._serving = ServingChanged(serving=False, reason="starting", map_version=0)
+        # Whether nothing is pending, so that ticks come only every CALM_S.
         self._is_calm = False
+        # Until when ticks skip most checks. An event that may need an action resets it to 0.
         self._rests_until = 0.0
         self._ran_at = now
+        # What the shard was last told, so that only changes are sent. None forces a resend.
         self._sent_withhold: Withhold | None = None
         self._sent_report: ConsensusReport | None = None
         self._differed_at = -1  # the last version at which a peer had another map
         self._stats: ShardStats | None = None
+        # The actions collected for the result of the next `handle` or `tick`.
         self._actions: list[Action] = []
         if saved.map.members:
             self._applied(saved, now)
@@ -173,7 +180,7 @@ class Coordinator:
         return self._lifecycle.weight
 
     def view(self) -> NodeView:
-        """The state that the HTTP port shows."""
+        """Return a snapshot of this node's state for the HTTP port."""
         return NodeView(
             node=self._settings.id,
             ready=self._quorum.is_caught_up and self._lifecycle.stage is JoinStage.JOINED,
@@ -189,7 +196,11 @@ class Coordinator:
         )
 
     def _consensus_report(self) -> ConsensusReport:
-        """The control plane's part of this node's status: quorum, latched tiers and strangers."""
+        """Return the control plane's part of this node's status.
+
+        It covers the quorum, the tiers that stay out until an operator restores them, and nodes of
+        other clusters at members' addresses.
+        """
         report = self._quorum.report(self.counters["digest_mismatches"])
         note = (
             self._next_voters.obstacle(self._state.map) or self._autopilot.obstacle or report.note
@@ -285,7 +296,7 @@ class Coordinator:
         return self.tick(now, wall)
 
     def _judge_room(self, heard: StatusesHeard, now: float) -> None:
-        """Finish the check of the weight, and exit if the node is refused."""
+        """Check that the disks have room if this node joins with its weight; exit if refused."""
         self._actions += self._room.judge(heard.statuses, self._state.map)
         self._lifecycle.weight = self._room.weight
         if self._room.stage is RoomStage.REFUSED:
@@ -297,24 +308,26 @@ class Coordinator:
         self._actions += self._quorum.handle(done, self._state, now)
 
     def _applied(self, state: MapState, now: float, is_ours: bool = False) -> None:
-        """Adopt a newly applied state: handle its outcomes, send it to the shard, and react to its
-        map. For ``is_ours``, see `UseVoters`."""
+        """Adopt a newly applied state: handle its outcomes, tell the shard, and react to its map.
+
+        For ``is_ours``, see `UseVoters`.
+        """
         if state.map.version < self._state.map.version:
             return  # a recovering Raft worker replays maps that the feed has delivered
         before = self._state.map
         self._state = state
-        for one in self._proposer.applied(state, now):
-            self._tiers.decided(one.command, one.outcome)
-            self._losses.decided(one.command, now)
-            if ejected := self._slow.decided(one.command, one.outcome):
+        for decision in self._proposer.applied(state, now):
+            self._tiers.decided(decision.command, decision.outcome)
+            self._losses.decided(decision.command, now)
+            if ejected := self._slow.decided(decision.command, decision.outcome):
                 self._tiers.ejected(*ejected, now)
             self._log(
                 "info",
                 "decided",
-                subject=one.subject,
-                outcome=one.outcome.code,
-                reason=one.outcome.reason,
-                version=one.outcome.version,
+                subject=decision.subject,
+                outcome=decision.outcome.code,
+                reason=decision.outcome.reason,
+                version=decision.outcome.version,
             )
         self._answer(self._admin.applied(state))
         self._actions.append(TellShard(UseMap(state)))
@@ -333,8 +346,10 @@ class Coordinator:
             quorum.note_commit(now)
 
     def _use_voters(self, before: TierMap, state: MapState, is_ours: bool) -> None:
-        """Follow a change of the voters. The map decides who votes, and overrides this node's flags
-        and its Raft directory."""
+        """Start or stop voting if the map has changed the voters.
+
+        The map decides who votes, and overrides this node's flags and its Raft directory.
+        """
         new = state.map
         has_vote = self._settings.id in dict(new.raft_voters)
         is_next = new.voters_since != before.voters_since
@@ -345,8 +360,10 @@ class Coordinator:
             self._actions.append(UseVoters(state, is_ours))
 
     def _log_oversized(self, stats: ShardStats) -> None:
-        """Warn the operator that entries are being dropped as too large. To spare the log, warn at
-        the first entry, and then each time that their number doubles."""
+        """Warn the operator that entries are being dropped as too large.
+
+        To spare the log, warn at the first entry, and then each time that their number doubles.
+        """
         before = dict(self._stats.counters if self._stats else ()).get("dropped_too_large", 0)
         count = dict(stats.counters).get("dropped_too_large", 0)
         if count.bit_length() > before.bit_length():
@@ -354,15 +371,18 @@ class Coordinator:
             self._log("warning", "dropped_too_large", entries=count, remedy=remedy)
 
     def _log_last_copies(self) -> None:
-        """A signal cannot be refused as a drain can, so tell the operator what is at stake. A node
-        that stops alone, or with its cluster, comes back with its disk and loses nothing."""
+        """Warn the operator if this node is told to stop while it has the only copies of values.
+
+        A drain could be refused, but a signal cannot. A node that is the only member, or stops with
+        its whole cluster, comes back with its disk and loses nothing.
+        """
         count = dict(self._stats.counters if self._stats else ()).get("last_copies", 0)
         if count and not self.is_stopping and self._rebalance.has_to_hand_over(self._state.map):
             effect = "those for which no other node has room miss until this one is back"
             self._log("warning", "stops_with_last_copies", values=count, effect=effect)
 
     def _note_copying(self, node: str, report: ShardTurn | PingReceived, now: float) -> None:
-        """Record what a member has yet to pass on. Its progress extends all waits for copies."""
+        """Record what a member has yet to copy to others; if it made progress, extend timeouts."""
         self._rebalance.sole_parts[node] = report.sole_parts
         self._rebalance.keeps_last_copies[node] = report.keeps_last_copies
         if report.progress > self._progress.get(node, 0):
@@ -372,7 +392,7 @@ class Coordinator:
         self._progress[node] = report.progress
 
     def _handover_deadlines(self) -> list[HandoverDeadline]:
-        """The deadlines of this node's stop and of its drains, if those are under way."""
+        """Return the deadlines of this node's stop and of its drains, if those are under way."""
         return list(filter(None, (self._lifecycle.deadline, self._forced_drains.deadline)))
 
     def _ping_received(self, ping: PingReceived) -> None:
@@ -396,8 +416,10 @@ class Coordinator:
             self._maps_differ(ping)
 
     def _maps_differ(self, ping: PingReceived) -> None:
-        """Count and log, once per version, that a peer has a different map under the same version.
-        That violates invariant I7."""
+        """Count and log, once per version, that a peer has a different map of the same version.
+
+        That violates invariant I7.
+        """
         if self._differed_at == ping.map_version:
             return
         self._differed_at = ping.map_version
@@ -412,9 +434,11 @@ class Coordinator:
         )
 
     def _admin_requested(self, asked: AdminRequested, now: float) -> None:
-        """Handle a request from an operator or a subscriber: start a probe, force a
-        reconfiguration, or answer at once. `_tick_admin` proposes any command that needs a
-        commit."""
+        """Handle a request from an operator or from a member without a vote.
+
+        Start a probe, force a reconfiguration, or answer at once. `_tick_admin` proposes any
+        command that needs a commit.
+        """
         answer = self._admin.begin(asked, self._state, now)
         if isinstance(answer, Tier):
             self._actions.append(TellShard(RunProbe(answer)))
@@ -530,16 +554,14 @@ class Coordinator:
                 deadline.at += paused_s
 
     def _resumption_proposals(self, now: float) -> list[Proposal]:
-        """The proposals that detect an uncommitted cluster stop, or resume a stopped cluster.
+        """Return the proposals that record a crash of the cluster, or resume a stopped cluster.
 
         Silent members are reported during a stop, too: a dead member that stayed UP would keep the
         cluster from resuming.
         """
-        lifecycle, map_, timeout_multiplier = (
-            self._lifecycle,
-            self._state.map,
-            self._detector.timeout_multiplier,
-        )
+        lifecycle = self._lifecycle
+        map_ = self._state.map
+        timeout_multiplier = self._detector.timeout_multiplier
         disk_of = None if lifecycle.cold is None else lifecycle.disk_of
         proposals = self._resumption.listen(
             map_, lifecycle.incarnation, disk_of, timeout_multiplier, now
@@ -553,8 +575,11 @@ class Coordinator:
         return proposals + (self._detector.proposals if map_.is_stopped else [])
 
     def _choose_tick_rate(self, is_busy: bool, now: float) -> None:
-        """Save CPU on an idle node. With nothing pending, ticks come less often (CALM_S). If the
-        tiers are also healthy and no keys are moving, ticks skip most checks (REST_S)."""
+        """Slow down the ticks of an idle node, to save CPU.
+
+        With nothing pending, ticks come less often (CALM_S). If the tiers are also healthy and no
+        keys are moving, ticks skip most checks (REST_S).
+        """
         self._is_calm = self._lifecycle.is_ready and self._detector.is_idle and not is_busy
         me = self._state.map.member(self._settings.id)
         is_placed = not self._state.map.old_ring and not (me is not None and me.is_going)
@@ -598,8 +623,7 @@ class Coordinator:
             self._actions += self._lifecycle.dismiss(self._detector.withheld, lost_s, now)
 
     def _update_shard(self) -> None:
-        """Send the shard the members to deny grants, this node's readiness, and the state of the
-        consensus, if they have changed.
+        """Tell the shard of changes in whom to deny leases, in readiness, and in the consensus.
 
         Call this before proposing: a member must get no more grants once it is reported.
         """
@@ -615,8 +639,10 @@ class Coordinator:
             self._actions.append(TellShard(leader_status))
 
     def _find_slow(self, now: float) -> None:
-        """Decide which of this node's tiers are much slower than their peers, and log and count new
-        findings. `SlowTiers.proposals` relies on this decision to take a tier out of service."""
+        """Find this node's tiers that are much slower than their peers, and log new findings.
+
+        `SlowTiers.proposals` relies on the result to take a tier out of service.
+        """
         for slow, refusal in self._slow.tick(self._state.map, now):
             self._log(
                 "warning",

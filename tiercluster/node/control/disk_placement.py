@@ -42,8 +42,15 @@ class DiskPlacement:
     def proposals(
         self, tier_map: TierMap, me: Member, turn: ShardTurn, has_all: bool, now: float
     ) -> list[Proposal]:
-        """``turn``: the shard's last report. ``has_all``: this node has all copies that the map
-        assigns to it."""
+        """Return the commands that record whether this disk is writable and counts as a copy.
+
+        Args:
+            tier_map: The current map.
+            me: This node's member in it.
+            turn: The shard's last report.
+            has_all: Whether this node has all copies that the map assigns to it.
+            now: Monotonic seconds.
+        """
         if turn.version < tier_map.version or not me.has_tier:
             return []
         return self._of_read_only(me, turn) + self._of_placement(tier_map, me, turn, has_all, now)

@@ -99,8 +99,10 @@ class FailureDetector:
         return self._settings.down_after_s * self.timeout_multiplier
 
     def next_silence(self) -> float:
-        """When the first member loses its grants if no ping arrives from now on. An idle control
-        worker wakes up by then, so that its rare ticks do not delay a failover."""
+        """Return when the first member would stop getting leases if no further ping arrived.
+
+        An idle control worker wakes up by then, so that its rare ticks do not delay a failover.
+        """
         heard_at = min((peer.heard_at for peer in self._peers.values()), default=math.inf)
         return heard_at + self._timeout_s - LEAD_S
 
@@ -157,10 +159,16 @@ class FailureDetector:
     # --- decisions ------------------------------------------------------------------------------
 
     def tick(self, now: float, tier_map: TierMap, in_flight: frozenset[str]) -> float:
-        """Decide which members get no more grants (`withheld`), and which reports to make or
-        withdraw (`proposals`). Return how long the control worker was stalled, or 0.
+        """Update which members get no leases (`withheld`), and what to report (`proposals`).
 
-        ``in_flight`` names the members for which a report by this node has no outcome yet."""
+        Args:
+            now: Monotonic seconds.
+            tier_map: The current map.
+            in_flight: The members for which a report by this node has no outcome yet.
+
+        Returns:
+            For how many seconds the control worker was stalled, or 0.
+        """
         if tier_map is not self._map:
             self._use_map(tier_map, now)
         stalled_s = self._notice_stall(self._ticked_at, now)
@@ -189,7 +197,8 @@ class FailureDetector:
             self._incarnation = incarnation
             self._peers = {}
         members = tier_map.members if self._node in tier_map.grantors else ()
-        self._map, known = tier_map, self._peers
+        self._map = tier_map
+        known = self._peers
         self._others = [m for m in members if m.state is NodeState.UP and m is not me]
         self._peers = {m.id: _Peer(m.incarnation, now) for m in self._others}
         for node, peer in known.items():
@@ -197,8 +206,11 @@ class FailureDetector:
                 self._peers[node] = peer
 
     def _awaits_disks(self, tier_map: TierMap, now: float) -> bool:
-        """Whether reports would only void ledgers. Two of four grantors can vote the others out,
-        but cannot serve without them."""
+        """Return whether to report nobody, because that would only invalidate persistent data.
+
+        That is so if this node hears no majority of the grantors. Two of four grantors can vote the
+        others out, which voids their ledgers, but cannot serve without them.
+        """
         grantors = tier_map.grantors
         heard = [m for m in self._others if m.id in grantors and not self._is_overdue(m, now)]
         is_majority = 2 * (len(heard) + 1) > len(grantors)
@@ -221,8 +233,10 @@ class FailureDetector:
         )
 
     def _is_overdue(self, member: Member, now: float) -> bool:
-        """Whether a member may be declared gone: it has timed out and its last grant has ended, or
-        it has announced its exit without a handover."""
+        """Return whether a member may be declared gone.
+
+        It must have timed out with its last lease ended, or announced its exit without a handover.
+        """
         peer = self._peers[member.id]
         # Silence alone is not enough: the timeout multiplier may have fallen since this node
         # granted a long lease.
@@ -244,8 +258,10 @@ class FailureDetector:
         )
 
     def _command(self, member: Member, now: float) -> _Command | None:
-        """The command that the map needs about a withheld member: its stop, a report, the
-        withdrawal of a report, or None."""
+        """Return the command to propose about a member that gets no leases, if any.
+
+        The command records the member's stop, reports it as unreachable, or withdraws that report.
+        """
         peer = self._peers[member.id]
         node = member.id
         incarnation = member.incarnation

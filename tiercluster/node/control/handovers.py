@@ -20,7 +20,7 @@ class HandoverDeadline:
     owners send the copies, shards of a machine leave together, and drains take turns.
 
     Attributes:
-        at: That time.
+        at: The deadline, in monotonic seconds.
         lacking: By member, the number of slots that it has last said it lacks.
     """
 
@@ -45,7 +45,7 @@ class ForcedDrains:
         self._draining: set[Tier] = set()
 
     def proposals(self, me: Member, version: int, now: float) -> list[Proposal]:
-        """Follow this node's drains in the map of ``version``, and return what is due."""
+        """Track this node's drains, and return `DrainStalled` if a forced one has timed out."""
         draining = _draining_tiers(me)
         if draining - self._draining:
             self.deadline = HandoverDeadline(now)

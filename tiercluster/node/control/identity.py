@@ -116,8 +116,17 @@ class Start(NamedTuple):
 
 
 def plan_start(settings: NodeSettings, found: DataFound) -> Start:
-    """Combine a node's flags with its directory. The directory wins where the two differ, because
-    members and voters change while the flags stay the same.
+    """Decide how a node starts, from its flags and its data directory.
+
+    The directory wins where the two differ, because members and voters change while the flags stay
+    the same.
+
+    Args:
+        settings: The settings as the operator has given them.
+        found: What the data directory contains.
+
+    Returns:
+        The settings to run with, and the saved map to begin with.
 
     Raises:
         ValueError: The node must not start like this. The message says what to do.
@@ -233,9 +242,8 @@ class Identity:
             self._check = _Check(own, saved.voters_since)
         self._barriers = 0
         self._log_at = now + WAITING_S
-        self._stranger_incarnations: dict[
-            str, str
-        ] = {}  # each of `strangers`, with its incarnation then
+        # For each of `strangers`, the member's incarnation when the other cluster answered.
+        self._stranger_incarnations: dict[str, str] = {}
         self.refusal = ""
         self.rollback: SplitBrainDetected | None = None
 
@@ -257,7 +265,7 @@ class Identity:
         return bool(tier_map.members) or not self._settings.joins_through
 
     def use_map(self, tier_map: TierMap) -> None:
-        """Forget the strangers whose member has joined again, or was removed."""
+        """Stop reporting a foreign cluster at a member's address once it rejoins or is removed."""
         self._stranger_incarnations = {
             node: incarnation
             for node, incarnation in self._stranger_incarnations.items()
@@ -267,8 +275,7 @@ class Identity:
         }
 
     def heard(self, event: ClusterHeard, tier_map: TierMap, is_voting: bool) -> list[Action]:
-        """Look in another node's `ClusterInfo` for signs that this node's directory is outdated, or
-        belongs to another cluster.
+        """Check another node's `ClusterInfo` for signs that our directory is outdated or foreign.
 
         A newer map of this cluster starts a test of the log, provided that this node's own Raft
         worker has a quorum (``is_voting``). Another cluster that expects a member here is judged in
@@ -378,8 +385,10 @@ class Identity:
         )
 
     def _ask_barrier(self, now: float) -> list[Action]:
-        """Request, once, the barrier that tests the log for lost versions (`barrier_done`). A test
-        that times out is dropped, because a pending test keeps this node from joining."""
+        """Request, once, the barrier that tests the Raft log for lost versions (`barrier_done`).
+
+        A test that times out is dropped, because a pending test keeps this node from joining.
+        """
         check = self._check
         if check is None or not check.token:
             return []

@@ -98,7 +98,7 @@ class Lifecycle:
     ``token`` is unique to this process. Failures of the shard are counted in ``counters``.
 
     Attributes:
-        weight: The one to join with; `RoomCheck` may choose the old one.
+        weight: The weight to join with. `RoomCheck` may reset it to the member's old weight.
         cold: The cold store's report from startup; None until it arrives.
         awaits_cold_until: How long the join waits for a cold process that is starting or opening.
         stop_orders: The stop orders sent to the shard so far, kept in case one is lost.
@@ -116,15 +116,18 @@ class Lifecycle:
         self._settings = settings
         self._hash_secret = hash_secret
         self._token = token
+        # The n of the incarnation ``token#n``. It only rises.
         self._joins = 1
         self.stage = JoinStage.OUTSIDE
         self.weight = settings.weight
+        # A join waits for both: the pause after the last join, and the delay of a flapping node.
         self._rejoin_at = self._held_down_until = 0.0
         self._last_loss: Event | None = None  # for which the hold-down was set
         self._counters = counters
         self.cold: ColdReady | None = None
         self.awaits_cold_until = now
         self._has_given_up_cold = False
+        # `_behind_at` is when this node was last not caught up. Waits for the disk count from it.
         self._started_at = self._behind_at = now
         self._turned_at: float | None = None  # the shard's last turn
         self._turn = ShardTurn(now, frozenset())  # its report
@@ -135,11 +138,15 @@ class Lifecycle:
         self._log_at = 0.0
         self.stop_orders: list[StopServing | Dismiss] = []
         self._map = TierMap()
+        # When the stop was requested; until when the handover waits for other members to announce
+        # their stops; and when a stopping cluster last needed this node.
         self._asked_at = self._gathers_until = self._needed_at = 0.0
         self._is_joining = False  # a join that offers a saved disk is in flight
         self.is_signalled = False
         self._closed: StoreClosed | None = None
+        # When a silent shard counts as hung. None until the shard is told to stop, or has ended.
         self._stop_by: float | None = None
+        # When to exit even without a committed `NodeStopped`. None until the shard has ended.
         self._leave_by: float | None = None
         self._is_finished = False
         self._refusal = ""  # the advice that was logged for the current removal
@@ -162,8 +169,10 @@ class Lifecycle:
         return self.stage is JoinStage.JOINED and self._stop_by is None
 
     def held_up(self, seconds: float) -> None:
-        """Extend the timeouts by a time in which the control worker did not run. Otherwise a
-        suspended machine would give up entries as soon as it woke."""
+        """Extend the timeouts by a time in which the control worker did not run.
+
+        Otherwise a suspended machine would give up entries as soon as it woke.
+        """
         self.awaits_cold_until += seconds
         self._behind_at += seconds
         self._asked_at += seconds
@@ -237,8 +246,10 @@ class Lifecycle:
         return [] if self.stage is before else self._stage_changed(tier_map, now)
 
     def _was_declared_stopped(self, me: Member) -> bool:
-        """Whether the cluster was declared stopped (`AwaitDisks`) while this process kept running.
-        The process then has to join again."""
+        """Return whether the map declared the cluster stopped while this process kept running.
+
+        That is the effect of `AwaitDisks`. The process then has to join again.
+        """
         return me.since_version < self._map.stop.since and not (me.stopping or self.is_stopping)
 
     def _stage_changed(self, tier_map: TierMap, now: float) -> list[Action]:
@@ -312,10 +323,11 @@ class Lifecycle:
         return [log("warning", "waits_for_disk", left_s=round(left_s))]
 
     def _log_missing_disk(self, now: float) -> list[Action]:
-        """Say once that the join no longer waits for the cold store."""
+        """Log once that this node joins without its disk, which did not open in time."""
         if self.cold is not None or self._has_given_up_cold:
             return []
-        self._has_given_up_cold, after_s = True, round(now - self._started_at, 1)
+        self._has_given_up_cold = True
+        after_s = round(now - self._started_at, 1)
         because = "the disk did not open in time, so what it holds may be discarded"
         return [log("error", "joins_without_disk", after_s=after_s, because=because)]
 
@@ -357,13 +369,16 @@ class Lifecycle:
 
     @property
     def _runs_through_stop(self) -> bool:
-        """Whether the stopped cluster awaits what this very process holds."""
+        """Whether the cluster is stopped, and waits for entries that this process has kept."""
         me = self._map.member(self._settings.id)
         return me is not None and self._map.is_stopped and process_of(me.disk_of) == self._token
 
     def _join_proposal(self, tier_map: TierMap) -> Proposal:
-        """Build `NodeJoined`. It names the incarnation that it replaces, so that a delayed join
-        cannot displace a later one."""
+        """Build the `NodeJoined` proposal.
+
+        It names the incarnation that it replaces, so that a delayed join cannot displace a later
+        one.
+        """
         me = tier_map.member(self._settings.id)
         settings = self._settings
         expected = me.incarnation if me is not None else ""
@@ -439,14 +454,18 @@ class Lifecycle:
         return [removed, *self.stop(now)]
 
     def superseded(self, voters: str, now: float) -> list[Action]:
-        """Exit because ``voters`` have founded a new cluster in place of this node's. The node does
-        not join that cluster by itself: only an operator knows whether the old one is still
-        wanted."""
+        """Exit because ``voters`` have founded a new cluster in place of this node's.
+
+        The node does not join that cluster by itself: only an operator knows whether the old one is
+        still wanted.
+        """
         return self.end(SUPERSEDED.format(voters=voters, data=self._settings.data), now)
 
     def _end_if_replaced(self, tier_map: TierMap, now: float) -> list[Action]:
-        """Exit if a process at another address is UP under this node's id. Otherwise the two would
-        keep taking each other's place in the map."""
+        """Exit if a process at another address is UP under this node's id.
+
+        Otherwise the two would keep taking each other's place in the map.
+        """
         settings = self._settings
         me = tier_map.member(self._settings.id)
         if me is None or me.state is not NodeState.UP or me.address == settings.address:
@@ -466,11 +485,14 @@ class Lifecycle:
         return [log("critical", event, remedy=self._exit_error), *self.stop(now)]
 
     def become_ready(self, is_caught_up: bool, is_serving: bool, now: float) -> list[Action]:
-        """Announce, once, that the start has succeeded. Whoever started the node waits for this:
-        systemd, the supervisor of a machine's shards, or a reader of the "ready" line on stdout.
+        """Announce, once, that the start has succeeded.
+
+        Whoever started the node waits for this: systemd, the supervisor of a machine's shards, or a
+        reader of the "ready" line on stdout.
 
         The node must have joined and caught up. If it does not serve yet, the announcement waits
-        until it does, but at most READY_TIMEOUT_S from the join."""
+        until it does, but at most READY_TIMEOUT_S from the join.
+        """
         if self.is_ready or self._joined_at is None or not is_caught_up:
             return []
         if not is_serving and now - self._joined_at <= READY_TIMEOUT_S:
@@ -542,8 +564,10 @@ class Lifecycle:
         return me is None or self._map.is_stopped or now >= self._gathers_until
 
     def _stop_proposal(self, me: Member) -> Proposal | None:
-        """The next command of a clean stop: `NodeStopping` first, and in a cluster stop `NodeSaved`
-        once the store is closed."""
+        """Return the next command of a clean stop, if one is due.
+
+        `NodeStopping` comes first. In a cluster stop, `NodeSaved` follows once the store is closed.
+        """
         node = me.id
         mine = me.incarnation
         closed = self._closed
@@ -603,9 +627,8 @@ class Lifecycle:
             return []
         if self._settings.stay_after_stop and tier_map.stop.ordered and not self.is_signalled:
             return []  # a supervisor would restart the process, whatever its exit code
-        wait_s = (
-            ORDERED_LINGER_S if tier_map.stop.ordered else LINGER_S * (len(tier_map.members) > 1)
-        )
+        linger_s = LINGER_S if len(tier_map.members) > 1 else 0.0
+        wait_s = ORDERED_LINGER_S if tier_map.stop.ordered else linger_s
         if me is not None and me.stopping:
             busy = (m for m in tier_map.up if m.stopping and not tier_map.stop.report_of(m))
             wait_s = ELECTION_S
@@ -617,8 +640,10 @@ class Lifecycle:
         return [TellShard(Dismiss())]
 
     def _drained_disks(self, tier_map: TierMap, lacking: Container[str]) -> list[TierRef]:
-        """The drained cold tiers of the members that lack copies, which block the handover. Empty
-        if this node has no readable disk itself."""
+        """Return the drained disks of the members that lack copies, which block the handover.
+
+        The list is empty if this node has no readable disk itself.
+        """
         me = tier_map.member(self._settings.id)
         if me is None or not me.tier(Tier.COLD).is_readable:
             return []
@@ -636,8 +661,10 @@ class Lifecycle:
             self._stop_by = now + SILENT_SHARD_S
 
     def shard_stopped(self, reason: str, now: float) -> list[Action]:
-        """Start the exit after the shard has ended. An end that was not ordered, or not clean,
-        counts as a failure."""
+        """Start the exit after the shard has ended.
+
+        An end that was not ordered, or not clean, counts as a failure.
+        """
         actions: list[Action] = []
         if self._stop_by is None or reason != "stopped":
             actions.append(log("critical", "shard_ended", reason=reason))
@@ -648,8 +675,10 @@ class Lifecycle:
         return actions
 
     def _leave_proposal(self) -> Proposal | None:
-        """Propose `NodeStopped` if this process is still a member, so that the others need not wait
-        for the failure detector. Call this once the shard has stopped."""
+        """Propose `NodeStopped`, so that the others need not wait for the failure detector.
+
+        Call this once the shard has stopped. Return None if this process is no longer a member.
+        """
         if self.stage is not JoinStage.JOINED:
             return None
         node = self._settings.id
@@ -659,7 +688,9 @@ class Lifecycle:
 
     def finish(self, now: float) -> list[Action]:
         """End the process once the map shows that it has left, or STOPPED_S after the shard ended.
-        A stopping shard that hangs is treated as ended."""
+
+        A stopping shard that hangs is treated as ended.
+        """
         if self._stop_by is None or self._is_finished:
             return []
         if self._leave_by is None:
@@ -676,8 +707,11 @@ class Lifecycle:
 
 
 def _needs_disk_of(node: str, tier_map: TierMap) -> bool:
-    """Whether a stopped cluster may have persistent values on this member's disk alone: the disk
-    worked until the stop, and not all other members are back with saved replicas."""
+    """Return whether a stopped cluster may have persistent values on this member's disk alone.
+
+    That is so if the disk worked until the stop, and not all other members are back with saved
+    replicas.
+    """
     me = tier_map.member(node)
     if me is None or node not in tier_map.awaited or not tier_map.has_ledgers:
         return False
@@ -689,7 +723,7 @@ def _needs_disk_of(node: str, tier_map: TierMap) -> bool:
 
 
 def _stopping(tier_map: TierMap) -> set[str]:
-    """The incarnations that have announced a stop."""
+    """Return the incarnations that have announced a stop."""
     return {m.incarnation for m in tier_map.members if m.stopping}
 
 
@@ -715,8 +749,11 @@ def hold_down_s(losses: Sequence[Event], wall: float, longest_s: float) -> float
 
 
 def losses_of(node: str, events: Iterable[Event]) -> list[Event]:
-    """The events in which the node crashed or was voted out, oldest first. `hold_down_s` counts
-    these *losses* to delay the joins of a flapping node. A clean stop is no loss."""
+    """Return the events in which the node crashed or was voted out, oldest first.
+
+    `hold_down_s` counts these *losses* to delay the joins of a flapping node. A clean stop is no
+    loss.
+    """
     return [event for event in events if event.ref == node and _is_loss(event)]
 
 

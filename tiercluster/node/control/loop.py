@@ -71,7 +71,13 @@ class ControlLoop:
         return RECHECK_S if self._late_checks else self._coordinator.pause_s(now)
 
     def turn(self, messages: Iterable[ControlMessage], now: float, wall: float) -> None:
-        """Handle a batch of messages, then tick. ``now`` is when the batch left the inbox."""
+        """Handle a batch of messages, and then run the coordinator's periodic checks.
+
+        Args:
+            messages: The batch from the inbox; may be empty.
+            now: When the batch left the inbox, in monotonic seconds.
+            wall: The same time, in seconds since the epoch.
+        """
         for message in messages:
             self.handle(message, now, wall)
         self._check_raft_worker(now, wall)

@@ -1,4 +1,4 @@
-"""Puts the costly values that the shard has found lost into the events. Pure, level-triggered."""
+"""Records in the cluster's event log how many costly values were lost. Pure, level-triggered."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PAUSE_S = 30.0  # after a report: each makes a new map, and pushes an older even
 
 
 class LossReports:
-    """Proposes the losses of ``node``, this one, that no event has yet."""
+    """Proposes a `ValuesLost` command for the losses that this node has not reported yet."""
 
     def __init__(self, node: str) -> None:
         self._node = node

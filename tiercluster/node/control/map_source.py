@@ -16,7 +16,7 @@ from tiercluster.tiermap import NO_STATE, MapState, TierMap
 
 
 class Source(Protocol):
-    """Delivers decisions and takes proposals; all calls only enqueue."""
+    """A provider of committed maps that also accepts proposals. Its calls only enqueue work."""
 
     def start(self) -> None: ...
     def propose(self, frame: bytes) -> bool: ...
@@ -120,7 +120,7 @@ class Consensus:
             self._feed.use_keys(keys)
 
     def subscribe_to_feed(self, state: MapState, first: str = "", anew: bool = False) -> None:
-        """Start a feed, if none runs and another member is known. See `SubscribeToFeed`."""
+        """Start to get maps from another member, if one is known. See `SubscribeToFeed`."""
         if anew and self._feed is not None and first:
             self._feed.stop(0.0)
             self._feed = None
@@ -134,7 +134,7 @@ class Consensus:
             self._feed.suspect(node)
 
     def leave_feed(self) -> None:
-        """Go back to the Raft worker. A node without one keeps its feed."""
+        """Stop getting maps from another member, unless this node has no Raft worker."""
         if self._feed is not None and self._worker is not None:
             self._feed.stop(0.0)
             self._feed = None

@@ -73,7 +73,7 @@ class MemberLink(Protocol):
     """The connection to one member at a time."""
 
     def resolve(self, address: str) -> tuple[str, ...]:
-        """The addresses that a name leads to."""
+        """Return the IP addresses, with ports, to which an address with a host name resolves."""
 
     def connect(self, address: str | None) -> None:
         """Close the connection, and open one to this address, if any."""
@@ -137,20 +137,29 @@ class MapSubscriber:
         self._renewed_at = -math.inf
 
     def link_checked(self, is_up: bool, is_new: bool, now: float) -> None:
-        """Keep the subscription alive, given the state of the connection. On a new connection, and
-        every RENEW_S, subscribe again and ask whether the upstream still has a quorum. Without
-        those answers, `tick` would replace the upstream."""
+        """Renew the subscription if the connection is new, and otherwise every RENEW_S.
+
+        Each renewal also asks whether the upstream still has a quorum. Without those answers,
+        `tick` would replace the upstream.
+
+        Args:
+            is_up: Whether the connection is established.
+            is_new: Whether it has been replaced since the last call.
+            now: Monotonic seconds.
+        """
         if not is_up:
             self._upstream.disconnected()
         if is_new or now - self._renewed_at > RENEW_S:
             known = self._subscribed.map
-            subscribe = Subscribe(known.version, True, known.digest if self._is_ours else "")
+            subscribe = Subscribe(
+                known.version, replay=True, digest=known.digest if self._is_ours else ""
+            )
             query = StatusQuery(brief=True)
             if self._send(Kind.SUBSCRIBE, subscribe) and self._send(Kind.STATUS, query):
                 self._renewed_at = now
 
     def tick(self, now: float) -> None:
-        """Replace an upstream that has timed out, and drop the proposals that have."""
+        """Replace the upstream member if it has timed out, and drop overdue proposals."""
         if now > self._upstream.leave_at:
             self._subscribe_to_next(now)
         for rid in [rid for rid, proposal in self._proposals.items() if proposal.until < now]:
@@ -161,16 +170,20 @@ class MapSubscriber:
         self._upstream.suspected(node, now)
 
     def _subscribe_to_next(self, now: float) -> None:
-        """Connect to the next candidate. No quorum is known until that member reports one."""
+        """Connect to the next member that may supply maps, and assume no quorum meanwhile."""
         if self._address is not None:
-            self._deliver(LeaderStatus(None, False, False, 0))
+            self._deliver(LeaderStatus(leader=None, is_leader=False, quorum=False, term=0))
         self._address = self._upstream.choose(self._subscribed.map, self._seeds(), now)
         self._link.connect(self._address)
-        self._renewed_at, self._is_ours = -math.inf, not self._subscribed.map.members
+        self._renewed_at = -math.inf
+        self._is_ours = not self._subscribed.map.members
 
     def _seeds(self) -> tuple[str, ...]:
-        """The configured addresses at which to look for an upstream. A DNS name with several
-        addresses is expanded so that each can be tried: the name alone might lead to this node."""
+        """Return the configured addresses at which to look for a member to subscribe at.
+
+        A DNS name with several addresses is expanded so that each can be tried: the name alone
+        might lead to this node.
+        """
         seeds: tuple[str, ...] = self._first
         for seed in filter(None, self._seed.split(",")):
             found = self._link.resolve(seed)
@@ -201,8 +214,10 @@ class MapSubscriber:
         self._send_proposal(_Proposal(now + PROPOSAL_S, command.id, barrier, frame))
 
     def _send_proposal(self, proposal: _Proposal) -> None:
-        """Forward a proposal, and keep it by request id to match the upstream's answer. Without a
-        connection the proposal fails at once."""
+        """Forward a proposal, and keep it by request id to match the upstream's answer.
+
+        Without a connection the proposal fails at once.
+        """
         if rid := self._send(Kind.PROPOSE, Propose(proposal.frame)):
             self._proposals[rid] = proposal
         else:
@@ -222,8 +237,10 @@ class MapSubscriber:
         self._subscribed.catch_up()
 
     def _refused(self, proposal: _Proposal, reply: Reply) -> None:
-        """Handle an error reply. A final refusal becomes the command's outcome; any other error
-        leaves the command undecided."""
+        """Handle an error reply to a proposal.
+
+        A final refusal becomes the command's outcome; any other error leaves the command undecided.
+        """
         if proposal.barrier or reply.status not in _OUTCOMES:
             self._failed(proposal)
             return
@@ -297,7 +314,9 @@ class MapSubscriber:
         if not self._is_ours:
             return
         # Deliver it even if unchanged: a sick Raft worker may have reported "no quorum" in between.
-        self._deliver(LeaderStatus(status.leader, False, status.quorum, 0))
+        self._deliver(
+            LeaderStatus(leader=status.leader, is_leader=False, quorum=status.quorum, term=0)
+        )
         # Only a first-hand claim counts, not `hears_quorum`:
         # 1. etcd dies. n1 notices first and subscribes to n2, which still sees a quorum.
         # 2. n2 notices and subscribes to n1, which has just heard of a quorum from n2.
@@ -334,14 +353,21 @@ class SubscribedMap:
         return self._state.map
 
     def updated(self, update: MapUpdate) -> TierMap:
-        """The map after this update. ValueError if an earlier update is missing."""
+        """Return the map that results from a full or incremental update.
+
+        Raises:
+            ValueError: The update is invalid, or an earlier one is missing.
+        """
         if update.base == 0:
             return _decoded(update.data)
         return patch(self._state.map, decode_delta(update.data))
 
     def use_map(self, new: TierMap, events: Iterable[Event]) -> None:
-        """Deliver a new map together with its events. If the map makes this node a voter, its Raft
-        log begins with this state, and the events could not be added later."""
+        """Deliver a new map together with its events.
+
+        If the map makes this node a voter, its Raft log begins with this state, and the events
+        could not be added later.
+        """
         fresh = (event for event in events if event.version > self.map.version)
         self._state = replace(
             self._state, map=new, events=(*self._state.events, *fresh)[-MAX_EVENTS:]
@@ -356,8 +382,10 @@ class SubscribedMap:
         self._deliver(Applied(self._state))
 
     def decided(self, outcome: Outcome) -> None:
-        """Hold an outcome back until its map has arrived (`catch_up`). A repeated command is
-        answered again, but its outcome is queued once."""
+        """Hold a command's outcome back until its map has arrived (`catch_up`).
+
+        A repeated command is answered again, but its outcome is queued once.
+        """
         if all(early.command_id != outcome.command_id for early in self._early):
             self._early.append(outcome)
 
@@ -415,8 +443,9 @@ class Upstream:
         if not addresses:
             return None
         if self._tried.issuperset(addresses):
-            self._tried, self._rounds = set(), self._rounds + 1
-        address = next(one for one in addresses if one not in self._tried)
+            self._tried = set()
+            self._rounds += 1
+        address = next(candidate for candidate in addresses if candidate not in self._tried)
         self._tried.add(address)
         ids = {member.address: member.id for member in others}
         self._member = ids.get(address, "")
@@ -425,15 +454,18 @@ class Upstream:
         return address
 
     def _rank(self, member: Member) -> tuple[bool, bool, int]:
-        """Sort key for candidates: healthy members first, except the upstream just left. A hash
-        breaks ties, which spreads the subscribers over the voters."""
+        """Return a sort key that puts healthy members first, except the upstream just left.
+
+        A hash breaks ties, which spreads the subscribers over the voters.
+        """
         is_out = member.state is not NodeState.UP or member.id == self._member
         spread = xxh3_64_intdigest(f"{self._node} {member.id}".encode())
         return is_out, bool(member.unreachable_by), spread
 
     def confirmed(self, member: str, now: float) -> None:
         """Keep the upstream for another SILENCE_S, because it has reported a quorum."""
-        self._member, self._tried = member, set()
+        self._member = member
+        self._tried = set()
         self._has_subscribed = self._is_confirmed = True
         self.leave_at = now + SILENCE_S
 
@@ -443,8 +475,10 @@ class Upstream:
             self.leave_at = -math.inf
 
     def suspected(self, member: str, now: float) -> None:
-        """Switch at once if the silent member is the upstream, but at most once in SILENCE_S. A
-        node that suspects all members must still stay with one for long enough to get an answer."""
+        """Switch members at once if the silent one is the upstream, but at most once in SILENCE_S.
+
+        A node that suspects all members must still stay with one for long enough to get an answer.
+        """
         if member == self._member and now - self._suspected_at > SILENCE_S:
             self._suspected_at = now
             self.leave_at = -math.inf

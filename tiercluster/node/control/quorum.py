@@ -58,13 +58,18 @@ class QuorumStatus:
         self._started_at = now
         self._join = join
         self._seed = seed
-        self._leader_status = self._worker_status = LeaderStatus(None, False, False, 0)
+        # The status in effect, which may be a feed's, and the Raft worker's last one.
+        self._leader_status = self._worker_status = LeaderStatus(
+            leader=None, is_leader=False, quorum=False, term=0
+        )
+        # Since when there has been no quorum; None while there is one.
         self._quorum_lost_at: float | None = now
         self._barriers = 0
         self._barrier_due = now
         self.sick = ""
         self.counted: RaftCounters | None = None  # None until a Raft worker has reported
         self.is_caught_up = False
+        # The highest map version in any ping, and the member that sent it.
         self._newest_heard = 0
         self._newest_from = ""
         self._behind_since: float | None = None
@@ -74,11 +79,15 @@ class QuorumStatus:
         self._resubscribed_at = -math.inf
         self.split_brain: SplitBrainDetected | None = None
         self._differs_since: float | None = None
+        # The Raft worker's voters, as text, once they have differed from the map's for MEND_S.
         self._other_voters = ""
 
     def handle(self, event: ControlEvent, state: MapState, now: float) -> list[Action]:
-        """Update the state of the quorum from an event of the consensus. Return the log lines, and
-        any switch between the Raft worker and a feed."""
+        """Update the state of the quorum from an event of the consensus.
+
+        Returns:
+            The log lines, and any switch between the Raft worker and a feed.
+        """
         match event:
             case LeaderStatus():
                 self._leader_reported(event, now)
@@ -96,11 +105,10 @@ class QuorumStatus:
             case SplitBrainLost(address, version) if version > state.map.version:
                 return self._split_brain_lost(address, version, state, now)
             case SplitBrainDetected(since, version):
-                is_news, self.split_brain = (
-                    self.split_brain is None or self.split_brain.since != since,
-                    event,
-                )
-                return [log("critical", "split_brain_detected", its_version=version)] * is_news
+                is_news = self.split_brain is None or self.split_brain.since != since
+                self.split_brain = event
+                if is_news:
+                    return [log("critical", "split_brain_detected", its_version=version)]
             case Sick(reason) if reason != self.sick:
                 self.sick = reason
                 feed = SubscribeToFeed(state, "" if state.map.members else self._seed)
@@ -113,8 +121,10 @@ class QuorumStatus:
     def _split_brain_lost(
         self, address: str, version: int, state: MapState, now: float
     ) -> list[Action]:
-        """Subscribe at the member that has the surviving history, at most once in ALONE_S. A quorum
-        of this node's Raft worker no longer counts, because its log was abandoned."""
+        """Subscribe at the member that has the surviving history, at most once in ALONE_S.
+
+        A quorum of this node's Raft worker no longer counts, because its log was abandoned.
+        """
         if now - self._resubscribed_at < ALONE_S:
             return []
         self.lost_split_brain_in = version
@@ -124,8 +134,7 @@ class QuorumStatus:
         return [line, SubscribeToFeed(state, address, anew=True)]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
-        """Let `status` warn the operator if the Raft worker has failed to follow a change of the
-        voters: its voters have differed from the map's for over MEND_S."""
+        """Have `status` warn if the Raft worker's voters differ from the map's for over MEND_S."""
         counted = self.counted or RaftCounters()
         voters = tuple(dict(tier_map.raft_voters))
         fits = (counted.group, counted.voters) == (tier_map.voters_since, voters)
@@ -138,8 +147,11 @@ class QuorumStatus:
             self._other_voters = f"{', '.join(counted.voters)} (since version {counted.group})"
 
     def _leader_reported(self, leader_status: LeaderStatus, now: float) -> None:
-        """Record a status from the Raft worker, which has a term, or from the feed, which has none.
-        Late reports from a feed that is no longer in use are ignored."""
+        """Record a leader status from the Raft worker, or from the member that supplies maps.
+
+        Only the Raft worker's status has a term. Late reports from a subscription that is no longer
+        in use are ignored.
+        """
         if leader_status.term:
             self._worker_status = leader_status
         elif not self._uses_feed:
@@ -147,8 +159,10 @@ class QuorumStatus:
         self._use_status(leader_status, now)
 
     def note_commit(self, now: float) -> None:
-        """Take a committed barrier or join of this process as proof of a quorum at this moment.
-        Otherwise requests could be refused for lack of a quorum until the next status arrives."""
+        """Treat a committed barrier or join of this process as proof of a quorum at this moment.
+
+        Otherwise requests could be refused for lack of a quorum until the next status arrives.
+        """
         if self._uses_feed:  # the feed's next report, within seconds, confirms or corrects this
             self._use_status(replace(self._leader_status, quorum=True), now)
         elif self._quorum_lost_at is not None:
@@ -157,15 +171,13 @@ class QuorumStatus:
 
     @property
     def _uses_feed(self) -> bool:
-        """Whether the map comes from a subscription at another member (the feed), instead of from
-        this node's Raft worker."""
+        """Whether maps come from a subscription at another member, not from our Raft worker."""
         return bool(self._join or self.sick or self.is_left_behind)
 
     @property
     def is_voter(self) -> bool:
-        """Whether this node has the role of a voter, even if it cannot vote now (`is_voting`). Only
-        a non-voter has a member to join through."""
-        return not self._join
+        """Whether this node has the role of a voter, even if it cannot vote now (`is_voting`)."""
+        return not self._join  # only a non-voter has a member to join through
 
     @property
     def is_voting(self) -> bool:
@@ -174,8 +186,7 @@ class QuorumStatus:
         return self.is_voter and not is_out and self._worker_status.quorum
 
     def use_role(self, has_vote: bool) -> None:
-        """Become a voter or a non-voter, and clear the failure state of the replaced Raft
-        worker."""
+        """Become a voter or a non-voter, and forget the failures of the replaced Raft worker."""
         self._join = "" if has_vote else self._join or "the voters"
         self.sick = ""
         self.is_left_behind = False
@@ -191,7 +202,10 @@ class QuorumStatus:
         self._is_stalled = is_stalled
         if not self.sick:
             self._use_status(
-                LeaderStatus(None, False, False, 0) if is_stalled else self._worker_status, now
+                LeaderStatus(leader=None, is_leader=False, quorum=False, term=0)
+                if is_stalled
+                else self._worker_status,
+                now,
             )
 
     # --- left behind: the others decide, but the Raft worker does not hear of it ----------------
@@ -203,10 +217,10 @@ class QuorumStatus:
             self._newest_from = node
 
     def subscribe_if_behind(self, state: MapState, now: float) -> list[Action]:
-        """Start a feed when the Raft worker is left behind, and end it when the worker has a
-        quorum.
+        """Get maps from another member while this node's Raft worker is cut off from the quorum.
 
-        After a lost split brain, the feed stays until it has delivered the forced reconfiguration.
+        After a lost split brain, the subscription stays until it has delivered the forced
+        reconfiguration.
         """
         version = state.map.version
         if self.lost_split_brain_in:
@@ -227,8 +241,7 @@ class QuorumStatus:
         return [log("warning", "left_behind", map_version=version), SubscribeToFeed(state, first)]
 
     def _update_left_behind(self, version: int, now: float) -> bool:
-        """Decide whether this voter needs a feed to get new maps (`is_left_behind`), and return
-        whether that has changed.
+        """Decide whether this voter must get maps from another member; return if that has changed.
 
         A Raft worker that hangs or has no quorum is left behind LEFT_BEHIND_S after either sign: a
         member has a map newer than ``version``, or the quorum has been missing for ALONE_S, so that
@@ -236,7 +249,7 @@ class QuorumStatus:
         """
         if self._join or self.sick or (self._worker_status.quorum and not self._is_stalled):
             self._behind_since = None
-            return self._set_left_behind(False, now)
+            return self._set_left_behind(is_left_behind=False, now=now)
         can_ask = version > 0 or bool(self._seed)
         self._is_alone = can_ask and self.quorum_lost_s(now) > ALONE_S
         if self._behind_since is None and (version < self._newest_heard or self._is_alone):
@@ -245,8 +258,10 @@ class QuorumStatus:
         return not self.is_left_behind and self._set_left_behind(now - since > LEFT_BEHIND_S, now)
 
     def _set_left_behind(self, is_left_behind: bool, now: float) -> bool:
-        """Set `is_left_behind`, and return whether it changed. Once the flag is clear, the Raft
-        worker's status replaces the feed's."""
+        """Set `is_left_behind`, and return whether it has changed.
+
+        Once the flag is clear, the Raft worker's status replaces the feed's.
+        """
         if is_left_behind == self.is_left_behind:
             return False
         self.is_left_behind = is_left_behind
@@ -276,8 +291,10 @@ class QuorumStatus:
         return 0.0 if self._quorum_lost_at is None else now - self._quorum_lost_at
 
     def barrier_done(self, token: str, ok: bool, now: float) -> bool:
-        """Record a barrier's result, and return True if the node has caught up just now. After a
-        failure the next barrier is due at once."""
+        """Record a barrier's result, and return whether the node has caught up just now.
+
+        After a failure the next barrier is due at once.
+        """
         if token != self._barrier_token or self.is_caught_up:
             return False
         self._barrier_due = now
@@ -287,8 +304,11 @@ class QuorumStatus:
         return ok
 
     def barrier_wanted(self, now: float) -> str:
-        """The token of the barrier to request now; empty if none is due. A starting node repeats
-        barriers until one succeeds, because only that proves that its map is current."""
+        """Return the token of the barrier to send through the Raft log now; "" if none is due.
+
+        A starting node repeats barriers until one succeeds, because only that proves that its map
+        is current.
+        """
         if self.is_caught_up or now < self._barrier_due:
             return ""
         self._barriers += 1
@@ -300,7 +320,7 @@ class QuorumStatus:
         return f"{self._token}/{self._barriers}"
 
     def counters(self) -> tuple[tuple[str, int], ...]:
-        """The consensus counters for the metrics."""
+        """Return the consensus counters for the metrics."""
         if (counted := self.counted) is None:
             return ()
         return (
@@ -311,8 +331,10 @@ class QuorumStatus:
         )
 
     def report(self, map_mismatches: int) -> ConsensusReport:
-        """Summarize the consensus for `status`. ``map_mismatches`` counts the versions at which
-        another member had a different map."""
+        """Summarize the state of the consensus for `status`.
+
+        ``map_mismatches`` counts the versions at which another member had a different map.
+        """
         note = self.sick or (f"getting the map from {self._join}" if self._join else "")
         if not note and self.is_left_behind and not self._is_alone:
             note = "no contact with the leader, getting the map from another member"

@@ -30,8 +30,8 @@ class Rebalancer:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        # For each member: its incarnation, and the map version under which it is fully synced, or
-        # 0.
+        # For each member: its incarnation, and the map version under which it is fully synced
+        # (0 if it is not).
         self._fully_synced: dict[str, tuple[str, int]] = {}
         self._leaving: dict[str, str] = {}  # the incarnation of each member that announced its exit
         self.sole_parts: dict[str, int] = {}  # as each member has last reported
@@ -45,18 +45,23 @@ class Rebalancer:
         is_fully_synced: bool,
         is_leaving: bool = False,
     ) -> None:
-        """Record whether a member is fully synced under the map of ``version``. A leaving member
-        never counts as fully synced, because its copies are about to disappear."""
+        """Record whether a member has all entries that the map of ``version`` assigns to it.
+
+        A leaving member never counts as fully synced, because its copies are about to disappear.
+        """
         self._fully_synced[node] = incarnation, version if is_fully_synced and not is_leaving else 0
         if is_leaving:
             self._leaving[node] = incarnation
 
     def proposals(self, tier_map: TierMap) -> list[Proposal]:
-        """Propose `Rebalanced`, which moves slots to their owners in the new ring, once all serving
-        members and newcomers are fully synced. Only the first serving member proposes.
+        """Propose `Rebalanced` once all serving members and newcomers are fully synced.
+
+        That command moves the slots to their owners in the new ring. Only the first serving member
+        proposes it.
 
         The move also waits while any of those members is reported as unreachable or is out of sync:
-        right after the move, a new owner has the only valid copy of some keys."""
+        right after the move, a new owner has the only valid copy of some keys.
+        """
         serving = tier_map.serving
         if not tier_map.old_ring or not serving or serving[0].id != self._node:
             return []
@@ -74,14 +79,19 @@ class Rebalancer:
         return self._have_all(tier_map.serving, tier_map.version)
 
     def _have_all(self, members: Sequence[Member], version: int) -> bool:
-        """Whether the current incarnations of these members, or of their stand-ins among them, are
-        fully synced under this very map version."""
+        """Return whether these members are fully synced under exactly this map version.
+
+        Only reports of their current incarnations count. A member whose disk is out of the
+        placement is represented by its stand-ins among ``members``.
+        """
         said = self._fully_synced
         return all(said.get(m.id) == (m.incarnation, version) for m in relied_on(members))
 
     def has_to_hand_over(self, tier_map: TierMap) -> bool:
-        """Whether this node can hold entries, and another member stays that could take them. That
-        member need not be serving yet."""
+        """Return whether this node may hold entries, and another member stays to take them.
+
+        That member need not be serving yet.
+        """
         me = tier_map.member(self._node)
         has_keys = me is not None and me.has_tier
         return has_keys and self.others_stay(tier_map)
@@ -118,8 +128,10 @@ class Rebalancer:
         return [Proposal("hand over", tier_map.version, command)]
 
     def _others_have_all(self, going: list[Member], tier_map: TierMap) -> bool:
-        """Whether serving members remain besides ``going``, and all of them are fully synced, and
-        in sync with the members that go."""
+        """Return whether other serving members remain, and have all entries of those ``going``.
+
+        All of them must be fully synced, and none may be out of sync with a member that goes.
+        """
         names = {m.id for m in going}
         version = tier_map.version
         others = [m for m in tier_map.serving if m.id not in names]
@@ -128,7 +140,7 @@ class Rebalancer:
 
 
 def _leaving_together(me: Member, tier_map: TierMap, is_stopping: bool) -> list[Member]:
-    """The other members of this machine that can hand over in the same command as ``me``.
+    """Return the other members of this machine that can hand over in the same command as ``me``.
 
     They must be leaving for the same reason. The list is empty if together they have all copies of
     some slot: then they go one by one, and the slot is copied in between.

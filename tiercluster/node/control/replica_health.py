@@ -72,8 +72,10 @@ class ReplicaHealth:
         self._progress_at = now
 
     def without_quorum(self, now: float) -> None:
-        """Restart the timers of silent peers while there is no quorum. All members may have stalled
-        together, so silence counts only from when the quorum is back."""
+        """Restart the timers of silent peers while there is no quorum.
+
+        All members may have stalled together, so silence counts only from when the quorum is back.
+        """
         self._silent_since = dict.fromkeys(self._silent_since, now)
         self._without_quorum_at = now
         self._damper.without_quorum()
@@ -86,12 +88,20 @@ class ReplicaHealth:
         timeout_multiplier: float = 1.0,
         others_have_all: bool = True,
     ) -> list[Proposal]:
-        """Propose `NodeBackfilled` once this node has its copies, and `ReplicaOutOfSync` or
+        """Return the commands that are due about this node's backfill and about its replicas.
+
+        They are `NodeBackfilled` once this node has its copies, `Visit`, and `ReplicaOutOfSync` or
         `ReplicaInSync` for replicas that have stopped or resumed answering.
 
-        ``incarnation`` is this node's. A node whose backfill runs out of room or time serves
-        anyway, but only if all serving members are fully synced (``others_have_all``). Otherwise
-        two such nodes might push the only complete holder out of a slot."""
+        Args:
+            tier_map: The current map.
+            incarnation: This node's incarnation.
+            now: Monotonic seconds.
+            timeout_multiplier: The factor by which waits are lengthened on a busy host.
+            others_have_all: Whether all serving members are fully synced. Only then does a node
+                serve although its backfill has run out of room or time. Otherwise two such nodes
+                might push the only complete holder out of a slot.
+        """
         me = tier_map.member(self._node)
         if me is None or me.incarnation != incarnation:
             return []
@@ -189,8 +199,10 @@ class ReplicaHealth:
         return self._is_fully_synced and is_now and not is_cut_off
 
     def _note_phase(self, phase: tuple[str, bool], version: int, now: float) -> None:
-        """Record the map version and the time at which this node joined, or began or ended a
-        backfill. Older reports of the shard are ignored, and the backfill's timeout starts here."""
+        """Record the map version and time at which this node joined, or began or ended a backfill.
+
+        Older reports of the shard are ignored, and the backfill's timeout starts here.
+        """
         if phase != self._phase:
             self._phase = phase
             self._phase_version = version
@@ -215,8 +227,10 @@ class ReplicaHealth:
         return member.id in self._unreachable and self._shard_version >= member.since_version
 
     def _is_spared(self, node: str, now: float) -> bool:
-        """Whether to keep a silent replica a little longer, because this node lacks entries. An
-        out-of-sync replica discards its copies, which may be the only ones."""
+        """Return whether to keep a silent replica a little longer, since this node lacks entries.
+
+        An out-of-sync replica discards its copies, which may be the only ones.
+        """
         return not self._is_fully_synced and now < self._silent_since[node] + SPARED_S
 
     def _is_reachable_again(self, node: str, now: float) -> bool:
@@ -224,8 +238,11 @@ class ReplicaHealth:
         return now - self._unreachable_at.get(node, 0.0) > self._in_sync_after_s[node]
 
     def _note_out_of_sync(self, tier_map: TierMap, now: float) -> None:
-        """Double a peer's waiting time whenever it goes out of sync again, and forget that after
-        CALM_S. Each change costs every node work, so a flapping peer has to be slowed down."""
+        """Double the time before a peer is reinstated, whenever it goes out of sync again.
+
+        Each change costs every node work, so a flapping peer has to be slowed down. Its history is
+        forgotten after CALM_S.
+        """
         out_of_sync = frozenset(m.id for m in tier_map.members if self._node in m.out_of_sync)
         for node in out_of_sync - self._out_of_sync:
             was = self._in_sync_after_s.get(node)
@@ -258,14 +275,17 @@ class ReplicaDamper:
         self._wanted_at: dict[tuple[str, Hashable], float] = {}
 
     def without_quorum(self) -> None:
-        """Restart all delays. Without a quorum the map only looks stable: the reports about dead
-        members are still to be committed."""
+        """Restart the delays of all wanted changes, while there is no quorum.
+
+        Without a quorum the map only looks stable: the reports about dead members are still to be
+        committed.
+        """
         self._wanted_at.clear()
 
     def due(
         self, proposals: list[Proposal], tier_map: TierMap, timeout_multiplier: float, now: float
     ) -> list[Proposal]:
-        """The wanted replica changes that may be proposed now."""
+        """Return those of the wanted replica changes that may be proposed now."""
         if tier_map.version != self._version:
             self._version = tier_map.version
             self._version_at = now
@@ -280,7 +300,9 @@ class ReplicaDamper:
         ]
 
     def _due_at(self, proposal: Proposal, rest_s: float) -> float:
-        """When a change may be proposed: after ``rest_s`` without a new map, or MAX_RESTS of those
-        after it was first wanted."""
+        """Return when a change may be proposed: once the map has been unchanged for ``rest_s``.
+
+        The total wait is limited to MAX_RESTS times ``rest_s``.
+        """
         wanted_at = self._wanted_at[proposal.subject, proposal.key]
         return min(max(wanted_at, self._version_at) + rest_s, wanted_at + MAX_RESTS * rest_s)

@@ -52,7 +52,7 @@ SUBJECT = "start"  # of this module's proposals
 
 
 class Belief(Enum):
-    """What a process thinks of a map that shows the cluster as running."""
+    """Whether a starting process trusts a map that shows the cluster as running."""
 
     OPEN = auto()  # no reason to doubt it so far
     DEFERRING = auto()  # this node may have a ledger, but gets too few pings to tell
@@ -62,7 +62,7 @@ class Belief(Enum):
 
 
 class Rules(NamedTuple):
-    """What a node does under one belief.
+    """What a starting node may do, given how sure it is that the cluster is still running.
 
     Attributes:
         may_join: It may replace an incarnation that serves, although that invalidates its disk.
@@ -107,8 +107,10 @@ class Resumption:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether the cluster may have stopped although the map does not say so. Meanwhile this
-        node must report no member."""
+        """Whether the cluster may have stopped although the map does not say so.
+
+        Meanwhile this node must report no member.
+        """
         return not RULES[self.belief].may_report
 
     def held_up(self, seconds: float) -> None:
@@ -166,7 +168,7 @@ class Resumption:
         return Belief.SETTLED if self._is_settled else belief
 
     def _by_map(self, tier_map: TierMap, incarnation: str, disk_of: str | None) -> Belief:
-        """The belief that the maps and this node's disk give, before any ping is considered."""
+        """Judge from the map and this node's disk, without pings, if the cluster may be stopped."""
         node = self._settings.id
         me = tier_map.member(node)
         others = _others_serving(tier_map, node)
@@ -190,7 +192,7 @@ class Resumption:
     def _is_moot(
         self, belief: Belief, tier_map: TierMap, incarnation: str, disk_of: str | None
     ) -> bool:
-        """Whether no disk can be at stake any more."""
+        """Return whether an unnoticed cluster stop could no longer cost any disk its entries."""
         me = tier_map.member(self._settings.id)
         # A voter that has crashed still serves in the map, until its next process has joined.
         if belief is not Belief.DOUBTING and not self._follows_stop:
@@ -262,7 +264,7 @@ class Resumption:
         return [Proposal(SUBJECT, (tier_map.stop.since, late), command)], []
 
     def _last_ping(self, member: Member) -> PingReceived | None:
-        """The member's last ping, if it came from the incarnation that the map shows."""
+        """Return the member's last ping, if it came from the incarnation that the map shows."""
         ping = self._heard.get(member.id)
         return ping if ping and ping.incarnation == member.incarnation else None
 

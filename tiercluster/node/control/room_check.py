@@ -56,7 +56,7 @@ class RoomCheck:
 
     Attributes:
         stage: The node may join only once this is PASSED.
-        weight: The one to join with.
+        weight: The weight to join with.
         refusal: The error to exit with; empty unless the node is REFUSED.
     """
 
@@ -64,13 +64,16 @@ class RoomCheck:
         self._settings = settings
         self._wanted = settings.weight * settings.shares  # these three are of the whole machine
         self._size_bytes = settings.cold.capacity_bytes * settings.shares
-        self._old_weight = 0.0  # stays 0 for a new one
+        self._old_weight = 0.0  # stays 0 for a new machine
         self.stage = stage
         self.weight = settings.weight
         self.refusal = ""
 
     def begin(self, tier_map: TierMap) -> list[Action]:
-        """Ask a member of each of the heaviest machines, if due. The map must be current."""
+        """If this node's weight is new, ask the machines with the largest weights for their sizes.
+
+        The map must be current. Only the first call has any effect.
+        """
         if self.stage is not RoomStage.DUE:
             return []
         self.stage = RoomStage.PASSED
@@ -95,8 +98,11 @@ class RoomCheck:
         return [member for member in others if member.id != settings.id]
 
     def _is_change(self, tier_map: TierMap) -> bool:
-        """Whether this node asks for another weight for its machine. A shard that is new or left
-        over does not: its supervisor fits its weight to those of the other shards."""
+        """Return whether this node asks for a different total weight for its machine.
+
+        A shard that is being added or retired does not: its supervisor fits its weight to those of
+        the other shards.
+        """
         me = tier_map.member(self._settings.id)
         if me is None or not me.incarnation:
             return self._settings.id == self._settings.key_name
@@ -105,7 +111,10 @@ class RoomCheck:
         return me in tier_map.present and not is_same and self.weight > MIN_WEIGHT
 
     def judge(self, statuses: Mapping[str, NodeStatus], tier_map: TierMap) -> list[Action]:
-        """Decide by the members' statuses, and return any warning. Silence refuses nobody."""
+        """Accept or decline this node's weight, given the members' disk usage; return any warning.
+
+        If no member has answered, the weight is accepted.
+        """
         self.stage = RoomStage.PASSED
         told = {m: statuses[m.id] for m in tier_map.serving if m.id in statuses}
         heard = {member: status for member, status in told.items() if _size_of(status)}
@@ -131,8 +140,11 @@ class RoomCheck:
     def _fullest(
         self, weight: float, heard: Mapping[Member, NodeStatus], tier_map: TierMap
     ) -> tuple[float, str]:
-        """Return how many times the valuable values would fill the fullest disk if this machine had
-        that weight, and whose disk that is."""
+        """Estimate which disk would be the fullest if this machine had the given weight.
+
+        Returns:
+            The ratio of that disk's costly or much-read values to its size, and its node.
+        """
         total = weight + sum(member.weight for member in self._others(tier_map))
         disks = {self._settings.key_name: (weight, self._size_bytes)}
         if self._old_weight:
@@ -150,7 +162,10 @@ class RoomCheck:
         )
 
     def _decline(self, because: str, advice: str, tier_map: TierMap) -> list[Action]:
-        """Refuse a new node. A member keeps its old weight, since the cluster needs its disk."""
+        """Reject the weight: a new node may not join, and a member keeps its old weight.
+
+        A member is not turned away, because the cluster needs its disk.
+        """
         me = tier_map.member(self._settings.id)
         if me is None or not self._old_weight:
             self.stage = RoomStage.REFUSED
@@ -175,7 +190,8 @@ def _valuable_bytes(heard: Mapping[Member, NodeStatus], tier_map: TierMap) -> fl
     """Estimate the size of one copy of all costly or much-read values in the cluster.
 
     A member may have nothing of the slots that it holds for an absent one. So only its usual slots
-    count, and the estimate is too high after a handover."""
+    count, and the estimate is too high after a handover.
+    """
     table = ring_of(tier_map).best((node for node, *_ in tier_map.ring), tier_map.copies)
     slots = sum(member.id in nodes for member in heard for nodes in table)
     return sum(status.count("valuable_bytes") for status in heard.values()) * SLOTS / max(slots, 1)
