@@ -28,6 +28,8 @@ BUCKETS = 10  # steps in a window
 
 
 class BreakerState(StrEnum):
+    """Whether a tier may be used (CLOSED), not at all (OPEN), or by probes only (HALF_OPEN)."""
+
     CLOSED = "closed"
     OPEN = "open"
     HALF_OPEN = "half_open"
@@ -35,8 +37,15 @@ class BreakerState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Trip:
-    """Why the breaker opened: the counts in the window at that time. Times are monotonic
-    seconds."""
+    """The evidence on which a breaker opened.
+
+    Attributes:
+        at: When it opened, in monotonic seconds.
+        kind: The kind of the last failure.
+        failures: The failed operations in the sliding window at that time.
+        calls: All operations in that window.
+        first_error_at: The time of the window's first failure.
+    """
 
     at: float
     kind: FailureKind
@@ -56,10 +65,14 @@ class _Bucket:
 
 
 class Breaker:
-    """Opens on ``trip_failures`` failures if they are ``trip_rate`` of all calls in ``window_s``,
-    or if they come in a row, however far apart: earlier successes say nothing about a tier that has
-    just died. Reads and writes are also judged separately: successful writes say nothing about a
-    disk that corrupts what is read from it, and successful reads say nothing about a full one.
+    """A circuit breaker that stops the use of a tier after too many failures.
+
+    It opens on ``trip_failures`` failures if they are ``trip_rate`` of all calls in ``window_s``.
+    It also opens if they come in a row, however far apart, because earlier successes say nothing
+    about a tier that has just died.
+
+    Reads and writes are also judged separately: successful writes say nothing about a disk that
+    corrupts what is read from it, and successful reads say nothing about a full one.
 
     The window is counted in BUCKETS steps and may be up to one step shorter, never longer.
     """
@@ -67,6 +80,8 @@ class Breaker:
     def __init__(self, settings: TierSettings) -> None:
         self._settings = settings
         self._step_s = settings.window_s / BUCKETS
+        # The earlier steps of the sliding window, oldest first. `_bucket` is the current step,
+        # which ends at `_edge`.
         self._past: deque[_Bucket] = deque()
         self._bucket = _Bucket(float("-inf"))
         self._edge = float("-inf")
@@ -75,6 +90,7 @@ class Breaker:
         self._half_open_at = 0.0
         self._epoch = 0
         self._probes = 0
+        # The token of the running probe, which expires at `_probe_until`; None if there is none.
         self._probe: int | None = None
         self._probe_until = 0.0
         self._last_trip: Trip | None = None
@@ -85,7 +101,11 @@ class Breaker:
 
     @property
     def epoch(self) -> int:
-        """To be stored with an operation that ends later, and passed back with its result."""
+        """A number that rises whenever the breaker opens or closes.
+
+        An asynchronous operation notes it at its start and passes it with its result, so that
+        results from before such a change are ignored.
+        """
         return self._epoch
 
     @property
@@ -115,8 +135,17 @@ class Breaker:
     def record_failure(
         self, now: float, kind: FailureKind, epoch: int | None = None, *, is_write: bool = False
     ) -> bool:
-        """Count a failure; True if it opened the breaker. Overload is not counted, not even as a
-        call."""
+        """Count a failed operation. Overload is not counted, not even as a call.
+
+        Args:
+            now: Monotonic seconds.
+            kind: The kind of failure.
+            epoch: The breaker's `epoch` when the operation began; None for a synchronous one.
+            is_write: Whether the operation was a write.
+
+        Returns:
+            Whether this failure has opened the breaker.
+        """
         if kind not in COUNTS or not self._closed or (epoch is not None and epoch != self._epoch):
             return False
         if now >= self._edge:
@@ -133,12 +162,15 @@ class Breaker:
         rate = self._settings.trip_rate
         failures, calls = self._tally()
         shares = [*zip(failures, calls, strict=True), (sum(failures), sum(calls))]
-        by_rate = any(failed >= max(enough, rate * of) for failed, of in shares)
+        by_rate = any(failed >= max(enough, rate * total) for failed, total in shares)
         return by_rate or sum(self._in_a_row) >= enough
 
     def trip(self, now: float, kind: FailureKind) -> bool:
-        """Open at once, whatever the window says, because no operation can succeed any more (the
-        tier's worker is dead). False if it was already open."""
+        """Open the breaker at once, because no operation can succeed, as when the worker is dead.
+
+        Returns:
+            False if it was open already.
+        """
         if not self._closed:
             return False
         if now >= self._edge:
@@ -148,8 +180,10 @@ class Breaker:
         return True
 
     def reset(self, now: float) -> None:
-        """Close, because the map brought the tier back. The result of a running probe is
-        ignored."""
+        """Close the breaker, because the map has put the tier back into service.
+
+        The result of a running probe is ignored.
+        """
         self._closed = True
         self._begin_epoch()
 
@@ -158,7 +192,7 @@ class Breaker:
         return self._probe is not None and now < self._probe_until
 
     def try_probe(self, now: float) -> int | None:
-        """A token for the next probe, or None if none may start now."""
+        """Start a probe, and return its token for `probe_result`; None if none may start now."""
         if self._closed or now < self._half_open_at or self.is_probing(now):
             return None
         self._probes += 1
@@ -218,7 +252,7 @@ class Breaker:
         return [*self._past, self._bucket]
 
     def _tally(self) -> tuple[list[int], list[int]]:
-        """Failures and calls in the window."""
+        """Return the failures and the calls in the window, each as [reads, writes]."""
         window = self._window()
         failures = [sum(b.failures[kind] for b in window) for kind in (False, True)]
         calls = [sum(b.calls[kind] for b in window) for kind in (False, True)]

@@ -124,7 +124,7 @@ class Prober:
         return tuple(t for t, probing in self._probings.items() if probing.phase is Phase.LATCHED)
 
     def hold_down_s(self, tier: Tier) -> float:
-        """The current hold-down, without jitter."""
+        """Return how long the tier must now wait after a failure until a probe, without jitter."""
         level = self._probings[tier].level
         return min(self._settings.hold_down_s * 2.0**level, self._settings.hold_down_max_s)
 
@@ -185,7 +185,9 @@ class Prober:
 
     def denied(self, tier: Tier, wait_s: float, now: float) -> None:
         """Postpone a probe that did not run, because the breaker is open for another ``wait_s``.
-        Some other probe must have failed, so successes are counted from zero again."""
+
+        Some other probe must have failed, so successes are counted from zero again.
+        """
         probing = self._probings[tier]
         if probing.asked_at is None or probing.phase is not Phase.PROBING:
             return
@@ -195,7 +197,10 @@ class Prober:
 
     def traffic(self, tier: Tier, hits: int, now: float) -> None:
         """Halve the hold-down of a recovered tier that has been answering reads for a while.
-        ``hits`` is the tier's total since the start."""
+
+        The hold-down is the wait between a failure and the first probe. ``hits`` is the tier's
+        total since the start.
+        """
         probing = self._probings[tier]
         grew = hits > probing.hits
         probing.hits = hits
@@ -246,7 +251,7 @@ class Prober:
         self._forget_probes(probing)
 
     def _start_over(self, probing: _Probing, now: float) -> None:
-        """An operator restored the tier: clear its hold-down, latch and history."""
+        """Forget a tier's failures and probe it at once, because an operator has restored it."""
         probing.phase = Phase.PROBING
         probing.level = 0
         probing.has_recovered = False
@@ -255,7 +260,7 @@ class Prober:
         self._forget_probes(probing)
 
     def _go_out(self, probing: _Probing, now: float, jitter: float) -> None:
-        """Begin the hold-down of a tier that has just failed, unless this relapse latches it."""
+        """Schedule the first probe of a tier that has just failed, unless it fails too often."""
         self._forget_probes(probing)
         if probing.has_recovered:
             self._relapse(probing, now)
@@ -272,8 +277,9 @@ class Prober:
             self._hold(probing, now, jitter)
 
     def _relapse(self, probing: _Probing, now: float) -> None:
-        """Double the hold-down, up to its limit, and latch a tier that relapses too often."""
-        probing.level += self.hold_down_s(probing.tier) < self._settings.hold_down_max_s
+        """Double the wait before probes, and stop probing a tier that fails again too often."""
+        if self.hold_down_s(probing.tier) < self._settings.hold_down_max_s:
+            probing.level += 1
         probing.relapses.append(now)
         while probing.relapses[0] <= now - self._settings.latch_window_s:
             probing.relapses.popleft()
@@ -287,8 +293,7 @@ class Prober:
         probing.due = now + self.hold_down_s(probing.tier) * (1 + self._settings.jitter * jitter)
 
     def _forget_probes(self, probing: _Probing) -> None:
-        """Discard the results so far and any pending probe, so that none counts toward the tier's
-        next recovery."""
+        """Discard past results and any pending probe, so none counts toward the next recovery."""
         probing.asked_at = None
         probing.streak = 0
         probing.failure = ""

@@ -42,9 +42,15 @@ class Sized(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class FailedOperation:
-    """The operation that failed. ``breaker_epoch`` and ``shrinks`` of the tier are from when
-    it began, None for a synchronous one. ``had_room``: all its space was reserved within the limit,
-    so that one shrink is enough unless another program takes whatever is freed."""
+    """The circumstances of a failed operation on a tier.
+
+    Attributes:
+        is_write: Whether it was a write.
+        breaker_epoch: The epoch of the tier's breaker when it began; None if it was synchronous.
+        shrinks: How often the tier had shrunk when it began; None if it was synchronous.
+        had_room: Whether all its space was reserved within the tier's limit. One shrink is then
+            enough, unless another program takes whatever is freed.
+    """
 
     is_write: bool
     breaker_epoch: int | None = None
@@ -57,7 +63,11 @@ MEMORY_WRITE = FailedOperation(is_write=True)  # a synchronous write to hot or w
 
 @dataclass(slots=True)
 class _Remedies:
-    """The recovery state of one tier. ``since``: its record's version at the last order."""
+    """The recovery state of one tier.
+
+    ``since`` is the `since_version` that the tier had in the map when it was last shrunk or made
+    read-only.
+    """
 
     shrunk_at: deque[float] = field(default_factory=deque)  # times within the breaker's window
     shrinks: int = 0  # in total
@@ -69,7 +79,10 @@ class _Remedies:
 
 
 class Recovery:
-    """Chooses and carries out the strategies. ``evict`` brings a place below its limit."""
+    """Responds to a tier's failures by shrinking it, making it read-only, or failing over.
+
+    In all methods, ``place`` is the tier's index in TIERS.
+    """
 
     def __init__(self, settings: NodeSettings, tier_health: TierHealth, outbox: Outbox) -> None:
         limits = (settings.hot, settings.warm, settings.cold)
@@ -85,38 +98,55 @@ class Recovery:
         self.shrinks = self.degradations = self.emergencies = 0
 
     def watch(self, sized: tuple[Sized, ...], evict: Callable[[int, float], None]) -> None:
-        """Set the tiers, in the order of TIERS, and the function that evicts from them."""
+        """Connect the tiers that may have to be shrunk.
+
+        Args:
+            sized: The tiers, in the order of TIERS.
+            evict: Given a tier's index and the time, evicts until the tier is below its limit.
+        """
         self._sized = sized
         self._evict = evict
 
     # --- results of operations ------------------------------------------------------------------
 
     def begun(self, place: int) -> int:
-        """The tier's shrink count, for an operation to store and return in its FailedOperation."""
+        """Return how often the tier has shrunk, which an operation notes for `FailedOperation`."""
         return self._remedies[place].shrinks
 
     def succeeded(self, place: int, is_write: bool, now: float) -> None:
-        """Note a success for the recovery; the breaker learns of it through
-        `TierHealth.succeeded`."""
+        """Record a successful operation, which may prove that shrinking the tier has helped.
+
+        The breaker is told separately, through `TierHealth.succeeded`.
+        """
         remedies = self._remedies[place]
         if not is_write:
             remedies.reads_work = True
         elif remedies.unproven:
             remedies.unproven = False
             self._report(
-                place, Strategy.REALLOCATE, FailureKind.NO_SPACE, True, "a write succeeded"
+                place, Strategy.REALLOCATE, FailureKind.NO_SPACE, ok=True, note="a write succeeded"
             )
 
     def failed(
         self, place: int, failure: Failure, now: float, operation: FailedOperation
     ) -> Strategy:
-        """Apply a strategy and return it. After REALLOCATE there may be room for the write."""
+        """Choose and apply the remedy for a failed operation.
+
+        Args:
+            place: The tier's index in TIERS.
+            failure: What went wrong.
+            now: Monotonic seconds.
+            operation: The circumstances of the operation.
+
+        Returns:
+            The chosen strategy. After REALLOCATE there may be room to retry a write.
+        """
         local = self._tier_health.tiers[place]
         tier = TIERS[place]
-        is_of_now = (
+        is_current = (
             operation.breaker_epoch is None or operation.breaker_epoch == local.breaker.epoch
         )
-        if not is_of_now or not local.is_readable:
+        if not is_current or not local.is_readable:
             return Strategy.TIER_FAILOVER
         if failure.counts:
             self._last = tier, str(failure.kind)
@@ -129,7 +159,7 @@ class Recovery:
     def _covered(
         self, place: int, kind: FailureKind, operation: FailedOperation
     ) -> Strategy | None:
-        """The strategy for the operation, if a recovery since it began covers this failure."""
+        """Return the remedy for this failure if it was applied since the operation began."""
         if kind is FailureKind.READ_ONLY and operation.is_write:
             is_known = self._tier_health.tiers[place].is_read_only
             return Strategy.TIER_FAILOVER if is_known else None
@@ -165,7 +195,7 @@ class Recovery:
             case Strategy.DEGRADE:
                 self.degradations += 1
                 self._remember(place)
-                self._tier_health.make_read_only(place, True)
+                self._tier_health.make_read_only(place, is_read_only=True)
             case Strategy.TIER_FAILOVER | Strategy.EMERGENCY:
                 if opens_breaker(strategy, failure.kind, context):
                     self._fail_over(place, failure, now)
@@ -178,7 +208,9 @@ class Recovery:
     def _fail_over(self, place: int, failure: Failure, now: float) -> None:
         if self._remedies[place].unproven:
             self._remedies[place].unproven = False
-            self._report(place, Strategy.REALLOCATE, failure.kind, False, "there is still no space")
+            self._report(
+                place, Strategy.REALLOCATE, failure.kind, ok=False, note="there is still no space"
+            )
         self._tier_health.trip(place, failure, now)
 
     # --- REALLOCATE -----------------------------------------------------------------------------
@@ -205,26 +237,30 @@ class Recovery:
     def reads_are_proven(self, place: int, failure: Failure | None, now: float) -> None:
         """Take the result of the read that tests a tier which has become read-only."""
         if failure is None:
-            self._report(place, Strategy.DEGRADE, FailureKind.READ_ONLY, True, "a read succeeded")
+            self._report(
+                place, Strategy.DEGRADE, FailureKind.READ_ONLY, ok=True, note="a read succeeded"
+            )
             return
-        self._report(place, Strategy.DEGRADE, failure.kind, False, "reads fail, too")
+        self._report(place, Strategy.DEGRADE, failure.kind, ok=False, note="reads fail, too")
         self._tier_health.trip(place, failure, now)
 
     def write_succeeded(self, place: int) -> None:
         """End read-only mode: a probe could write to the tier."""
         if self._tier_health.tiers[place].is_read_only:
-            self._tier_health.make_read_only(place, False)
-            self._report(place, Strategy.DEGRADE, FailureKind.READ_ONLY, True, "writes work again")
+            self._tier_health.make_read_only(place, is_read_only=False)
+            self._report(
+                place, Strategy.DEGRADE, FailureKind.READ_ONLY, ok=True, note="writes work again"
+            )
 
     # --- back to normal, and EMERGENCY ----------------------------------------------------------
 
     def restore_recovered(self) -> None:
-        """Restore the tiers that the map has brought back."""
+        """Undo the shrinking and read-only mode of tiers that the map has put back in service."""
         for place, local in enumerate(self._tier_health.tiers):
             if _is_back(local.record, self._remedies[place].since):
                 self._restore(place)
                 if local.is_read_only:
-                    self._tier_health.make_read_only(place, False)
+                    self._tier_health.make_read_only(place, is_read_only=False)
 
     def tick(self, now: float) -> None:
         for place, remedies in enumerate(self._remedies):
@@ -248,17 +284,20 @@ class Recovery:
         if self._tier_health.is_emergency is self._is_emergency:
             return
         self._is_emergency = self._tier_health.is_emergency
-        self.emergencies += self._is_emergency
+        if self._is_emergency:
+            self.emergencies += 1
         note = "reads miss, writes are not stored" if self._is_emergency else "it is over"
         tier, kind = self._last
         self._outbox.control(
-            RecoveryAttempted(tier, str(Strategy.EMERGENCY), kind, True, evidence(note=note))
+            RecoveryAttempted(
+                tier, str(Strategy.EMERGENCY), kind, ok=True, evidence=evidence(note=note)
+            )
         )
 
     # --- status ---------------------------------------------------------------------------------
 
     def note(self, place: int) -> str:
-        """``read-only``, ``shrunk``, or "" for a tier in its normal state."""
+        """Return the tier's condition for `status`: "read-only", "shrunk", or "" if normal."""
         if self._tier_health.tiers[place].is_read_only:
             return "read-only"
         return "shrunk" if self._sized[place].capacity < self._full[place] else ""

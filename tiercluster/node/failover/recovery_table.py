@@ -1,5 +1,6 @@
-"""The strategies for each kind of failure, and the attempt to carry one out. An attempt succeeds
-only when its effect is seen.
+"""The strategies for each kind of failure, and the attempt to carry one out.
+
+An attempt succeeds only when its effect is seen.
 
     PENDING --done, and seen to be done--> DONE (True)
     PENDING --refused, out of time, nowhere to go--> GIVEN_UP (False)
@@ -26,6 +27,8 @@ SHRINK_LIMIT = 3  # per breaker window; after that, something else fills the dis
 
 
 class Strategy(StrEnum):
+    """A remedy for a tier's failure. The module docstring describes each."""
+
     REALLOCATE = "reallocate"
     DEGRADE = "degrade"
     TIER_FAILOVER = "tier_failover"
@@ -34,10 +37,16 @@ class Strategy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The tier's state at a failure. ``is_tripped``: the breaker is open. ``shrinks``: how often it
-    shrank in the window. ``can_shrink``: there is something to evict. ``is_read_only``: it is
-    already degraded. ``reads_work``: the last read succeeded. ``has_other_tier``: another tier,
-    here or elsewhere, can take over."""
+    """The state of a tier at a failure, from which the remedy is chosen.
+
+    Attributes:
+        is_tripped: Whether its breaker is open.
+        shrinks: How often it has shrunk within the breaker's window.
+        can_shrink: Whether the operation was a write, and there is something to evict.
+        is_read_only: Whether it has been made read-only already.
+        reads_work: Whether its last read succeeded.
+        has_other_tier: Whether another tier, here or on another node, can take over.
+    """
 
     is_tripped: bool = False
     shrinks: int = 0
@@ -68,7 +77,7 @@ TRIPS_AT_ONCE: frozenset[FailureKind] = frozenset({FailureKind.GONE, FailureKind
 
 
 def decide(kind: FailureKind, context: Context) -> Strategy:
-    """The strategy for a failure of this kind."""
+    """Return the first strategy for this kind of failure that the tier's state allows."""
     possible = (s for s in RECOVERY[kind] if _is_possible(s, context))
     return next(possible, Strategy.EMERGENCY)
 
@@ -97,7 +106,7 @@ def opens_breaker(strategy: Strategy, kind: FailureKind, context: Context) -> bo
 
 
 def shrunk_capacity(used_bytes: int) -> int:
-    """The limit that REALLOCATE sets, until the tier has recovered."""
+    """Return the reduced size limit, in bytes, for a tier that has run out of space."""
     return int(used_bytes * SHRINK_TO)
 
 
@@ -119,8 +128,7 @@ class AttemptResult:
 
 @dataclass(frozen=True, slots=True)
 class FailoverAttempt:
-    """A failover of ``ref`` that began at ``started`` and must complete by ``deadline`` (monotonic
-    seconds)."""
+    """A failover of the tier ``ref`` that is in progress. Times are monotonic seconds."""
 
     ref: TierRef
     generation: int
@@ -131,27 +139,39 @@ class FailoverAttempt:
 def attempt_recovery(
     attempt: FailoverAttempt, tier_map: TierMap, outcome: OutcomeCode | None, now: float
 ) -> AttemptResult | None:
-    """The verdict on a failover, or None while it is in progress. ``tier_map`` is the one applied
-    here; ``outcome`` is that of its TierFailed, None if not known yet."""
+    """Judge whether a failover has succeeded or failed.
+
+    Args:
+        attempt: The failover.
+        tier_map: The last map that this node has applied.
+        outcome: The outcome of the failover's `TierFailed` command; None if not known yet.
+        now: Monotonic seconds.
+
+    Returns:
+        The verdict, or None while the failover is in progress.
+    """
     record = tier_map.record(attempt.ref)
     if not has_target(tier_map, attempt.ref):
-        return AttemptResult(False, "no other tier is left to take over")
+        return AttemptResult(ok=False, reason="no other tier is left to take over")
     if record is not None and record.health is not Health.UP:
-        return AttemptResult(True, "DOWN is committed and applied")
+        return AttemptResult(ok=True, reason="DOWN is committed and applied")
     if record is not None and record.generation != attempt.generation:
-        return AttemptResult(False, f"overtaken: the tier is at generation {record.generation}")
+        return AttemptResult(
+            ok=False, reason=f"overtaken: the tier is at generation {record.generation}"
+        )
     if outcome is OutcomeCode.REFUSED or (record is not None and record.suspect):
-        return AttemptResult(False, "refused by the guard; the tier is suspect and not used here")
+        return AttemptResult(
+            ok=False, reason="refused by the guard; the tier is suspect and not used here"
+        )
     if now >= attempt.deadline:
         return AttemptResult(
-            False, f"not committed within {attempt.deadline - attempt.started:.1f} s"
+            ok=False, reason=f"not committed within {attempt.deadline - attempt.started:.1f} s"
         )
     return None
 
 
 def has_target(tier_map: TierMap, ref: TierRef) -> bool:
-    """Whether anything can take over from ``ref``: another usable tier of its node, or the cold
-    tier of another node."""
+    """Return whether another tier of its node, or another node's disk, can replace ``ref``."""
     member = tier_map.member(ref.node)
     if member is None:
         return False

@@ -50,8 +50,7 @@ WORK = ("reads", "writes")
 
 @dataclass(frozen=True, slots=True)
 class Slow:
-    """A finding that a tier's reads or writes have been above the threshold ``bar_s`` for too
-    long."""
+    """A finding that a tier's read or write latency has long exceeded the threshold ``bar_s``."""
 
     tier: Tier
     work: str  # reads or writes
@@ -159,7 +158,9 @@ class SlowTiers:
         is also read from the evidence in the map, so a restart does not forget it.
         """
         me = tier_map.member(self._node)
-        for record in me.tiers if me is not None else ():
+        if me is None:
+            return
+        for record in me.tiers:
             tier = record.tier
             if record.is_usable:
                 self._limits.pop(tier, None)
@@ -215,14 +216,18 @@ class SlowTiers:
         return found
 
     def _bar_s(self, tier_map: TierMap, tier: Tier, now: float) -> float:
-        """The current latency threshold for probes of a tier that was taken out as slow. The
-        threshold is based on the slower of the peers' reads and writes."""
+        """Return the latency threshold for probes of a tier that was taken out as slow.
+
+        The threshold is based on the slower of the peers' reads and writes.
+        """
         paces = (self._peer_latencies(tier_map, tier, at, now) for at in range(len(WORK)))
         return self._bar(max((median(theirs) for theirs in paces if theirs), default=0.0))
 
     def _judge_work(self, tier_map: TierMap, tier: Tier, at: int, now: float) -> Slow | None:
-        """Return a finding if a tier's reads or writes have exceeded the threshold for `sustain_s`.
-        ``at`` selects which, as an index into WORK."""
+        """Return a finding if a tier's latency has exceeded the threshold for `sustain_s`.
+
+        ``at`` selects reads or writes, as an index into WORK.
+        """
         work = WORK[at]
         mine = self._pace(tier_map, self._node, tier, at, now)
         may_be_slow = mine is not None and mine.p95_s > self._settings.floor_s
@@ -237,18 +242,20 @@ class SlowTiers:
         return Slow(tier, work, mine, median(theirs), len(theirs), bar_s)
 
     def _bar(self, peers_s: float) -> float:
-        """The latency above which a tier is slow, given the median of its peers."""
+        """Return the latency above which a tier is slow, given the median of its peers."""
         return max(self._settings.floor_s, self._settings.factor * peers_s)
 
     def _peer_latencies(self, tier_map: TierMap, tier: Tier, at: int, now: float) -> list[float]:
-        """The 95th percentiles of this tier on all other members that have a usable measurement."""
+        """Return this tier's p95 latency on each other member that has a usable measurement."""
         others = (m.id for m in tier_map.members if m.id != self._node)
         paces = (self._pace(tier_map, node, tier, at, now) for node in others)
         return [pace.p95_s for pace in paces if pace is not None]
 
     def _pace(self, tier_map: TierMap, node: str, tier: Tier, at: int, now: float) -> Pace | None:
-        """A member's latency for one tier and kind of work, if it is fit for comparison. None if
-        the tier is out of service or nearly idle, or the measurement is outdated."""
+        """Return a member's read or write latency for one tier, if it is fit for comparison.
+
+        Return None if the tier is out of service or nearly idle, or the measurement is outdated.
+        """
         measured = self._measurements.get((node, tier))
         member = tier_map.member(node)
         if measured is None or member is None or member.state is not NodeState.UP:

@@ -94,8 +94,10 @@ class TierFailover:
         self._member: Member | None = None
         self._trips: dict[Tier, _Trip] = {}
         self._attempts: dict[Tier, FailoverAttempt] = {}
+        # The outcome of the last `TierFailed` command for each tier, since it last tripped.
         self._codes: dict[Tier, OutcomeCode] = {}
         self._drained: dict[Tier, Evidence] = {}
+        # How many reports in a row have shown a tier's breaker open without a known trip.
         self._open_stats: dict[Tier, int] = dict.fromkeys(TIERS, 0)
 
     def is_tripped(self, tier: Tier) -> bool:
@@ -103,8 +105,11 @@ class TierFailover:
         return tier in self._trips
 
     def is_avoided(self, ref: str) -> bool:
-        """Like `is_tripped`, for a reference such as ``n1/cold``. The coordinator uses this so that
-        a tier that has already failed is not also proposed as slow."""
+        """Return whether the shard has stopped using the tier with a name such as ``n1/cold``.
+
+        The coordinator uses this so that a tier that has already failed is not also proposed as
+        slow.
+        """
         return any(str(TierRef(self._node, tier)) == ref for tier in self._trips)
 
     @property
@@ -120,7 +125,12 @@ class TierFailover:
 
     def use_member(self, member: Member | None, now: float, jitter: float) -> None:
         """Follow this node's tiers in the map, and forget the trips and drains that have ended.
-        ``member`` is None while this node has not joined, or has stopped serving."""
+
+        Args:
+            member: This node in the map; None while it has not joined, or has stopped serving.
+            now: Monotonic seconds.
+            jitter: A random number from 0 to 1, which spreads the probes.
+        """
         self._member = member
         if member is None:
             return
@@ -135,8 +145,10 @@ class TierFailover:
                 self._drained.pop(record.tier, None)
 
     def tripped(self, report: TierTripped, now: float) -> None:
-        """Begin the failover of a tier whose breaker has opened. Corrupt entries will not be
-        kept."""
+        """Begin the failover of a tier whose breaker has opened.
+
+        If the cause was corruption, the tier will not keep its entries when it returns.
+        """
         took_ms = round((now - report.first_error_at) * 1000, 1)
         known: dict[str, str | int | float] = {"kind": str(report.kind), "to_trip_ms": took_ms}
         facts = evidence(**known | dict(report.evidence))
@@ -156,8 +168,11 @@ class TierFailover:
         self.prober.tripped(tier, now)
 
     def stats(self, stats: ShardStats, now: float) -> None:
-        """Use the shard's periodic statistics: hits shrink the hold-down, and a breaker that stays
-        open without a known trip starts the failover whose `TierTripped` was lost."""
+        """Act on the shard's periodic statistics.
+
+        Hits shorten a recovered tier's hold-down. A breaker that stays open without a known trip
+        starts a failover, because its `TierTripped` report must have been lost.
+        """
         for tier, counted, breaker in zip(TIERS, stats.tiers, stats.breakers, strict=True):
             self.prober.traffic(tier, counted.hits, now)
             is_lost = breaker != "closed" and not self.is_tripped(tier) and self._is_up(tier)
@@ -170,13 +185,21 @@ class TierFailover:
         return self._member is not None and self._member.tier(tier).health is Health.UP
 
     def ejected(self, tier: Tier, facts: Evidence, now: float) -> None:
-        """Record that the map has taken a tier out as slow. The tier worked until then, so it may
-        keep its entries when it returns."""
+        """Record that the map has taken a tier out of service for being slow.
+
+        The tier worked until then, so it may keep its entries when it returns.
+        """
         self._trip(tier, TripReport("slow", facts, keeps_data=True), now)
 
     def probed(self, report: Probed, now: float, jitter: float, too_slow: str = "") -> None:
         """Pass a probe's result to the prober, and note if the tier has lost its entries.
-        ``too_slow`` says why a successful probe counts as failed, and is otherwise empty."""
+
+        Args:
+            report: The result.
+            now: Monotonic seconds.
+            jitter: A random number from 0 to 1, which spreads the probes.
+            too_slow: Why a successful probe counts as failed; otherwise empty.
+        """
         if report.is_emptied and (trip := self._trips.get(report.tier)):
             trip.report = replace(trip.report, keeps_data=False)
         failure = report.failure
@@ -199,7 +222,7 @@ class TierFailover:
     # --- decisions ------------------------------------------------------------------------------
 
     def tick(self, now: float, jitter: float) -> tuple[list[Tier], list[Proposal]]:
-        """The tiers to probe now, and all commands that the map lacks."""
+        """Return the tiers to probe now, and the commands whose effect the map still lacks."""
         member = self._member
         if member is None:
             return [], []
@@ -262,8 +285,11 @@ class TierFailover:
         return Proposal(str(ref), (type(command).__name__, generation), command)
 
     def _may_keep_entries(self, tier: Tier) -> bool:
-        """Whether a recovered tier may keep its entries. They must be intact, and the outage must
-        have begun in this incarnation, which then knows every change to their keys since."""
+        """Return whether a recovered tier may keep its entries.
+
+        They must be intact, and the outage must have begun in this incarnation, which then knows
+        every change to their keys since.
+        """
         trip = self._trips.get(tier)
         member = self._member
         if member is None:
@@ -273,17 +299,23 @@ class TierFailover:
         return bool(trip and trip.report.keeps_data and trip.incarnation == member.incarnation)
 
     def _is_adopted(self, tier: Tier) -> bool:
-        """Whether the map names this tier as a valid disk. It may have failed before the join."""
+        """Return whether this tier is a disk whose entries from before a restart are still valid.
+
+        Such a disk may have failed before this node joined.
+        """
         return tier is Tier.COLD and self._member is not None and bool(self._member.disk_of)
 
     def ledger_proposals(self, turn: ShardTurn, tier_map: TierMap) -> list[Proposal]:
-        """What the shard's ledger needs from the map (`ledger/writer.py`)."""
+        """Propose to void this node's ledger, or to record that the cluster now uses ledgers.
+
+        The shard's report says if either is needed (see `ledger/writer.py`).
+        """
         node = self._node
         known = turn.ledger_to_void
         if known:
             return [Proposal("ledger", known, VoidLedger(id="", by=node, node=node, known=known))]
         is_first = turn.has_ledger and not tier_map.has_ledgers
-        return [Proposal("ledger", 0, UseLedgers(id="", by=node))] * is_first
+        return [Proposal("ledger", 0, UseLedgers(id="", by=node))] if is_first else []
 
     def _drain_proposals(self, member: Member) -> list[Proposal]:
         """Propose `Drained` for each tier that is closed, but still DRAINING in the map."""
@@ -304,8 +336,7 @@ class TierFailover:
         ]
 
     def ended(self, tier_map: TierMap, now: float) -> list[FailoverEnded]:
-        """Remove and return the failovers that have succeeded or failed since the last call, for
-        the log and the counters."""
+        """Remove and return the failovers that have succeeded or failed since the last call."""
         ended = []
         for tier, attempt in list(self._attempts.items()):
             verdict = attempt_recovery(attempt, tier_map, self._codes.get(tier), now)

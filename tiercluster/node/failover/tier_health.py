@@ -39,10 +39,11 @@ class LocalTier:
     was_seen_out: bool = False  # some map since then showed it not UP
     closed_generation: int | None = None  # the generation whose drain has ended
     is_read_only: bool = False  # serves what it holds, takes nothing new
-    is_doubted: bool = False  # until `RoutineProbes` has taken note
+    is_doubted: bool = False  # needs a probe soon; `RoutineProbes` clears this
 
     @property
     def is_barred(self) -> bool:
+        """Whether this node avoids the tier: its breaker has opened, or its drain has ended."""
         return self.tripped_in is not None or self.closed_generation is not None
 
     @property
@@ -61,7 +62,7 @@ class LocalTier:
 
     @property
     def is_closing(self) -> bool:
-        """Whether its drain has ended here, but not yet in the map."""
+        """Whether this node has finished the tier's drain, but the map does not show that yet."""
         is_asked = self.record is not None and self.record.admin is AdminState.DRAINING
         return is_asked and self.closed_generation is not None
 
@@ -100,9 +101,18 @@ def is_trip_over(record: TierRecord, tripped_in: TierRecord, was_seen_out: bool)
 
 
 class TierHealth:
-    """Which places may be read and written. ``live[place]`` is the generation that an entry needs
-    to be readable, NOT_LIVE if the place may not be read. ``writable`` are the places for new
-    entries, best first. ``is_emergency``: this member has no tier left."""
+    """Tracks which of this node's tiers may be read and written.
+
+    A *place* is a tier's index in TIERS.
+
+    Attributes:
+        tiers: The state of each tier, by place.
+        live: By place, the generation that an entry needs to be readable; NOT_LIVE if the tier may
+            not be read.
+        writable: The places that take new entries, best first.
+        is_emergency: Whether this member has no readable tier left.
+        on_trip: Called when a breaker has opened, after the attributes above are updated.
+    """
 
     def __init__(self, settings: NodeSettings, view: MapView, outbox: Outbox) -> None:
         self._node = settings.id
@@ -164,7 +174,7 @@ class TierHealth:
         return self._view.map.copies > 1
 
     def generation(self, place: int) -> int:
-        """The place's current generation in the map; 0 if there is none yet."""
+        """Return the tier's current generation in the map, or 0 if there is none yet."""
         record = self.tiers[place].record
         return record.generation if record is not None else 0
 
@@ -174,8 +184,10 @@ class TierHealth:
         self.tiers[place].breaker.record_success(now, breaker_epoch, is_write=is_write)
 
     def failed(self, place: int, failure: Failure, now: float, *, is_write: bool = False) -> None:
-        """Count a failure, and have the tier probed. If it opens the breaker, stop using the tier
-        and tell control."""
+        """Count a failure of a tier, and have the tier probed.
+
+        If the breaker opens, stop using the tier and tell the control worker.
+        """
         local = self.tiers[place]
         local.is_doubted |= failure.counts
         if local.breaker.record_failure(now, failure.kind, is_write=is_write):
@@ -212,7 +224,7 @@ class TierHealth:
         self._refresh()
 
     def is_called_off(self, place: int) -> bool:
-        """Whether the drain has ended here, but the map shows the tier in service and unchanged."""
+        """Return whether the tier's drain was cancelled after this node had closed the tier."""
         record = self.tiers[place].record
         closed = self.tiers[place].closed_generation
         if record is None or closed is None:
