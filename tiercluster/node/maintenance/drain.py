@@ -144,9 +144,11 @@ class Drains:
 
     @property
     def _lost(self) -> int:
-        """The number of entries and parts lost to failures so far, without those of drained tiers.
+        """The number of entries and parts lost to failures so far, except in drained tiers.
+
         Values that other members have evicted for our copies count, too. Any increase during a
-        drain is reported to the operator as left behind."""
+        drain is reported to the operator as left behind.
+        """
         left = self._store.left
         counts = self._store.parts.counts
         parts = counts["parts_lost"] + counts["large_values_displaced"]
@@ -155,20 +157,25 @@ class Drains:
         return entries + rows + parts - self._closed_with
 
     def _evacuation(self, place: int) -> Evacuation | None:
-        """The evacuation of a tier; None for cold, whose entries are read from replicas instead."""
+        """Return the task that empties a memory tier; None for cold, which relies on replicas."""
         if place == HOT:
             return HotEvacuation(self._store, self._tiering)
         return WarmEvacuation(self._store, self._writer) if place == WARM else None
 
     def held_up(self, seconds: float) -> None:
         """Extend the wait for an unreadable tier by a time in which the shard did not run.
-        Otherwise a suspended machine could give up the tier's entries as soon as it woke."""
+
+        Otherwise a suspended machine could give up the tier's entries as soon as it woke.
+        """
         for drain in self._drains.values():
             drain.readable_at += seconds
 
     def tick(self, now: float) -> None:
-        """Advance all drains. Also close tiers that the map shows as drained, empty closed tiers,
-        and reopen those whose drain was cancelled."""
+        """Advance all drains by one step.
+
+        Also close tiers that the map shows as drained, empty closed tiers, and reopen those whose
+        drain was cancelled.
+        """
         self._is_moving = False
         for drain in list(self._drains.values()):
             self._advance(drain, now)
@@ -223,16 +230,22 @@ class Drains:
 
     @property
     def may_drop_entries(self) -> bool:
-        """Whether a drain may discard entries at any moment. This node must then not report itself
-        as fully synced, or other members would rely on its copies."""
+        """Whether a drain may discard entries at any moment.
+
+        This node must then not report itself as fully synced, or other members would rely on its
+        copies.
+        """
         return any(
             drain.done is None and self._needs_copies(drain) and self._has_turn(drain)
             for drain in self._drains.values()
         )
 
     def _needs_copies(self, drain: _Drain) -> bool:
-        """Whether entries remain after the move that other members must have before the tier
-        closes. False if this node does not serve, or has no replicas."""
+        """Return whether the tier still has entries that others must have before it can close.
+
+        This is False while entries are being moved, and if this node does not serve or has no
+        replicas.
+        """
         me = self._view.me
         if me is None or not me.serves or not self._has_replicas:
             return False
@@ -264,8 +277,11 @@ class Drains:
         )
 
     def _others_have_all(self, drain: _Drain) -> bool:
-        """Whether the tier's entries are safe elsewhere: replication is running, all other serving
-        members are fully synced and in sync with this node, and it is this drain's turn."""
+        """Return whether the drained tier's entries are safe on other members.
+
+        Replication must be running, all other serving members must be fully synced and in sync with
+        this node, and it must be this drain's turn.
+        """
         me = self._view.me
         fully_synced_in = self._replicas.contact.fully_synced_in
         others = [member for member in self._view.map.serving if member is not me]
@@ -275,8 +291,10 @@ class Drains:
         return self._replicas.is_on and have_all and self._has_turn(drain)
 
     def _are_parts_moved(self, drain: _Drain) -> bool:
-        """Whether the disk's parts of large values are on members that stay. Those that no member
-        takes are given up only where entries would be: on a node that has no replicas."""
+        """Return whether the disk's parts of large values are on members that stay.
+
+        Parts that no member accepts are given up only on a node without replicas, as entries are.
+        """
         is_stuck = self._parts.stranded and self._has_replicas and self._view.others_up
         return drain.place != COLD or not (self._parts.pending or is_stuck)
 
@@ -371,8 +389,10 @@ class Drains:
             self._tier_health.trip(COLD, outcome, now)
 
     def _remove_closed_entries(self, place: int) -> bool:
-        """Remove a batch of a closed tier's entries, and return True if none are left. Only hot
-        needs this; removing all its entries at once would stall the shard."""
+        """Remove a batch of a closed tier's entries, and return True if none are left.
+
+        Only hot needs this; removing all its entries at once would stall the shard.
+        """
         if place != HOT:
             return True
         policy = self._store.hot.policy
@@ -445,7 +465,7 @@ class WarmEvacuation:
         return self._writer.written - self._written_before
 
     def step(self, allowance: int, now: float) -> None:
-        """Offer the oldest blocks to the writer, and in the end the open one."""
+        """Start to write about ``allowance`` bytes of warm's blocks to disk, oldest first."""
         self._blocks.seal()
         self._writer.write(min(self._blocks.size_bytes, allowance), now)
 

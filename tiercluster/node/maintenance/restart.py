@@ -118,7 +118,9 @@ class _Phase(Enum):
     OVER = auto()
 
 
-_SERVING, _OVER = _Phase.SERVING, _Phase.OVER  # read in every turn; globals are faster
+# These are read in every turn, and globals are faster than members of an enum.
+_SERVING = _Phase.SERVING
+_OVER = _Phase.OVER
 
 
 class Shutdown:
@@ -156,7 +158,9 @@ class Shutdown:
         self._outbox = outbox
         self._phase = _Phase.SERVING
         self._deadline = self._grace_s = 0.0
-        self._swept = self._moved = self._written = self._left_before = 0
+        self._swept = 0  # slots that have been swept for expired entries
+        self._moved = self._written = 0  # the progress that `_is_late` last saw
+        self._left_before = 0  # entries that had left the store before the seal
         self._work: list[Evacuation] = []
         self.holding = Holding(TierMap(), "", frozenset(), frozenset(), frozenset())
         self._unreplicated: Unreplicated = []
@@ -184,8 +188,13 @@ class Shutdown:
         unsettled: Mapping[int, Changes],
     ) -> None:
         """Freeze the store and record its slots, so that later maps cannot discard the entries.
-        ``unreplicated`` has the changes that other holders may lack, to be resent after the
-        start, and ``unsettled`` their keys."""
+
+        Args:
+            tier_map: The map under which this node holds the slots.
+            incarnation: This node's incarnation in that map.
+            unreplicated: The changes that other holders may lack, to be resent after the start.
+            unsettled: The keys of such changes, by slot.
+        """
         self._unsettled = unsettled
         store = self._store
         directory = self._store.directory
@@ -197,12 +206,15 @@ class Shutdown:
         self.holding = Holding(tier_map, incarnation, slots, owned, lacking)
         logs = store.change_log.slots
         self._logs = [logs[slot].history(slot) for slot in sorted(owned.intersection(logs))]
-        self._unreplicated, self._left_before = unreplicated, store.left.total()
+        self._unreplicated = unreplicated
+        self._left_before = store.left.total()
         store.seal()
 
     def unseal(self) -> None:
-        """Undo the seal, because the cluster resumes while this process is still running. `Startup`
-        then resumes from the entries in memory."""
+        """Unfreeze the store, because the cluster resumes while this process is still running.
+
+        `Startup` then resumes from the entries in memory.
+        """
         self._store.is_sealed = False
         self._startup.in_memory = self.holding, self._unreplicated
 
@@ -214,20 +226,26 @@ class Shutdown:
             self._phase = _Phase.SWEEPING
 
     def held_up(self, seconds: float) -> None:
-        """Extend the deadline by a time in which the shard did not run, so that a pause of the
-        process is not mistaken for a stuck disk, which would end the save."""
+        """Extend the deadline by a time in which the shard did not run.
+
+        Otherwise a pause of the process would look like a stuck disk, and end the save.
+        """
         self._deadline += seconds
 
     def _is_late(self, now: float) -> bool:
         """Whether saving has made no progress for the grace period. Progress restarts it."""
         moved = sum(work.moved for work in self._work), self._writer.written + self._ledger.commits
         if moved != (self._moved, self._written):
-            (self._moved, self._written), self._deadline = moved, now + self._grace_s
+            self._moved, self._written = moved
+            self._deadline = now + self._grace_s
         return now >= self._deadline
 
     def tick(self, now: float) -> None:
-        """Do the next step of the shutdown. If the cold store is still opening, wait for it first,
-        so that the entries already on its disk are not lost."""
+        """Do the next step of the shutdown.
+
+        If the cold store is still opening, wait for it first, so that the entries already on its
+        disk are not lost.
+        """
         match self._phase:
             case _Phase.SERVING | _Phase.CLOSING | _Phase.OVER:
                 pass
@@ -253,8 +271,7 @@ class Shutdown:
             self._begin_to_move()
 
     def _begin_to_move(self) -> None:
-        """Start a pass that moves the entries of hot and warm to the disk, where they survive the
-        exit."""
+        """Start to move the entries of hot and warm to the disk, where they survive the exit."""
         self._phase = _Phase.MOVING
         self._work = [
             HotEvacuation(self._store, self._tiering),
@@ -280,8 +297,11 @@ class Shutdown:
             self._trim_or_close(now)
 
     def _trim_or_close(self, now: float) -> None:
-        """The ledger's last commits may have taken room that the log still occupies. The log must
-        shrink before its index is saved, or the disk would stay above its size until the start."""
+        """Shrink the block log if the disk is over its size limit, and otherwise close the store.
+
+        The ledger's last commits may have taken room that the log still occupies. The log must
+        shrink before its index is saved, or the disk would stay too large until the next start.
+        """
         packed = self._store.packed
         budget = self._store.budget
         is_over = budget.is_shared and budget.used_bytes > budget.capacity
@@ -326,11 +346,14 @@ class Shutdown:
         return max(0, self._store.ledger.row_count - len(self._store.ledger.pending))
 
     def _to_save(self, now: float) -> tuple[tuple[str, int] | None, bytes]:
-        """Return the marker and the index to close the store with; neither if cold is unreadable,
-        or if the ledger is not up to date. The next process then starts as after a crash.
+        """Return the clean-stop marker and the index to write when the store is closed.
 
         The index leaves out blocks that are still being written. If any entry has not reached the
         disk, all slots are saved as incomplete.
+
+        Returns:
+            The pair, or (None, b"") if cold is unreadable or the ledger is not up to date. The next
+            process then starts as after a crash.
         """
         store = self._store
         holding = self.holding
@@ -372,13 +395,19 @@ class LedgerHeaders:
         self._holding = b""  # encoded for the first commit under that map
 
     def use_map(self, tier_map: TierMap, incarnation: str) -> None:
-        """Headers name the last map under which this node held slots, as ``incarnation``."""
+        """Remember this map for the next headers, if this node holds slots in it.
+
+        ``incarnation`` is empty if it holds none.
+        """
         if incarnation:
             self._last = tier_map, incarnation, self._store.directory.owned
             self._holding = b""
 
     def make(self, now: float) -> NewHeader | None:
-        """All slots count as incomplete, because a crash takes the other entries."""
+        """Return the header for the ledger's next commit; None if this node has held no slot yet.
+
+        It lists all slots as incomplete, because a crash loses the entries outside the ledger.
+        """
         if self._last is None:
             return None
         tier_map, incarnation, is_owned = self._last
@@ -406,13 +435,15 @@ class DiskState(Enum):
 class Standing(Enum):
     """What a running map says of the entries that were found on a disk."""
 
-    CURRENT = auto()  # no acknowledged write has passed them by
+    CURRENT = auto()  # they have missed no acknowledged write
     OUTDATED = auto()  # some may be stale, but a backfill or a log of changes can tell which
     UNCHECKABLE = auto()  # some may be stale, and nobody can tell which
     UNWANTED = auto()  # the disk is drained, or that of another cluster
 
 
 class Fate(Enum):
+    """What a starting node does with the contents of its disk."""
+
     ADOPT = auto()  # the entries of `_valid_slots` are served, and the others are unchecked
     CHECK = auto()  # all entries are unchecked
     KEEP_PARTS = auto()  # only the parts of large values stay, because they cannot be stale
@@ -465,12 +496,15 @@ class Startup:
         self._replica_state, self._sender, self._receiver, self._peering = replication
         self.state = DiskState.DECIDED  # until `begin`
         self._attempts_left = OPEN_ATTEMPTS
+        # Until when the cold process may take to load its code, or to read the saved index.
         self._reads_until = 0.0
         self._reopen_at = inf
         self._failure: Failure | None = None  # of the last attempt, until the tier is taken out
+        # The ledger that was found on the disk, until it is adopted or rejected.
         self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
         self.entries = 0
+        # The saved index, if it was decoded ahead of the join.
         self._unpacked: Unpacked | None = None
         self.in_memory: tuple[Holding, Unreplicated] | None = None
 
@@ -485,8 +519,11 @@ class Startup:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the join may still wait for the store to open (`control/lifecycle.py`). Its tier
-        is not taken out meanwhile: the cluster would resume with entries that nobody can read."""
+        """Whether the join may still wait for the store to open (`control/lifecycle.py`).
+
+        Its tier is not taken out meanwhile: the cluster would resume with entries that nobody can
+        read.
+        """
         is_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
         return is_closed and not (self._view.incarnation or self._store.is_sealed)
 
@@ -506,7 +543,7 @@ class Startup:
         self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False, process=self._token))
 
     def tick(self, now: float) -> None:
-        """Try again to open the store, or take a missing one out once the node has gone on."""
+        """Retry opening the cold store, or fail its tier once the node runs without it."""
         if self.state is DiskState.MISSING and not self.is_awaited:
             self._take_out(now)
         elif now >= self._reopen_at:
@@ -518,26 +555,32 @@ class Startup:
             self._store.tier_health.trip(COLD, failure, now)
 
     def before_probe(self) -> None:
-        """Open a missing store first. A probe would empty it, parts included, because this process
-        knows nothing of what it holds."""
+        """Retry opening a cold store that has never opened, before its tier is probed.
+
+        A probe would empty it, parts included, because this process knows nothing of what it holds.
+        """
         if self.state is DiskState.MISSING:
             self.begin()
 
     def await_process(self, now: float) -> None:
-        """Make the join wait while the cold process loads its code. On a busy host that takes many
-        seconds, which say nothing about the disk."""
+        """Make the join wait while the cold process loads its code.
+
+        On a busy host that takes many seconds, which say nothing about the disk.
+        """
         self._reads_until = now + PROCESS_START_S
         self._outbox.control(ColdAwaited(self._reads_until))
 
     def process_started(self, timeout_s: float, now: float) -> None:
-        """From now on the disk has ``timeout_s`` to respond."""
+        """Give the disk ``timeout_s`` to respond, now that the cold process is running."""
         if self.is_opening:
             self._reads_until = 0.0
             self._outbox.control(ColdAwaited(now + timeout_s))
 
     def marker_found(self, size_bytes: int, now: float) -> None:
-        """Make the join wait while the store reads its saved index. The disk evidently works, and
-        joining without it would lose its entries."""
+        """Make the join wait while the store reads its saved index.
+
+        The disk evidently works, and joining without it would lose its entries.
+        """
         if self.is_reading(now):  # a further attempt
             return
         self._reads_until = now + OPEN_S + size_bytes / SLOWEST_BYTES_PER_S
@@ -548,14 +591,19 @@ class Startup:
         self._reads_until += seconds
 
     def is_reading(self, now: float) -> bool:
-        """Whether the cold process is still reading its code or the saved index, within the time
-        allowed. A shutdown waits meanwhile, because closing the store without that index would lose
-        the entries."""
+        """Return whether the cold process is loading its code or the index, and is not overdue.
+
+        A shutdown waits meanwhile, because closing the store without that index would lose the
+        entries.
+        """
         return self.is_opening and now < self._reads_until
 
     def process_died(self, died: ColdDied, now: float) -> None:
-        """The cold process will never answer `begin`. Unless the node has gone on without its disk,
-        another process gets to try."""
+        """Handle the death of the cold process while it was opening the store.
+
+        Start another process, unless the attempts are used up or the node has joined without its
+        disk.
+        """
         self._attempts_left -= 1
         if self._attempts_left <= 0 or self._replica_state.incarnation:
             self._give_up(Failure(FailureKind.DEAD, died.reason), now)
@@ -565,8 +613,12 @@ class Startup:
             self.begin()
 
     def _open_failed(self, failure: Failure, now: float) -> None:
-        """Try again if the disk has entries, which a join without it would make invalid."""
-        self._attempts_left -= failure.kind not in _TRANSIENT
+        """Retry opening a disk that has saved entries, or give up if time or attempts are over.
+
+        Joining without the disk would invalidate those entries.
+        """
+        if failure.kind not in _TRANSIENT:
+            self._attempts_left -= 1
         if self._attempts_left > 0 and self.is_reading(now + 2 * REOPEN_S):
             self._reopen_at = now + REOPEN_S
         else:
@@ -576,7 +628,9 @@ class Startup:
         self.state = DiskState.MISSING
         self._reopen_at = now + REOPEN_S
         self._failure = failure
-        self._outbox.control(ColdReady(False, "", 0, failure))
+        self._outbox.control(
+            ColdReady(keepable=False, incarnation="", generation=0, failure=failure)
+        )
         self.tick(now)
 
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
@@ -611,8 +665,14 @@ class Startup:
         self._outbox.control(ready)
 
     def found_empty(self, has_ledger: bool) -> bool:
-        """A probe has found no blocks on the disk. Unless the ledger is left, discard the undecided
-        index, and return whether it listed any entries."""
+        """Handle a probe's finding that the disk has no blocks, so that its saved index is wrong.
+
+        Args:
+            has_ledger: Whether the ledger is still there. If so, only the blocks are given up.
+
+        Returns:
+            Whether saved entries, or a ledger, were discarded together with the index.
+        """
         if self.state is DiskState.MISSING:
             self.state = DiskState.DECIDED
             self._reopen_at = inf
@@ -641,11 +701,15 @@ class Startup:
         opened = self.undecided
         me = self._view.me
         kept, self.in_memory = self.in_memory, None
-        if kept and me and me.disk_of == kept[0].incarnation != "" and self._is_seal_valid(kept[0]):
-            self._resume_replication(*kept, self._store.directory.min_epochs)
+        if kept and me and me.disk_of:
+            holding, unreplicated = kept
+            if me.disk_of == holding.incarnation and self._is_seal_valid(holding):
+                self._resume_replication(holding, unreplicated, self._store.directory.min_epochs)
+        if opened is None or me is None:
+            return
         # Two empty incarnations are no match. A process that has not joined has none, and neither
         # has a restored member in one of the old maps that a starting node applies.
-        if opened is None or me is None or not me.incarnation == ownership.incarnation != "":
+        if not me.incarnation or me.incarnation != ownership.incarnation:
             return
         if self._view.map.is_stopped or self._store.is_sealed:
             return
@@ -688,14 +752,18 @@ class Startup:
         return me.has_crashed and process_of(me.disk_of) in self._found.processes and not is_void
 
     def _check(self, opened: ColdOpened, now: float) -> None:
-        """Keep all entries as unchecked, which shortens the backfill."""
+        """Load all saved entries as hidden, so that a backfill only has to validate them."""
         if self._restore(opened, range(SLOTS), now):
             self._doubt(opened, range(SLOTS))
         else:
             self._keep_parts(now)
 
     def _doubt(self, opened: ColdOpened, slots: Sequence[int]) -> None:
-        """Make the entries of these slots unchecked. Rows are suspended if they have a baseline."""
+        """Hide the entries of these slots until they are validated.
+
+        Ledger rows are also suspended, to be restored by a log of changes, if it is known up to
+        which point they are current (their baseline).
+        """
         store = self._store
         header = header_in(opened.index)
         holding = holding_in(opened.index)
@@ -707,7 +775,7 @@ class Startup:
         store.doubt(slots)
 
     def _baselines(self, holding: Holding, slots: Sequence[int]) -> dict[int, Baseline]:
-        """Return how far the disk has followed each of these slots, if the node held it."""
+        """Return, for each of these slots that the node held, up to when its rows are current."""
         node = self._view.node
         last_map = self._view.previous if self._has_held_on(holding) else holding.map
         baseline = Baseline(last_map.version, self._store.ledger.durable)
@@ -736,8 +804,10 @@ class Startup:
         return is_same_history and then.version < now.version
 
     def _resume(self, opened: ColdOpened, now: float) -> None:
-        """Adopt a disk that the map names as valid. Entries outside `_valid_slots` become
-        unchecked."""
+        """Adopt the entries of a disk that the map names as valid.
+
+        Entries outside `_valid_slots` stay hidden until they are validated.
+        """
         holding = holding_in(opened.index)
         store = self._store
         slots = self._valid_slots(holding)
@@ -768,8 +838,10 @@ class Startup:
             store.missing.custody.forget(slots)
 
     def _is_seal_valid(self, holding: Holding) -> bool:
-        """Whether the sealed entries still count: no map since the seal has made this node start
-        empty, including maps that this process never saw."""
+        """Return whether no map has made this node start empty since these entries were saved.
+
+        That includes maps that this process never saw.
+        """
         return self._view.me is not None and self._view.me.emptied_in <= holding.map.version
 
     def _is_unbroken(self, holding: Holding) -> bool:
@@ -777,7 +849,7 @@ class Startup:
         return self._has_held_on(holding) and not self.has_crashed
 
     def _has_held_on(self, holding: Holding) -> bool:
-        """Whether this node held those slots up to the cluster stop that has just ended."""
+        """Return whether this node held the saved slots right up to the last cluster stop."""
         stopped = self._view.previous
         then = holding.map
         is_last = stopped.stop.since == then.version + 1
@@ -786,12 +858,12 @@ class Startup:
         return has_held and is_next and self._is_seal_valid(holding)
 
     def _still_owned(self, holding: Holding) -> frozenset[int]:
-        """The slots that this node owned at the seal, and still owns."""
+        """Return the slots that this node owned when it saved its store, and still owns."""
         table = holders(self._view.map)
         return frozenset(slot for slot in holding.owned if table[slot][:1] == (self._view.node,))
 
     def _valid_slots(self, holding: Holding) -> frozenset[int]:
-        """The slots whose saved entries may be served without a check."""
+        """Return the slots whose saved entries may be served without validation."""
         tier_map = self._view.map
         node = self._view.node
         were = holders_and_guests(holding.map)
@@ -813,8 +885,10 @@ class Startup:
         return valid.union(s for s in holding.slots if unsure.isdisjoint(were[s][:1]))
 
     def _held_until(self, holding: Holding) -> int:
-        """The last version under which this node surely held the sealed slots. It tells
-        `ReplicaState` whether there was a gap before the present map."""
+        """Return the last map version under which this node certainly held the saved slots.
+
+        It tells `ReplicaState` whether there was a gap before the present map.
+        """
         before = self._view.version - 1
         if self._is_unbroken(holding):
             return before
@@ -823,8 +897,7 @@ class Startup:
     def _resume_replication(
         self, holding: Holding, unreplicated: Unreplicated, min_epochs: Sequence[int]
     ) -> None:
-        """Resume replication for an earlier incarnation's slots, as if this one had always held
-        them.
+        """Resume replication of an earlier incarnation's slots, as if there had been no restart.
 
         Members that are back with their disks get their new incarnations in the sealed map.
         Otherwise their restarts would look like gaps, and hide the saved entries.
@@ -860,7 +933,9 @@ class Startup:
 
     def adopt(self, opened: ColdOpened, slots: Container[int], now: float) -> None:
         """Make the saved entries of these slots readable, or give them up if none can be restored.
-        Call this before anything is stored."""
+
+        Call this before anything is stored.
+        """
         if self._restore(opened, slots, now):
             self._close_if_drained(now)
         else:
@@ -898,8 +973,11 @@ class Startup:
         self._ledger.adopt(found, claim, count, shift_s)
 
     def _reject_ledger(self) -> None:
-        """Give up a ledger that was not adopted. It must be void before any key changes, in case
-        that it outlasts the attempt to remove it."""
+        """Give up a ledger that was not adopted.
+
+        The map must declare it void before any key changes, in case its removal from the disk
+        fails.
+        """
         if self._found is not None:
             self._take_ledger(0, 0.0)
             self._store.ledger.abandon()
@@ -936,8 +1014,7 @@ class Startup:
         self._close_if_drained(now)
 
     def _close_if_drained(self, now: float) -> None:
-        """Close the cold tier if it was drained before this start, so that its disk can be
-        removed."""
+        """Close the cold tier if it was drained before this start, so its disk can be removed."""
         if self._store.tier_health.is_drained(COLD):
             self._store.tier_health.close(COLD)
             self._queue.close_store(now)

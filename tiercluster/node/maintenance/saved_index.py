@@ -85,7 +85,7 @@ class Header(NamedTuple):
         stamp: When it was made, by which the next process translates expiry times.
         version: The highest version that an entry has had.
         rows: The number of rows in the ledger.
-        ledger_shift_s: What turns a time on the ledger's clock into one on the writer's.
+        ledger_shift_s: The offset from the ledger's clock to that of the writing process.
         marks: The prefix, the slots and the version of each prefix delete that is not swept yet.
         suspended: By slot, the `Baseline` and the changed keys of rows that must stay hidden.
         unsettled: By slot, the keys whose rows other holders may lack (`peering`).
@@ -141,7 +141,7 @@ class Header(NamedTuple):
 
 
 def plain_log(log: SlotHistory) -> Sequence[Any]:
-    """Return an element of `Header.logs`."""
+    """Convert a slot's log of changed keys to plain tuples, to be saved in `Header.logs`."""
     departures = [*map(astuple, log.departures)]
     return log.slot, log.since, log.intervals, departures, log.lacks, log.is_partial
 
@@ -151,11 +151,11 @@ class _LogTable(NamedTuple):
 
     Attributes:
         parts: See `PartTable.saved`.
-        shift_s: What turns an expiry in the leaves into a time on the writer's clock.
+        shift_s: The offset from the expiry times in the leaves to the writing process's clock.
         last_block: The highest number that a block has had.
         figures: See the log's `saved_figures`.
         lengths: The number of items in each of `_COLUMNS`.
-        leaves: Those of the packed index, by slot.
+        leaves: The leaves of the packed index, by slot.
         dead: The leaves whose entries are gone, but still count as live in their blocks.
     """
 
@@ -301,8 +301,11 @@ def unreplicated_in(index: bytes, wall: WallClock, now: float) -> Unreplicated:
 
 
 def unpacked(store: EntryStore, index: bytes, ledger: FoundLedger | None) -> Unpacked:
-    """Decode an index for `restore`, without changing the store. This is the step whose time grows
-    with the number of entries, so that it can be done before the node joins."""
+    """Decode a saved index for `restore`, without changing the store.
+
+    This is the step whose time grows with the number of entries. It is separate so that it can be
+    done before the node joins.
+    """
     reader = _Reader(index)
     header = reader.header()
     if not reader.rest:
