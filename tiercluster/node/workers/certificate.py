@@ -18,7 +18,11 @@ _UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
 
 
 def new_certificate() -> tuple[bytes, bytes]:
-    """A certificate with its new key, for `server_context`, and its fingerprint."""
+    """Create a self-signed certificate with a new key.
+
+    Returns:
+        The certificate and its private key as PEM, for `server_context`, and its fingerprint.
+    """
     key = ec.generate_private_key(ec.SECP256R1())
     certificate = x509.CertificateBuilder(
         _NAME, _NAME, key.public_key(), x509.random_serial_number(), _SINCE, _UNTIL

@@ -48,8 +48,12 @@ log = structlog.get_logger("tiercluster.clients")
 
 
 class ClientPort:
-    """For the shard's thread. ``on_request`` gets the identity of a connection, the frames, its
-    credential, and whether it is within the limit of connections. Set it before `receive`."""
+    """The ZeroMQ socket on which this node receives requests. Only the shard's thread uses it.
+
+    Attributes:
+        on_request: Called with a connection's identity, the request's frames, the sender's
+            credential, and whether the connection is within the limit. Set it before `receive`.
+    """
 
     on_request: Callable[[bytes, list[bytes], Credential, bool], None]
 
@@ -80,7 +84,7 @@ class ClientPort:
         router.router_mandatory = True  # else it drops an answer to a full queue in silence
         router.copy_threshold = 0
         self.listener = Listener(router, settings.listen)
-        tcp_ports = 1 + bool(settings.redis)
+        tcp_ports = 2 if settings.redis else 1
         self.connections = Connections(router, client_places(tcp_ports))
         self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
         self.unread_answers = UnreadAnswers(
@@ -102,8 +106,10 @@ class ClientPort:
         poller.register(self.connections.monitor)
 
     def use_keys(self, keys: NodeKeys) -> None:
-        """Hang up on those whose key has lost its role, so that no push and no late answer reaches
-        them."""
+        """Apply reloaded keys, and close the connections whose key has lost its role.
+
+        Thus no pushed message and no late answer reaches those clients.
+        """
         assert self._access is not None
         before = self._access.credentials
         after = keys.credentials
@@ -154,7 +160,7 @@ class ClientPort:
                 return
 
     def _pass_on(self, message: list[zmq.Frame]) -> None:
-        """A request counts by its connection's metadata: the verified key and the source."""
+        """Identify a request's sender by its connection's verified key, and call `on_request`."""
         source = source_of(message[-1])
         key = user_of(message[-1]) if self._access else b""
         sender = self._access.credentials.get(key) if self._access else ANYBODY
@@ -169,7 +175,7 @@ class ClientPort:
             self._counters["bad_requests"] += 1
             self.connections.shut(source)
         elif (identity := message[0].bytes + key) not in self._unread_requests.dropped:
-            frames = [one.bytes for one in message[1:]]
+            frames = [frame.bytes for frame in message[1:]]
             if key:
                 self._sockets.note(identity, source)
                 if source in self.connections.without_room:
@@ -181,22 +187,27 @@ class ClientPort:
             self.on_request(identity, frames, sender, source not in self.connections.without_room)
 
     def _application_of(self, identity: bytes) -> int:
-        """Takes a public key as well. One that is not accepted counts as silent."""
+        """Return the application of a connection's identity or public key; _SILENT if unknown."""
         if self._access is None:
             return TRUSTED
         sender = self._access.credentials.get(identity[-KEY_CHARACTERS:])
         return _SILENT if sender is None else sender.application
 
     def key_of(self, identity: bytes) -> bytes:
-        """The verified public key of the connection whose request is being served; empty for any
-        other, and without keys."""
+        """Return the verified public key of the connection whose request is being served.
+
+        The result is empty for any other connection, and if the node runs without keys.
+        """
         caller, key = self._caller
         return key if identity == caller else b""
 
     # --- answers ----------------------------------------------------------------------------------
 
     def send(self, identity: bytes, frames: list[bytes], now: float) -> bool:
-        """False if there is no room for the answer."""
+        """Send an answer without blocking, and return False if there is no room to queue it.
+
+        An answer to a client that has disconnected is dropped, and counts as sent.
+        """
         # A routing id alone does not say who gets the answer:
         # 1. A client watches keys for its near cache, or waits for the disk, and disconnects.
         # 2. A restricted application connects, chooses that routing id, and sends nothing.
@@ -232,7 +243,7 @@ class ClientPort:
     # --- connections ------------------------------------------------------------------------------
 
     def count_connections(self, now: float) -> None:
-        """Call this when the monitor of ``connections`` is readable."""
+        """Update the count of open connections. Call this when their monitor is readable."""
         connections = self.connections
         connections.read_monitor()
         self._counters["hung_up"] = connections.hung_up
@@ -241,8 +252,11 @@ class ClientPort:
             log.warning("connections_full", connections=len(connections), remedy=REMEDY)
 
     def _find_room(self, source: int, sender: Credential) -> None:
-        """With its first request, a connection over the limit takes the place of the oldest one of
-        the application that has most. Before a request, it is not known whose a connection is."""
+        """Admit a connection over the limit, if another application has more connections.
+
+        It displaces the oldest connection of the application with the most. This happens at its
+        first request, because its own application is unknown before.
+        """
         connections = self.connections
         if source in connections.keys:
             return
@@ -254,7 +268,11 @@ class ClientPort:
             connections.displace(places[holders.index(larger[0])], source)
 
     def count_unread_requests(self, now: float) -> list[bytes]:
-        """Returns the identities of the connections on which a long request is arriving."""
+        """Measure the requests that ZeroMQ is buffering, to enforce the limits on their memory.
+
+        Returns:
+            The identities of the connections on which a long request is arriving.
+        """
         unread = self._unread_requests
         growing = unread.recount(now)
         if not (growing or unread.dropped) or is_readable(self.socket):
@@ -280,10 +298,13 @@ def _is_sending(descriptor: int) -> bool:
 
 
 class OpenSockets(OrderedDict[bytes, tuple[int, int | None]]):
-    """By identity, the descriptor and the inode of the socket that brought its first request.
+    """Tells whether the TCP socket behind a ZeroMQ connection's identity is still open.
+
+    It maps each identity to the descriptor and inode of the socket that brought its first request.
 
     ZeroMQ closes a socket before it releases its routing id; the monitor is read too late to tell.
-    Closed ones stay for a while, because their queued requests may name a reused descriptor."""
+    Closed ones stay for a while, because their queued requests may name a reused descriptor.
+    """
 
     def note(self, identity: bytes, descriptor: int) -> None:
         if identity in self:
@@ -309,27 +330,31 @@ def _inode_of(descriptor: int) -> int | None:
 
 
 class Access:
-    """Whose the known public keys are. As a ZAP credentials provider it admits only those
-    keys. Without keys (loopback, or --insecure) there is none, and everybody may do everything."""
+    """Maps public keys to credentials, and makes ZeroMQ's authenticator admit only those keys.
+
+    A node without keys (loopback, or --insecure) has no `Access`, and everybody may do everything.
+    """
 
     def __init__(self, keys: NodeKeys, unknown: UnknownKeys) -> None:
         self.credentials = keys.credentials
         self._unknown = unknown
 
     def use_keys(self, keys: NodeKeys) -> None:
-        """Accept exactly these keys from now on. This is one assignment, so the authenticator's
-        thread never sees half of it."""
+        """Accept exactly these keys from now on.
+
+        This is one assignment, so the authenticator's thread never sees half of it.
+        """
         self.credentials = keys.credentials
 
     def callback(self, domain: str, key: bytes) -> bool:
-        """Called by the authenticator for each new connection."""
+        """Return whether to admit a new connection's key. ZeroMQ's authenticator calls this."""
         is_known = key in self.credentials
         if not is_known:
             self._unknown.report(key)
         return is_known
 
     def guard(self, context: Context) -> ThreadAuthenticator:
-        """Start to check the CURVE sockets of this context; stop() ends that."""
+        """Start and return the thread that authenticates this context's CURVE connections."""
         authenticator = ThreadAuthenticator(context)
         authenticator.start()
         authenticator.configure_curve_callback(domain="*", credentials_provider=self)
@@ -337,8 +362,12 @@ class Access:
 
 
 class UnknownKeys:
-    """Logs keys that are not known, and what to do about them. Any thread may use it; ``directory``
-    and ``node`` are those of this node's keys."""
+    """Logs connection attempts with unknown keys, and what to do about them. Any thread may use it.
+
+    Args:
+        directory: The directory with this node's credentials.
+        node: The name of this node's key there.
+    """
 
     def __init__(self, directory: Path, node: str) -> None:
         self._directory = directory
@@ -362,8 +391,10 @@ class UnknownKeys:
         )
 
     def _whose(self, key: bytes) -> str:
-        """The node with this key, if the key was added to the directory after this node last read
-        it."""
+        """Return the node with this key, if the key was added to the directory since the last load.
+
+        Otherwise return "".
+        """
         try:
             known = load_node_keys(self._directory, self._node).nodes
         except ValueError:

@@ -49,17 +49,26 @@ PART_COMMANDS_LIMIT = 2 * MAX_TRANSFERS
 SOCKET_BYTES = 2**20  # the system may give less
 EXIT_TIMEOUT_S = 1.0  # wait for the exit code after the process's sockets close
 
-_READ, _READ_WRITE = int(zmq.POLLIN), int(zmq.POLLIN | zmq.POLLOUT)  # combining enums is slow
+_READ = int(zmq.POLLIN)
+_READ_WRITE = int(zmq.POLLIN | zmq.POLLOUT)  # combining enums is slow
 
 log = structlog.get_logger("tiercluster.cold")
 
 
 class ColdProcess:
-    """The cold process for ``directory``; `launch` or the first ColdOpen starts it. ``data``: the
-    node's data directory, if that is not the parent. ``node``: its id.
+    """Starts and talks to the child process that does all of the cold tier's disk I/O.
 
-    It keeps its registration with ``poller`` current. When ``descriptor`` is ready, call `drain`.
-    That changes with each process, and is -1 while none is running.
+    `launch` or the first `ColdOpen` starts the process.
+
+    Args:
+        directory: The cold tier's directory.
+        poller: The poller with which to keep ``descriptor`` registered.
+        data: The node's data directory, if that is not the parent of ``directory``.
+        node: The node's id.
+
+    Attributes:
+        descriptor: Call `drain` when this is ready. It changes with each process, and is -1 while
+            none is running.
     """
 
     def __init__(
@@ -92,8 +101,10 @@ class ColdProcess:
             self._child = self._start()
 
     def tell(self, command: ColdCommand) -> bool:
-        """Send a command. False if the process is dead or overloaded. ColdOpen and ColdProbe
-        restart a dead process."""
+        """Send a command, and return False if the process is dead or overloaded.
+
+        `ColdOpen` and `ColdProbe` restart a dead process.
+        """
         if isinstance(command, ColdOpen | ColdProbe):
             self.launch()
         if self._child is None:
@@ -103,7 +114,7 @@ class ColdProcess:
         return is_taken
 
     def drain(self) -> list[ColdAnswer]:
-        """The answers received since the last call, plus ColdDied if the process has exited."""
+        """Return the answers received since the last call, and `ColdDied` if the process ended."""
         answers: list[ColdAnswer] = []
         child = self._child
         if child is None:
@@ -191,7 +202,7 @@ class _Child:
         self._connections, connections = socketpair()
         # If we waited to send a command while the process waits to send an answer, both would hang.
         for end in (self._socket, self._faults, self._connections):
-            end.setblocking(False)
+            end.setblocking(False)  # noqa: FBT003 - positional only
         with commands, faults, connections:
             for end in (self._socket, commands):
                 end.setsockopt(SOL_SOCKET, SO_SNDBUF, SOCKET_BYTES)
@@ -207,7 +218,7 @@ class _Child:
         self.unsent: deque[Buffer] = deque()
         self._waiting: deque[int] = deque()  # sizes of the commands that are not answered yet
         self._waiting_bytes = 0
-        self._about_parts: set[int] = set()  # the tokens of such commands, likewise
+        self._about_parts: set[int] = set()  # tokens of unanswered part and ledger commands
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -218,15 +229,17 @@ class _Child:
         self._connections.close()
 
     def has_ended(self) -> bool:
-        """After its sockets closed: whether the process has exited, or we have waited long enough.
-        The socket stays readable meanwhile, so this is called again soon."""
+        """Return whether a process that has closed its sockets has exited, or has taken too long.
+
+        The socket stays readable meanwhile, so this is called again soon.
+        """
         now = monotonic()
         self._closed_at = self._closed_at or now
         is_known = self.process.poll() is not None
         return is_known or now >= self._closed_at + EXIT_TIMEOUT_S
 
     def tell(self, command: ColdCommand) -> bool:
-        """False if there is no room."""
+        """Send or buffer a command, and return False if too many are unanswered."""
         if isinstance(command, ColdFault):
             return self._tell_fault(command)
         if isinstance(command, ColdKill):
@@ -245,8 +258,12 @@ class _Child:
         return True
 
     def _tell_about_part(self, command: ColdPartCommand | ColdLedgerCommand) -> bool:
-        """These have a limit of their own, so that blocks are never refused because of them."""
-        if len(self._about_parts) >= PART_COMMANDS_LIMIT + isinstance(command, ColdLedgerCommand):
+        """Send a command about a part of a large value or the ledger; return False if refused.
+
+        These commands have their own limit, so that they never crowd out those for blocks.
+        """
+        reserved = 1 if isinstance(command, ColdLedgerCommand) else 0
+        if len(self._about_parts) >= PART_COMMANDS_LIMIT + reserved:
             return False
         if isinstance(command, ColdMovePart) and command.descriptor >= 0:
             try:
@@ -275,7 +292,10 @@ class _Child:
                 send(self._socket, self.unsent)
 
     def count_answer(self, answer: ColdAnswer) -> None:
-        """Commands are answered in the order in which they were sent, except those about parts."""
+        """Stop counting the answered command against the limits.
+
+        Commands are answered in the order in which they were sent, except those about parts.
+        """
         if (token := getattr(answer, "token", UNASKED)) in self._about_parts:
             self._about_parts.remove(token)
         elif not (isinstance(answer, ColdFailed) and answer.token == UNASKED):
@@ -284,7 +304,7 @@ class _Child:
 
 def _spawn(store_args: tuple[Path, Path, str], *sockets: socket) -> subprocess.Popen[bytes]:
     """Start the process with our own module path, skipping `site`."""
-    ends = [one.fileno() for one in sockets]
+    ends = [end.fileno() for end in sockets]
     arguments = (*ends, *store_args)
     with blocked(*STOP_AND_RELOAD):  # the process ignores them only once Python has loaded it
         return subprocess.Popen(

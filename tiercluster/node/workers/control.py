@@ -39,9 +39,19 @@ log = structlog.get_logger("tiercluster.control")
 
 
 class ControlWorker:
-    """``tell_shard`` and the consensus only enqueue; they return False if the message was not
-    taken. ``on_ready`` and ``on_end`` are called once, from this thread. ``saved``: the map that
-    the node starts with; ``save`` gets the newest after each turn, and must not wait."""
+    """The thread that runs the control plane: membership, failure detection and proposals.
+
+    Args:
+        settings: The node's settings.
+        token: A string unique to this process.
+        tell_shard: Enqueues an order for the shard, and returns False if there was no room.
+        make_consensus: Creates the consensus, given the function that enqueues its events.
+        ask_statuses: Starts to ask members for their statuses, without blocking.
+        on_ready: Called once, from this thread, when the node is ready.
+        on_end: Called once, from this thread, when it ends.
+        saved: The map that the node starts with.
+        save: Called with the newest map after each turn. It must not block.
+    """
 
     def __init__(
         self,
@@ -63,14 +73,14 @@ class ControlWorker:
         self._on_end = on_end
         self._save = save
         self._coordinator = Coordinator(
-            settings,
-            token,
-            _new_id,
-            random.SystemRandom().random,
-            monotonic(),
-            saved,
-            token_bytes(16),
-            RoomStage.DUE,
+            settings=settings,
+            token=token,
+            new_id=_new_id,
+            jitter=random.SystemRandom().random,
+            now=monotonic(),
+            saved=saved,
+            hash_secret=token_bytes(16),
+            room=RoomStage.DUE,
         )
         self._loop = ControlLoop(self._coordinator, self.consensus, self)
         self._view = self._coordinator.view()
@@ -109,7 +119,7 @@ class ControlWorker:
         return self._coordinator.weight
 
     def view(self) -> NodeView:
-        """The last published view of this node."""
+        """Return the snapshot of this node's state from the thread's last turn."""
         return self._view
 
     def life(self) -> Life:
@@ -122,7 +132,7 @@ class ControlWorker:
     @property
     def finish(self) -> Finish:
         """How the node has ended, after `on_end`."""
-        return self._loop.finish or Finish(False)
+        return self._loop.finish or Finish(ok=False)
 
     # --- the thread -----------------------------------------------------------------------------
 
@@ -141,7 +151,8 @@ class ControlWorker:
         while self._loop.finish is None:
             poll.poll(self._loop.pause_s(monotonic()) * 1000)
             self._loop.turn(self.inbox.drain(), monotonic(), time.time())
-            self._view, self._turned_at = self._coordinator.view(), monotonic()
+            self._view = self._coordinator.view()
+            self._turned_at = monotonic()
             self._save(self._coordinator.state)
 
     def log(self, line: Log) -> None:

@@ -36,16 +36,20 @@ from .tcp import TcpClient, TcpPort
 ID_BYTES = 8  # of a connection; those of ZeroMQ have 5
 
 Serve = Callable[[bytes, list[bytes], Credential], None]
-Admit = Callable[
-    [bytes], tuple[bytes, Credential | None]
-]  # a token's key and whose it is, if valid
+# Given a token, returns its public key and that key's credential, which is None if it is refused.
+Admit = Callable[[bytes], tuple[bytes, Credential | None]]
 
 log = structlog.get_logger("tiercluster.clients")
 
 
 class DirectPort:
-    """``serve`` gets the identity of a connection, the frames of a request, and its sender.
-    ``on_arriving`` gets the identity now and then, while a long request arrives."""
+    """A plain TCP or TLS port on which clients send requests without going through ZeroMQ.
+
+    ``serve`` is called with a connection's identity, a request's frames, and its sender.
+
+    Attributes:
+        on_arriving: Called periodically with a connection's identity while a long request arrives.
+    """
 
     def __init__(
         self,
@@ -77,8 +81,11 @@ class DirectPort:
     # --- keys -------------------------------------------------------------------------------------
 
     def use_keys(self, keys: NodeKeys) -> None:
-        """Hang up on those whose key has lost its role. A new key of the cluster also ends all that
-        was handed out under the old one: the certificate, the tokens, and their connections."""
+        """Apply reloaded keys, and close the connections whose key has lost its role.
+
+        A new cluster key also invalidates everything issued under the old one: the certificate, the
+        tokens, and their connections.
+        """
         self._credentials = keys.credentials
         is_new = keys.server != self._server_key
         for protocol, client in tuple(self._connections.values()):
@@ -89,7 +96,8 @@ class DirectPort:
             else:
                 protocol.sender = after
         if is_new:
-            self._server_key, self._tokens = keys.server, Tokens()
+            self._server_key = keys.server
+            self._tokens = Tokens()
             self._renew_certificate()
 
     def _renew_certificate(self) -> None:
@@ -104,12 +112,18 @@ class DirectPort:
             log.error("direct_certificate_not_made", error=str(error), effect=effect)
 
     def ticket(self, key: bytes, port: int) -> Ticket | None:
-        """For a client that has proved to hold this key; None if there is no certificate."""
+        """Issue the ticket with which a client that has proved to hold ``key`` may use this port.
+
+        Return None if the port has no certificate.
+        """
         fingerprint = self._fingerprint
         return Ticket(port, fingerprint, self._tokens.issue(key)) if fingerprint else None
 
     def channel_offer(self, port: int) -> ChannelOffer:
-        """With keys, no channel is offered without TLS."""
+        """Return what a client needs to open connections for the parts of large values.
+
+        The offer is empty if the node has keys but no TLS certificate.
+        """
         if self._server_key and not self._fingerprint:
             return ChannelOffer()
         return ChannelOffer(port, os.urandom(32), self._fingerprint, self._identity)
@@ -135,7 +149,7 @@ class DirectPort:
     # --- connections ------------------------------------------------------------------------------
 
     def reply(self, identity: bytes, frames: list[bytes]) -> bool:
-        """Answer; False if the client has hung up."""
+        """Send an answer on a connection, and return False if the client has disconnected."""
         found = self._connections.get(identity)
         if found is None:
             return False
@@ -146,7 +160,7 @@ class DirectPort:
         return True
 
     def unread_bytes(self, identity: bytes) -> int:
-        """Of the answers to this connection."""
+        """Return how many bytes of answers are still waiting to be sent on this connection."""
         found = self._connections.get(identity)
         return found[1].unsent_bytes if found is not None else 0
 
@@ -162,8 +176,13 @@ class DirectPort:
 
 
 class _DirectProtocol:
-    """A `ConnectionProtocol`. ``is_serving``: its requests are being served, and the answers are
-    sent together afterwards. ``sender``: None until the token has come, if there is ``admit``."""
+    """The `ConnectionProtocol` that parses and serves the requests of one direct connection.
+
+    Attributes:
+        is_serving: Whether requests are being served now. Their answers are sent together
+            afterwards.
+        sender: The client's credential. With ``admit``, it is None until a valid token has come.
+    """
 
     def __init__(
         self,
@@ -220,14 +239,15 @@ class _DirectProtocol:
         self._report_at = now + RECEIVING_S
 
     def _read_token(self, data: bytes) -> bytes:
-        """What follows a valid token; otherwise nothing."""
+        """Read the connection's access token, and return the bytes after it once it is accepted."""
         assert self._admit is not None
         self._token += data
         if len(self._token) < TOKEN_BYTES:
             return b""
         data, self._token = self._token, b""
         self.key, self.sender = self._admit(data[:TOKEN_BYTES])
-        self.is_identified, self.is_finished = self.sender is not None, self.sender is None
+        self.is_identified = self.sender is not None
+        self.is_finished = self.sender is None
         return data[TOKEN_BYTES:] if self.is_identified else b""
 
     def eof_received(self) -> None:
@@ -247,7 +267,8 @@ class _DirectProtocol:
             self.is_paused = True
             self.wants_input = False
         else:
-            self.is_paused, self.wants_input = False, not self.is_finished
+            self.is_paused = False
+            self.wants_input = not self.is_finished
             self.held_bytes = self._reader.held_bytes
 
     def connection_lost(self) -> None:

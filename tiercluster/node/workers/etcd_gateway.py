@@ -50,7 +50,7 @@ class EtcdPlace:
 
 @dataclass(frozen=True, slots=True)
 class EtcdSecrets:
-    """If ``tls`` is None, connections are not encrypted."""
+    """The login and the TLS context for etcd. Without the latter, nothing is encrypted."""
 
     user: str = ""
     password: str = field(default="", repr=False)
@@ -58,8 +58,15 @@ class EtcdSecrets:
 
 
 def load_secrets(directory: Path | None) -> EtcdSecrets:
-    """Read ``ca.crt`` for TLS and, if present, the client certificate (``tls.crt``, ``tls.key``)
-    and the login (``username``, ``password``). ValueError names a missing or unusable file."""
+    """Read the credentials for etcd.
+
+    Args:
+        directory: Has ``ca.crt`` for TLS, perhaps with a client certificate (``tls.crt`` and
+            ``tls.key``), or a login (``username`` and ``password``), or both. None for neither.
+
+    Raises:
+        ValueError: A file is missing or unusable. The message names it.
+    """
     if directory is None:
         return EtcdSecrets()
     if not any((directory / name).exists() for name in (AUTHORITY, USER)):
@@ -97,9 +104,11 @@ def _text(file: Path) -> str:
 
 
 class Gateway:
-    """Uses one etcd member, and moves to the next after a failure. For use by one thread; every
-    call ends within a few times CALL_S. ``secrets`` is read again for every connection, so that new
-    files are used."""
+    """An HTTP client for etcd that uses one member, and moves to the next after a failure.
+
+    Only one thread may use it. Every call ends within a few times CALL_S. The directory ``secrets``
+    is read again for every connection, so that renewed files are used.
+    """
 
     def __init__(self, place: EtcdPlace, secrets: Path | None = None) -> None:
         self._place = place
@@ -122,7 +131,11 @@ class Gateway:
             return answer
 
     def check(self) -> None:
-        """EtcdError unless etcd has a quorum and lets this node read its map."""
+        """Test the connection to etcd.
+
+        Raises:
+            EtcdError: etcd is unreachable, has no quorum, or does not let this node read its map.
+        """
         self.call("/v3/kv/range", {"key": b64(f"{self._place.name}/state"), "count_only": True})
 
     @contextmanager
@@ -173,7 +186,7 @@ class Gateway:
         except BaseException:
             connection.close()
             raise
-        watch.setblocking(False)
+        watch.setblocking(False)  # noqa: FBT003 - positional only
         return watch
 
     def _has_fired(self, watch: socket.socket) -> bool:
@@ -233,7 +246,7 @@ class Gateway:
 
 
 def _reason(raw: bytes) -> str:
-    """The error message in the body of a failed response, which may not come from etcd."""
+    """Extract the error message from a failed response's body, which may not come from etcd."""
     text = raw.decode(errors="replace")
     try:
         return str(json.loads(text)["error"])

@@ -26,7 +26,10 @@ TIMEOUT_S = 2.5  # for all of it: the port of a machine waits 3 s for its node
 
 
 def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> bytes | None:
-    """The largest functions as JSON, without keys or arguments. None if the cluster fails."""
+    """Return the statistics of the largest cached functions as JSON; None if the cluster fails.
+
+    The document contains no cache keys and no arguments.
+    """
 
     def carry_out(step: Step) -> None:
         assert isinstance(step, Operation)
@@ -34,7 +37,17 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> bytes | 
 
     store = ClusterStore(tuple(seeds), TIMEOUT_S, keys)
     api = Api(
-        make_options(store, "", None, "bytes", TIMEOUT_S, "raise", 0), Space(b""), Swallowed()
+        make_options(
+            store=store,
+            namespace="",
+            default_ttl=None,
+            serializer="bytes",
+            timeout=TIMEOUT_S,
+            on_error="raise",
+            near_cache=0,
+        ),
+        Space(b""),
+        Swallowed(),
     )
     listing = Listing(api, everywhere=True).limited_stats(MAX_ENTRIES)
     try:

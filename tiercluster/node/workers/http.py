@@ -79,8 +79,16 @@ log = structlog.get_logger("tiercluster.http")
 
 
 class HttpPort:
-    """Serves until stopped. ``handler`` gets the counters of the port. OSError if the address
-    cannot be bound."""
+    """An HTTP server that runs in its own threads until it is stopped.
+
+    Args:
+        address: Where to listen, as HOST:PORT.
+        handler: Returns the request handler's class, given the port's counters.
+        tidy: Called with the monotonic time several times a second, for housekeeping.
+
+    Raises:
+        OSError: The address cannot be bound.
+    """
 
     def __init__(
         self,
@@ -107,8 +115,11 @@ class HttpPort:
 
 
 class HttpServer(HttpPort):
-    """The port of one member. ``is_alive``: whether no worker hangs. Anybody can read this
-    port, so it names no namespace while an application has restrictions, unless ``shows_names``."""
+    """The HTTP port of one member, with its dashboard, metrics and health checks.
+
+    ``is_alive`` returns whether no worker hangs. Anybody can read this port, so it hides the names
+    of namespaces while any application has restricted rights, unless ``shows_names`` is set.
+    """
 
     def __init__(
         self,
@@ -172,7 +183,7 @@ class _Server(ThreadingHTTPServer):
             self._places.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A client that hangs up before its answer is not worth a traceback."""
+        """Log a handler's exception in one line, unless it only means that the client is gone."""
         error = sys.exception()
         if not isinstance(error, OSError):
             log.error("http_failed", error=repr(error))
@@ -184,7 +195,7 @@ def make_handler(
     counters: Counter[str],
     is_alive: Callable[[], bool] = lambda: True,
 ) -> type[BaseHTTPRequestHandler]:
-    """The class that answers one connection to a member."""
+    """Return the request handler's class for a member's HTTP port."""
     scraping = threading.Lock()  # each thread that computes takes time from the shard's
 
     def respond(path: str, query: str) -> Response:
@@ -220,7 +231,7 @@ def _without_names(view: NodeView) -> NodeView:
 def handler_of(
     respond: Callable[[str, str], Response], counters: Counter[str]
 ) -> type[BaseHTTPRequestHandler]:
-    """The class that answers one connection. ``respond`` gets the path and the query."""
+    """Return a request handler's class that answers each GET with ``respond(path, query)``."""
 
     class Handler(BaseHTTPRequestHandler):
         timeout = REQUEST_TIMEOUT_S
@@ -228,7 +239,7 @@ def handler_of(
         sys_version = ""
 
         def handle(self) -> None:
-            """Only a head that has arrived in time and is short reaches the parser."""
+            """Read the request's headers within limits of time and size, and only then parse it."""
             try:
                 head = self._read_head()
             except TimeoutError:
@@ -299,12 +310,14 @@ T = TypeVar("T")
 
 
 class File(NamedTuple):
+    """A static file of the dashboard. ``kind`` is its content type."""
+
     kind: str
     body: bytes
 
 
 class StatusPage:
-    """The page's files, and its document, rebuilt at most once a second. For any thread."""
+    """The dashboard's static files and its briefly cached JSON documents. It is thread-safe."""
 
     def __init__(self, view: Callable[[], NodeView], members: MemberReports) -> None:
         self._view = view
@@ -327,7 +340,7 @@ class StatusPage:
         self.files["/"] = self.files["/index.html"]
 
     def document(self, since: int) -> bytes:
-        """The cluster as JSON, with the changes after this version of the map."""
+        """Return the cluster's state as JSON, with the changes after map version ``since``."""
         with self._lock:
             self._read_at = monotonic()
             if self._read_at - self._made_at >= FRESH_S:
@@ -336,7 +349,7 @@ class StatusPage:
         return made.body(since)
 
     def usage(self) -> bytes:
-        """The cluster's namespaces as JSON."""
+        """Return the cluster's usage by namespace as JSON."""
         with self._lock:
             self._read_at = monotonic()
             if self._read_at - self._usage_at >= USAGE_FRESH_S:
@@ -349,7 +362,7 @@ class StatusPage:
             return self._usage
 
     def functions(self) -> bytes:
-        """The cluster's cached functions as JSON; the last figures while they cannot be read."""
+        """Return the statistics of cached functions as JSON, or the last ones if reading fails."""
         if self.hides_names:
             return b'{"functions": [], "partial": false}'
         with self._functions_lock:
@@ -390,8 +403,10 @@ class StatusPage:
 
 
 class MemberReports:
-    """Asks the other members for their figures, as long as somebody looks at this node's page. For
-    one thread at a time. Holds no sockets before `collect` or after `close`."""
+    """Fetches the other members' statistics while somebody views this node's dashboard.
+
+    Only one thread at a time may use it. It holds no sockets before `collect` or after `close`.
+    """
 
     def __init__(self, node: str, keys: NodeKeys | None) -> None:
         self._node = node
@@ -421,15 +436,18 @@ class MemberReports:
             self._context = None
 
     def collect(self, tier_map: TierMap) -> dict[str, NodeStatus]:
-        """The STATUS of each other member that is UP and answers in time, by node."""
+        """Return the status of each other member that is UP and answers in time, by its id."""
         return self._ask(tier_map, Kind.STATUS, StatusQuery(), decode_status, KEPT_S)
 
     def usages(self, tier_map: TierMap) -> dict[str, NodeUsage]:
-        """The same for their USAGE."""
+        """Return the usage of each other member that is UP and answers in time, by its id."""
         return self._ask(tier_map, Kind.USAGE, UsageQuery(), decode_usage, 2 * USAGE_FRESH_S)
 
     def functions(self, tier_map: TierMap) -> bytes | None:
-        """See `functions_document`. It has connections of its own, so any thread may call it."""
+        """Return the statistics of cached functions as JSON, or None if they cannot be read.
+
+        This opens its own connections, so any thread may call it.
+        """
         from .functions_page import functions_document  # noqa: PLC0415 - it loads a whole client
 
         own = [member.address for member in tier_map.members if member.id == self._node]
@@ -471,7 +489,15 @@ class MemberReports:
     def _gather(self, kind: Kind, fields: Fields, until: float) -> None:
         """Ask all members, and collect answers until all have arrived or time is up."""
         self._rid += 1
-        request = Request(kind, self._rid, 0, 0, self._client, False, fields)
+        request = Request(
+            kind=kind,
+            rid=self._rid,
+            map_version=0,
+            deadline_ms=0,
+            client=self._client,
+            retry=False,
+            fields=fields,
+        )
         frames = encode_request(request)
         unsent = set(self._links)
         waiting = dict(self._links)

@@ -47,8 +47,7 @@ class Inbox(Generic[M]):
         return True
 
     def tell_quietly(self, message: M) -> bool:
-        """Like `tell`, but without waking the reader, for messages that can wait until something
-        else does."""
+        """Enqueue a message that is not urgent, like `tell` but without waking the reader."""
         if self._closed or len(self._messages) >= self._limit:
             return False
         self._messages.append(message)
@@ -61,8 +60,7 @@ class Inbox(Generic[M]):
             os.write(self._write_fd, b"\0")
 
     def drain(self, most: int = 1000) -> list[M]:
-        """Take the waiting messages, oldest first, at most ``most``. Only the reader may call
-        this."""
+        """Remove and return up to ``most`` messages, oldest first. Only the reader may do so."""
         with contextlib.suppress(BlockingIOError):
             os.read(self._read_fd, 4096)
         # The flag is cleared before the messages are taken. The other way round:
@@ -78,8 +76,10 @@ class Inbox(Generic[M]):
         return taken
 
     def receive(self, timeout_s: float | None = None) -> M | None:
-        """Take the oldest message, waiting if there is none; None after ``timeout_s``. Only the
-        reader may call this."""
+        """Remove and return the oldest message, or None if none comes within ``timeout_s``.
+
+        Only the reader may call this.
+        """
         deadline = None if timeout_s is None else awake_time() + timeout_s
         poll = select.poll()
         poll.register(self._read_fd, select.POLLIN)
@@ -94,10 +94,12 @@ class Inbox(Generic[M]):
 
     @contextlib.contextmanager
     def woken_by_signals(self) -> Iterator[None]:
-        """Wake the reader, which is the main thread, on every signal. Python runs signal handlers
-        only in that thread, but the system may deliver the signal to another one, or just before
-        the main thread sleeps. A message from the handler would then wait until something else
-        arrives."""
+        """Wake the reader, which must be the main thread, on every signal.
+
+        Python runs signal handlers only in that thread, but the system may deliver the signal to
+        another one, or just before the main thread sleeps. A message from the handler would then
+        wait until something else arrives.
+        """
         before = signal.set_wakeup_fd(self._write_fd, warn_on_full_buffer=False)
         try:
             yield

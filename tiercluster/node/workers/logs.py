@@ -18,9 +18,11 @@ MAX_WAITING = 10_000  # pieces of text; more are dropped, and the log says how m
 
 
 class NonBlockingStream:
-    """A stream that holds up no worker: a disk that is full or hangs, or a pipe that nobody reads,
-    costs lines. A thread of its own writes them. While it keeps up, `flush` waits for it, so that a
-    process that is killed has logged what it did."""
+    """A text stream that drops lines rather than block on a hung disk or an unread pipe.
+
+    A background thread writes the lines. While that thread keeps up, `flush` waits for it, so that
+    a process that is killed has logged what it did.
+    """
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -97,7 +99,7 @@ def log_to_stderr(node: str = "") -> None:
 
 
 def _log_uncaught(raised: threading.ExceptHookArgs | sys.UnraisableHookArgs) -> None:
-    """Python would print the traceback as plain text."""
+    """Log an uncaught exception as a structured line, instead of Python's plain traceback."""
     if raised.exc_type is not SystemExit:
         thread = threading.current_thread().name
         structlog.get_logger().error("uncaught_exception", thread=thread, exc_info=raised.exc_value)

@@ -1,4 +1,4 @@
-"""The one HTTP port of a machine with several nodes. It asks theirs, which are on loopback."""
+"""The HTTP port of a machine with several nodes, which merges their loopback ports' answers."""
 
 from __future__ import annotations
 
@@ -21,8 +21,13 @@ ANSWER_S = 3.0  # for anything else
 
 @dataclass(frozen=True, slots=True)
 class MachineView:
-    """``ports``: the HTTP address of each node; empty while it has none. ``is_ready``: all nodes
-    have been."""
+    """What a machine's supervisor knows about its nodes.
+
+    Attributes:
+        ports: The HTTP address of each node; empty while the node has none.
+        restarts: How often each node has been restarted.
+        is_ready: Whether all nodes have become ready.
+    """
 
     ports: Mapping[str, str] = field(default_factory=dict)
     restarts: Mapping[str, int] = field(default_factory=dict)
@@ -32,7 +37,12 @@ class MachineView:
 def machine_handler(
     view: Callable[[], MachineView], counters: Counter[str]
 ) -> type[BaseHTTPRequestHandler]:
-    """The class that answers one connection to the machine."""
+    """Return the request handler's class for the machine's HTTP port.
+
+    Args:
+        view: Returns the current state of the nodes. It is called from the handlers' threads.
+        counters: The port's counters, in which refused requests are counted.
+    """
     asking = {path: threading.Lock() for path in ("/metrics", "/healthz", "/readyz")}
 
     def respond(path: str, query: str) -> Response:
@@ -50,7 +60,7 @@ def machine_handler(
 
 
 def _metrics(ports: Mapping[str, str]) -> Answers:
-    """Only one node is asked for the states of all members."""
+    """Fetch each node's own metrics, and from one node also those about all members."""
     answers = dict(ask_all(ports, f"/metrics?{OWN_ONLY}", ANSWER_S))
     for node in (node for node, answer in answers.items() if answer):
         if whole := _get(ports[node], "/metrics", ANSWER_S):
@@ -60,7 +70,7 @@ def _metrics(ports: Mapping[str, str]) -> Answers:
 
 
 def _of_any(ports: Mapping[str, str], target: str) -> Response:
-    """The page is that of the first node that is alive."""
+    """Forward a GET to the first healthy node and return its response, or 503 without one."""
     for address in ports.values():
         alive = _get(address, "/healthz", CHECK_S)
         if alive and alive[0] == 200 and (response := _get(address, target, ANSWER_S)):
@@ -69,7 +79,7 @@ def _of_any(ports: Mapping[str, str], target: str) -> Response:
 
 
 def ask_all(ports: Mapping[str, str], target: str, timeout_s: float) -> Answers:
-    """The answers of all nodes, which are asked at the same time."""
+    """Send a GET to all nodes in parallel; return each one's status and body, or None."""
     answers: dict[str, tuple[int, bytes] | None] = dict.fromkeys(ports)
 
     def ask(node: str) -> None:

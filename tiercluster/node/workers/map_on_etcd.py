@@ -36,7 +36,10 @@ class _Barrier:
 
 
 class MapOnEtcd:
-    """``deliver`` is called from its thread and must only enqueue."""
+    """The thread that reads and changes the tier map in etcd, in place of a Raft worker.
+
+    ``deliver`` is called from that thread, and must only enqueue.
+    """
 
     has_vote = False
 
@@ -62,13 +65,15 @@ class MapOnEtcd:
         self._thread.start()
 
     def propose(self, frame: bytes) -> bool:
-        """Enqueue a command; False if too many are waiting. True does not mean committed: one that
-        etcd does not take is dropped, and its proposer tries again."""
+        """Enqueue a command, and return False if too many are waiting.
+
+        True does not mean committed. A command that etcd does not accept is dropped, and its
+        proposer tries again.
+        """
         return self._inbox.tell(frame)
 
     def barrier(self, token: str) -> None:
-        """BarrierDone follows once all earlier commits are applied here; not ok if that takes
-        too long."""
+        """Have `BarrierDone` delivered once all earlier commits are applied here, or on timeout."""
         if not self._inbox.tell(_Barrier(token, monotonic())):
             self._deliver(BarrierDone(token, ok=False))
 
@@ -109,12 +114,12 @@ class MapOnEtcd:
             self._gateway.close_watch()  # it has missed a change: replace it
 
     def _drain_inbox(self) -> list[bytes]:
-        """Pass the barriers on, and return the proposals."""
+        """Read the inbox: give the barriers to the driver, and return the proposed commands."""
         taken = self._inbox.drain(TURN_LIMIT)
-        for one in taken:
-            if isinstance(one, _Barrier):
-                self._driver.barrier(one.token, one.requested_at)
-        return [one for one in taken if isinstance(one, bytes)]
+        for message in taken:
+            if isinstance(message, _Barrier):
+                self._driver.barrier(message.token, message.requested_at)
+        return [message for message in taken if isinstance(message, bytes)]
 
     def _compact(self) -> None:
         try:

@@ -44,7 +44,10 @@ log = logging.getLogger(__name__)
 
 
 class MapSubscriberWorker:
-    """A `MemberFeed`. The arguments are those of `MapSubscriber`."""
+    """The thread that gets maps from another member, and forwards proposals to that member.
+
+    It implements `MemberFeed`. See `MapSubscriber` for the arguments.
+    """
 
     def __init__(
         self,
@@ -156,7 +159,15 @@ class MapSubscriberWorker:
 
     def send(self, kind: Kind, rid: int, fields: Fields) -> bool:
         assert self._link is not None
-        request = Request(kind, rid, 0, 0, self._client, False, fields)
+        request = Request(
+            kind=kind,
+            rid=rid,
+            map_version=0,
+            deadline_ms=0,
+            client=self._client,
+            retry=False,
+            fields=fields,
+        )
         return self._link.send(encode_request(request))
 
     def report_foreign(self, address: str) -> None:

@@ -24,14 +24,17 @@ from tiercluster.node.settings import NodeSettings
 
 from .process import Dismissed, MainMessage, Node, StartError, WrongSettings, run_node
 
-END_LOAN, IS_ALIVE = b"\n", b"?"  # the orders
+END_LOAN = b"\n"  # the order to give back the disk space that the member was lent
+IS_ALIVE = b"?"  # the order to answer a health check
 ALIVE = "alive"  # the answer, unless a worker hangs
 VOTER = "voter"  # follows ``ready``, if the member is one
-WEIGHT = "weight"  # said before ``ready``, with the one that the member has joined with
+WEIGHT = "weight"  # said before ``ready``, with the weight that the member has joined with
 AGAIN_S = 0.1
 
 
 class Exit(IntEnum):
+    """The exit codes by which a member's process tells its supervisor why it has ended."""
+
     DONE = 0  # with its cluster, or with its supervisor
     FAILED = 1
     WRONG_SETTINGS = 2
@@ -83,7 +86,7 @@ def _run(settings: NodeSettings, lent_bytes: int) -> Exit:
 
     def announce(is_voter: bool) -> None:
         _say(f"{WEIGHT} {attended.control.weight}")
-        _say(f"ready {VOTER * is_voter}")
+        _say(f"ready {VOTER}" if is_voter else "ready")
 
     if run_node(settings, announce, attend):
         return Exit.FAILED

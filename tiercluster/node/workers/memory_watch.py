@@ -19,18 +19,31 @@ from tiercluster.node.store.entries.store import EntryStore
 FACTOR = 1.15  # times hot and warm: their memory without fragmentation; the fixed part is measured
 SLACK_BYTES = 4 * 2**20  # for what a node allocates after its start, whatever it holds
 LOOK_S = 0.25
-SLICE_S, MAX_SLICE_S = 0.001, 0.004  # of work in one turn; more after a long turn
+SLICE_S = 0.001  # of work in one turn
+MAX_SLICE_S = 0.004  # the same, after the shard has had a long turn
 REST_S = 0.002  # between two slices
 PAUSE_S = 10.0  # between two tries
 PAUSE_TIMES = 100  # after defragmenting: so many times as long as that took
-SHIFT_SHARE, SHIFT_ENTRIES = 1 / 16, 1000  # a change of hot by both ends the pauses
+# The pauses end early if the number of entries in hot changes by more than both of these.
+SHIFT_SHARE = 1 / 16
+SHIFT_ENTRIES = 1000
 GAIN_BYTES = 2 * 2**20  # a round that frees less is the last
-HEAP_TIMES = 4  # the limit: the span of addresses up to which the heap is trimmed here
+# The heap is trimmed here only if its addresses span at most this many times the memory limit.
+HEAP_TIMES = 4
 
 
 class MemoryWatch:
-    """``resident``: the bytes of the process, 0 if unknown. ``trim``: `heap.return_holes`. Call
-    `turn` at ``due``, in the thread that owns ``store``, between two steps of its core."""
+    """Returns fragmented memory to the system when the process outgrows the size of its tiers.
+
+    Call `turn` at the time ``due``, in the thread that owns the store, between two steps of the
+    shard's core.
+
+    Args:
+        store: The store to defragment.
+        resident: Returns the process's resident memory in bytes, or 0 if that is unknown.
+        trim: Returns free heap pages to the system in steps, like `heap.return_holes`.
+        clock: Returns monotonic seconds.
+    """
 
     def __init__(
         self,

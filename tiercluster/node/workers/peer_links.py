@@ -62,9 +62,11 @@ class _Link(NamedTuple):
 
 
 class PeerLinks:
-    """Links to every other member whose key is accepted, opened and closed as the map and the keys
-    change. ``on_reply`` gets a member and its reply; ``on_bad_reply`` is called for each malformed
-    one."""
+    """The connections to all other members whose keys are accepted.
+
+    They are opened and closed as the map and the keys change. ``on_reply`` is called with a
+    member's id and its reply, and ``on_bad_reply`` for each malformed reply.
+    """
 
     def __init__(
         self,
@@ -117,8 +119,11 @@ class PeerLinks:
         self.use_map(self._map)
 
     def _addresses(self) -> dict[str, str]:
-        """Of the members to link to. A revoked node still presents the cluster's key, so only its
-        name tells that it must get no more entries."""
+        """Return the addresses of the members to connect to, by their ids.
+
+        A revoked node is left out by its name. It still presents the cluster's key, but must get no
+        more entries.
+        """
         others = {m.id: m.address for m in self._map.members if m.id != self._node}
         if self._keys is None:
             return others
@@ -138,7 +143,7 @@ class PeerLinks:
         return partial(_dealer, self._context, pair, node in self._quick)
 
     def _server_keys(self) -> tuple[bytes | None, ...]:
-        """The public keys that another node may present."""
+        """Return the public keys that another node may present."""
         return self._keys.servers if self._keys else (None,)
 
     def _closing(self, socket: zmq.Socket[bytes]) -> None:
@@ -155,7 +160,8 @@ class PeerLinks:
         link = self._links.get(node)
         if link is None:
             return False
-        request = Request(kind, rid, version, 0, bytes(CLIENT_ID_BYTES), False, fields, body)
+        # No deadline, no client, and no retry. Keywords would slow down every replicated write.
+        request = Request(kind, rid, version, 0, bytes(CLIENT_ID_BYTES), False, fields, body)  # noqa: FBT003
         self._poller.used.update(link.dialer.sockets)
         return link.dialer.send(encode_request(request))
 
@@ -170,7 +176,7 @@ class PeerLinks:
         return False
 
     def _read(self, node: str, socket: zmq.Socket[bytes]) -> Reply | None:
-        """None if there is no reply, or it is invalid."""
+        """Return the next reply from a member, or None if there is none or it is invalid."""
         try:
             frames = receive_message(socket)
             # Each node names itself when a peer connects, because addresses change hands:
@@ -193,7 +199,7 @@ class PeerLinks:
         return None
 
     def _log_other_protocol(self, node: str, version: int) -> None:
-        """Say which of the two to upgrade, once for each member and version."""
+        """Log that a member speaks another protocol version, once for each member and version."""
         if self._other_protocols.get(node) != version:
             self._other_protocols[node] = version
             log.error("no link: %s", other_protocol(node, version, "this node"))
@@ -204,8 +210,13 @@ class PeerLinks:
 
 
 def tune(socket: zmq.Socket[bytes], pair: KeyPair | None, server: bytes | None = None) -> None:
-    """Limit everything that can grow, and set up CURVE if there are keys. ``server``: the key that
-    the peer must present, None for a server socket."""
+    """Set a ZeroMQ socket's limits on queues and sizes, and enable CURVE if there are keys.
+
+    Args:
+        socket: A socket that is not bound or connected yet.
+        pair: This side's keys; None for no encryption.
+        server: The public key that the peer must present; None for a server socket.
+    """
     socket.linger = 0
     socket.sndhwm = SEND_MESSAGES
     socket.rcvhwm = RECEIVE_MESSAGES
@@ -227,8 +238,10 @@ def tune(socket: zmq.Socket[bytes], pair: KeyPair | None, server: bytes | None =
 def _dealer(
     context: zmq.Context[zmq.Socket[bytes]], pair: KeyPair | None, is_quick: bool, way: Way
 ) -> zmq.Socket[bytes]:
-    """A socket that connects to a node. Sends fail while it is disconnected, because a message must
-    not be delivered late."""
+    """Create a socket, and start to connect it to a node.
+
+    Sends fail while it is disconnected, because a message must not be delivered late.
+    """
     socket = context.socket(zmq.DEALER)
     tune(socket, pair, way.server)
     socket.ipv6 = way.endpoint.startswith("[")

@@ -24,9 +24,12 @@ _EVENTS = {mask: events for events, mask in _MASKS.items()}
 
 
 class Poller(zmq.Poller):
-    """After using a ZeroMQ socket that was not ready in this turn, add it to ``used``, or set
+    """Waits for ZeroMQ sockets and plain descriptors, with few system calls.
+
+    After using a ZeroMQ socket that was not ready in this turn, add it to ``used``, or set
     ``has_used_zmq`` to have all checked. A socket that was just found unreadable may be removed
-    from ``used``."""
+    from ``used``.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -62,9 +65,15 @@ class Poller(zmq.Poller):
                 self._poll.unregister(descriptor)
 
     def wait(self, seconds: float) -> dict[Any, int]:
-        """The ready sources and their events: ZeroMQ sockets, descriptors, and the ``data`` of
-        everything else. Empty on a timeout. A ZeroMQ socket is also ready if only its state has
-        changed: reading it tells, and costs less than asking first."""
+        """Wait for at most ``seconds`` until any source is ready.
+
+        A ZeroMQ socket is also reported if only its state has changed. Trying to read it costs less
+        than asking first whether it has a message.
+
+        Returns:
+            The events by source, which is a ZeroMQ socket, a descriptor, or the ``data`` given to
+            `watch`. The result is empty after a timeout.
+        """
         ready: dict[Any, int] = {}
         of_zmq = self._of_zmq
         used = self.used
@@ -74,9 +83,10 @@ class Poller(zmq.Poller):
         #    message.
         # 3. The shard waits for the descriptor, with the message unread, until its next timer.
         if used or self.has_used_zmq:
-            for one in of_zmq if self.has_used_zmq else used:
-                if one in of_zmq and is_readable(one):
-                    ready[one] = READ
+            to_check = of_zmq if self.has_used_zmq else used
+            for socket in to_check:
+                if socket in of_zmq and is_readable(socket):
+                    ready[socket] = READ
             used.clear()
             used.update(ready)
             self.has_used_zmq = False

@@ -117,9 +117,20 @@ def run_node(
     announce: Callable[[bool], None],
     attend: Callable[[Node], None] | None = None,
 ) -> int:
-    """Run one node until SIGTERM or SIGINT. Returns 0 after a clean stop, 1 if a worker failed.
-    Once it is ready, ``announce`` is told whether it is a voter. StartError if it cannot start.
-    ``attend`` gets the node before it starts; signals and the stop are then its business."""
+    """Run one node in this process until it stops, as on SIGTERM or SIGINT.
+
+    Args:
+        settings: The node's settings.
+        announce: Called once the node is ready, with whether it is a voter.
+        attend: If given, called with the node before it starts. The caller must then handle signals
+            and stop the node itself.
+
+    Returns:
+        The exit status: 0 after a clean stop, and 1 if a worker has failed.
+
+    Raises:
+        StartError: The node cannot start, or its cluster has rejected it (`Dismissed`).
+    """
     share_one_heap()
     keep_free_pages(KEPT_FREE_BYTES)
     raise_limit()
@@ -154,7 +165,7 @@ def run_node(
 
 
 def wait_for_end(node: Node) -> None:
-    """Runs in the main thread: renews keys and returns free heap pages until the node has ended."""
+    """Block the main thread until the node ends, reloading keys and freeing memory meanwhile."""
     pause_s = RETURN_S
     while True:
         match node.inbox.receive(pause_s):
@@ -264,8 +275,10 @@ class Node:
         self.control.inbox.tell(StatusesHeard(statuses))
 
     def renew_keys(self) -> None:
-        """Read the key directory again and use its keys. If they are unusable, log an error and
-        keep the old ones."""
+        """Read the key directory again, and use its keys.
+
+        If they are unusable, log an error and keep the old ones.
+        """
         try:
             keys = _load_keys(self._settings)
             if keys is not None:
@@ -290,8 +303,13 @@ class Node:
         )
 
     def renew_redis_secrets(self, is_first: bool = False) -> None:
-        """Use the password and the certificate of the Redis port if their files have changed. If
-        they are unusable, log an error and keep the old ones."""
+        """Reload the password and the certificate of the Redis port if their files have changed.
+
+        If they are unusable, log an error and keep the old ones.
+
+        Raises:
+            WrongSettings: They are unusable at the node's start (``is_first``).
+        """
         settings = self._settings
         if not settings.redis or settings.redis_secrets is None:
             return
@@ -316,7 +334,10 @@ class Node:
         return self._http.address if self._http is not None else ""
 
     def lend_disk(self, max_bytes: int) -> bool:
-        """See `LendDisk`; False if the shard has no room for the order."""
+        """Let the cold tier grow to ``max_bytes`` while keys move between a machine's shards.
+
+        0 restores its normal size. Return False if the shard's inbox is full.
+        """
         return self._shard.orders.tell(LendDisk(max_bytes))
 
     def stop(self) -> None:
@@ -385,7 +406,7 @@ def _map_on_etcd(
 
 
 def _examine(data: Path) -> DataFound:
-    """What the directory says, without the remains of a start that founded nothing."""
+    """Read the data directory, after removing the Raft log of a start that founded no cluster."""
     found = examine(data)
     if found.saved.map.members:
         return found
@@ -404,7 +425,7 @@ def _plan_start(settings: NodeSettings, found: DataFound) -> Start:
 
 
 def _check_keys(settings: NodeSettings, keys: NodeKeys | None) -> None:
-    """WrongSettings if the key of another voter is missing."""
+    """Raise `WrongSettings` if the public key of another voter is missing."""
     known = dict(keys.nodes) if keys is not None else {}
     missing = [node for node, _ in settings.peers if node not in known]
     if keys is not None and missing:
@@ -414,8 +435,14 @@ def _check_keys(settings: NodeSettings, keys: NodeKeys | None) -> None:
 
 
 def _check_keeps_quorum(settings: NodeSettings, keys: NodeKeys, tier_map: TierMap) -> None:
-    """A voter's key may be revoked, as when its machine is stolen. WrongSettings if half of them
-    are missing: that is an incomplete copy of the directory, and would end the quorum."""
+    """Check that reloaded keys still admit a majority of the voters.
+
+    A single voter's key may be revoked, as when its machine is stolen. That is only logged.
+
+    Raises:
+        WrongSettings: The keys of at least half of the voters are missing. This suggests an
+            incomplete copy of the directory, and would end the quorum.
+    """
     ids = [member.id for member in tier_map.voters] or [settings.id, *dict(settings.peers)]
     voters = set(map(first_member_of, ids))
     if missing := sorted(voters - dict(keys.nodes).keys()):
@@ -429,7 +456,10 @@ def _check_keeps_quorum(settings: NodeSettings, keys: NodeKeys, tier_map: TierMa
 
 
 def start_errors(settings: NodeSettings) -> Iterator[tuple[str, StartError]]:
-    """What the files of a node would make its start fail with, by subject. Only reads them."""
+    """Check a node's files without changing them, and yield the errors that a start would raise.
+
+    Each error comes in a pair after its subject, such as "data" or "credentials".
+    """
     try:
         check_formats(settings.data)
         settings = _plan_start(settings, examine(settings.data)).settings
@@ -478,8 +508,11 @@ def _load_keys(settings: NodeSettings) -> NodeKeys | None:
 
 
 def _refuse_namesake(settings: NodeSettings, saved: TierMap, keys: CurveKeys | None) -> None:
-    """StartError if another process runs with this node's id: the two would keep replacing each
-    other in the map, or fork the cluster. A new voter is refused by the others' Raft workers."""
+    """Raise `StartError` if another process is running with this node's id.
+
+    The two would keep replacing each other in the map, or fork the cluster. A duplicate of a new
+    voter is refused by the others' Raft workers instead.
+    """
     if where := _namesake_in(saved, settings, keys):
         raise StartError(
             f"{settings.id} is already running at {where}, and {settings.data} is a copy of its "
@@ -496,17 +529,19 @@ def _refuse_namesake(settings: NodeSettings, saved: TierMap, keys: CurveKeys | N
 
 
 def _namesake_in(tier_map: TierMap, settings: NodeSettings, keys: CurveKeys | None) -> str:
-    """This node's address in the map, if another process answers there in its name; else empty."""
+    """Return this node's address in the map if another process answers there with its id, or ""."""
     me = tier_map.member(settings.id)
     if me is None or me.address == settings.address:
         return ""
-    node, its_map = _ask(me.address, keys)
-    return me.address if (node, its_map.identity) == (me.id, tier_map.identity) else ""
+    node, other_map = _ask(me.address, keys)
+    return me.address if (node, other_map.identity) == (me.id, tier_map.identity) else ""
 
 
 def _ask(address: str, keys: CurveKeys | None) -> tuple[str, TierMap]:
-    """The id and the map of the node at this address. Both are empty if it does not tell them,
-    because a failed check must not block the start."""
+    """Return the id and the map of the node at this address.
+
+    Both are empty if it does not answer, because a failed check must not block the start.
+    """
     with suppress(TierclusterError, ValueError):
         if isinstance(found := _request(address, Kind.HELLO, Hello(), keys), Welcome):
             return found.node, decode_map(found.map)
@@ -514,8 +549,16 @@ def _ask(address: str, keys: CurveKeys | None) -> tuple[str, TierMap]:
 
 
 def _request(address: str, kind: Kind, fields: Fields, keys: CurveKeys | None) -> Result | None:
-    """The answer of the node at this address; None on a timeout."""
-    request = Request(kind, 1, 0, 0, os.urandom(CLIENT_ID_BYTES), False, fields)
+    """Send one request to the node at this address, and return its answer; None if none comes."""
+    request = Request(
+        kind=kind,
+        rid=1,
+        map_version=0,
+        deadline_ms=0,
+        client=os.urandom(CLIENT_ID_BYTES),
+        retry=False,
+        fields=fields,
+    )
     context = new_context()
     until = monotonic() + HELLO_S
     is_sent = False

@@ -43,7 +43,7 @@ log = structlog.get_logger("tiercluster.node")
 
 
 def _apply_frame(state: MapState, frame: bytes) -> MapState:
-    """A frame that does not decode changes nothing, on any member."""
+    """Apply an encoded command to the state. An invalid one changes nothing, on any member."""
     try:
         command = decode_command(frame)
     except ValueError:
@@ -109,8 +109,15 @@ class _Thread(Protocol):
 
 
 class RaftWorkers:
-    """``token`` is unique to this process. Late events from an earlier Raft worker are dropped.
-    ``flags``: the addresses of --peer, which are tried beside those of the disk and the map."""
+    """Creates and replaces this node's Raft worker as the set of voters changes.
+
+    Args:
+        settings: The node's settings.
+        token: A string unique to this process.
+        keys: The node's security keys, if it has any.
+        deliver: Receives the events of the current worker. Late events of earlier ones are dropped.
+        flags: The addresses from --peer, which are tried besides those on disk and in the map.
+    """
 
     def __init__(
         self,
@@ -128,12 +135,12 @@ class RaftWorkers:
         self._participation = groups.Participation(settings.id, group, settings.peers)
         self._worker: RaftWorker[MapState] | None = None
         self._learner: Learner | None = None  # while this node is to get a vote
-        self._learners: Voters = ()  # another node that is
+        self._learners: Voters = ()  # another node that is to get a vote, if any
         self._earlier: list[_Thread] = []  # stopped, but perhaps hanging in their disk
         self._flags = flags
 
     def first(self) -> RaftWorker[MapState] | None:
-        """The Raft worker at the start of the process; None if this node does not vote."""
+        """Create the Raft worker at the start of the process; None if this node does not vote."""
         if self._settings.joins_through:
             return None
         self._participation = replace(self._participation, is_voter=True)
@@ -147,7 +154,7 @@ class RaftWorkers:
         return self._participation.fits(tier_map)
 
     def use_map(self, tier_map: TierMap) -> None:
-        """Look for the other voters also where the map has them, and help a change that waits."""
+        """Give the Raft worker the voters' addresses, and prepare a pending change of voters."""
         if tier_map.voters_since != self._participation.group:
             return
         change = tier_map.voter_change
@@ -172,26 +179,37 @@ class RaftWorkers:
             self._learner.start()
 
     def _retire(self) -> Callable[[], None]:
-        """Give up the Raft worker, which is stopped, or the learner. Returns a function that waits
-        until they and all earlier ones have ended."""
+        """Let go of the already stopped Raft worker, or stop the learner.
+
+        Returns:
+            A function that waits until their threads, and all earlier ones, have ended.
+        """
         if self._learner is not None:
             self._learner.stop()
         workers = (*self._earlier, self._worker, self._learner)
-        self._earlier = earlier = [one for one in workers if one and one.is_alive()]
+        self._earlier = earlier = [worker for worker in workers if worker and worker.is_alive()]
         self._worker = None
         self._learner = None
         self._learners = ()
 
         def wait() -> None:
-            for one in earlier:
-                one.join()
+            for worker in earlier:
+                worker.join()
 
         return wait
 
     def next(self, state: MapState, had_vote: bool) -> RaftWorker[MapState] | None:
-        """The worker for the map's new voters; None if this node has no vote. Stop the previous
-        worker first. ``had_vote``: this node voted in the previous group. The disk is left to the
-        new Raft worker's thread."""
+        """Create the Raft worker for the map's new voters. Stop the previous worker first.
+
+        All disk I/O is left to another thread.
+
+        Args:
+            state: The state with the new voters, from which the new log begins.
+            had_vote: Whether this node voted in the previous group.
+
+        Returns:
+            The worker, not started yet; None if this node has no vote.
+        """
         wait = self._retire()
         last = self._participation
         self._participation = participation = last.after(state.map, self._token, had_vote)
@@ -255,7 +273,7 @@ class RaftWorkers:
 
 
 def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> RaftKeys | None:
-    """The keys for a Raft worker; a voter whose key is missing cannot connect."""
+    """Select the keys for a Raft worker, and log each voter that cannot connect for lack of one."""
     if keys is None:
         return None
     voters = {node for node, _ in peers}

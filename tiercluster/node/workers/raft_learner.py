@@ -1,4 +1,4 @@
-"""A node that is to get a vote shows that it could use it, while it counts for nothing.
+"""Tests a future voter's disk and network, before any quorum depends on it.
 
 It writes to its disk, opens its Raft port, and greets the voters. Each answers at the address that
 the map has for the learner, with the keys that the two will use. So an answer proves both ways.
@@ -25,9 +25,14 @@ RETRY_S = 1.0  # until a port, a disk or a voter that has refused is tried again
 
 
 class Learner:
-    """A thread that delivers `LearnerStatus` whenever that changes. ``settings`` name the voters as
-    peers; ``since``: the version that asked for the change. ``wait`` returns once the port is no
-    longer held by this process."""
+    """A thread that tests whether this node could vote: it tries its disk and greets the voters.
+
+    Args:
+        settings: Its ``peers`` are the current voters.
+        since: The map version that asked for the change of voters.
+        deliver: Called with the `LearnerStatus` whenever that changes.
+        wait: Blocks until no earlier worker of this process holds the Raft port.
+    """
 
     def __init__(
         self,
@@ -52,7 +57,7 @@ class Learner:
         self._settings = replace(self._settings, keys=keys)
 
     def stop(self) -> None:
-        """Returns at once; `join` waits for the port to be free."""
+        """Tell the thread to end, without waiting. `join` waits until the port is free."""
         self._stopping.set()
         if (wire := self._wire) is not None:
             wire.wake()
@@ -85,7 +90,8 @@ class Learner:
     def _greet_voters(self) -> None:
         wire = self._wire = ZmqWire(self._settings)
         try:
-            links, redial_at = self._links(wire), monotonic() + RETRY_S
+            links = self._links(wire)
+            redial_at = monotonic() + RETRY_S
             while not self._stopping.is_set():
                 links.tick()
                 self._report(LearnerStatus(self.since, links.linked))
@@ -103,15 +109,15 @@ class Learner:
     def _links(self, wire: ZmqWire) -> Links:
         settings = self._settings
         links = Links(
-            settings.node_id,
-            frozenset(dict(settings.peers)),
-            settings.cluster,
-            settings.group,
-            wire,
-            monotonic,
-            time.time_ns(),
-            settings.keep_warm_s,
-            settings.link_timeout_s,
+            node_id=settings.node_id,
+            peers=frozenset(dict(settings.peers)),
+            cluster=settings.cluster,
+            group=settings.group,
+            wire=wire,
+            clock=monotonic,
+            session=time.time_ns(),
+            keep_warm_s=settings.keep_warm_s,
+            link_timeout_s=settings.link_timeout_s,
         )
         links.status = lambda: OwnStatus(0, 0, 0, "")
         links.on_hello = lambda peer, hello: None

@@ -49,7 +49,13 @@ ZAP_DENIED = b"400"
 
 
 class ZmqWire:
-    """One thread owns it; others may only call ``wake``. JournalError if it cannot listen."""
+    """The ZeroMQ sockets over which a Raft worker exchanges messages with its peers.
+
+    One thread owns them. Other threads may only call `wake`.
+
+    Raises:
+        JournalError: The Raft address cannot be bound.
+    """
 
     def __init__(self, settings: RaftSettings) -> None:
         self.deliver: Callable[[str, bytes], None] = lambda sender, data: None
@@ -87,24 +93,24 @@ class ZmqWire:
         return self._dialers[peer].send([data])
 
     def reconnect(self, peer: str) -> None:
-        """Messages for this peer reach another node: resolve its address again."""
+        """Resolve a peer's address again, because its messages have reached another node."""
         self._dialers[peer].reconnect()
 
     def on_advertised(self, peer: str, address: str) -> None:
-        """This peer says that it is reached at this address."""
+        """Add the address that a peer has announced to those at which it is dialled."""
         if self._advertised.get(peer) != address:
             self._advertised[peer] = address
             self._dial(peer)
 
     def use_addresses(self, addresses: tuple[tuple[str, str], ...]) -> None:
-        """Where else to look for the peers, by id."""
+        """Set further addresses at which to dial the peers, as pairs of an id and an address."""
         if addresses != self._other_addresses:
             self._other_addresses = addresses
             for peer in self._peers:
                 self._dial(peer)
 
     def use_learner(self, node: str, address: str) -> None:
-        """Exchange messages with this node too, in place of the last one; with none if it is ""."""
+        """Connect to the node that is to become a voter, in place of the last; "" for none."""
         if (node, address) == self._learner:
             return
         if last := self._learner[0]:
@@ -117,7 +123,7 @@ class ZmqWire:
             self._dialers[node] = Dialer(self._opener(), address, self._keys_of(node))
 
     def _dial(self, peer: str) -> None:
-        """Settings, map and hellos may each be out of date, so all their addresses are tried."""
+        """Dial a peer at its addresses from settings, map and hellos, as any may be outdated."""
         given = (address for node, address in self._other_addresses if node == peer)
         others = filter(_is_address, (*given, self._advertised.get(peer, "")))
         self._dialers[peer].use_addresses((self._peers[peer], *others))
@@ -175,7 +181,7 @@ class ZmqWire:
         return listener
 
     def _keys_of(self, peer: str) -> tuple[bytes | None, ...]:
-        """The keys that this peer may present."""
+        """Return the public keys that this peer may present."""
         return (
             tuple(key for node, key in self._keys.peers if node == peer) if self._keys else (None,)
         )
@@ -186,7 +192,8 @@ class ZmqWire:
         def open_dialer(way: Way) -> zmq.Socket[bytes]:
             dialer = self._socket(zmq.DEALER, keys)
             dialer.immediate = True  # do not queue for a disconnected peer
-            dialer.rcvhwm, dialer.maxmsgsize = 1, MAX_UNREAD_BYTES  # answers arrive at the listener
+            dialer.rcvhwm = 1  # answers arrive at the listener
+            dialer.maxmsgsize = MAX_UNREAD_BYTES
             dialer.connect_timeout = CONNECT_TIMEOUT_MS
             dialer.reconnect_ivl = RECONNECT_MS
             dialer.reconnect_ivl_max = RECONNECT_MAX_MS
@@ -227,8 +234,10 @@ class ZmqWire:
                 self._connections.shut(source_of(frames[-1]))
 
     def _sender(self, frames: list[zmq.Frame]) -> str:
-        """The peer that the connection has proven to be (or claims to be, without keys); empty if
-        none."""
+        """Return the id of the peer that sent a message, or "" if it is unknown.
+
+        With keys the connection has proven that id. Without keys it is only a claim.
+        """
         if len(frames) != 1:
             return ""
         try:

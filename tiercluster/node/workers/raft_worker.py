@@ -31,9 +31,16 @@ S = TypeVar("S")
 
 
 class RaftWorker(Generic[S]):
-    """``deliver`` is called from the worker's thread and must only enqueue. ``no_vote_yet``: why
-    the node should use a feed until this member has its vote; empty if it has one. ``prepare``
-    runs in that thread before anything else, and again while it raises JournalError."""
+    """The thread that runs this node's Raft member, and reopens the member after a failure.
+
+    Args:
+        settings: The member's id, addresses, directory and timeouts.
+        application: The replicated state machine.
+        deliver: Called with each event from the worker's thread. It must only enqueue.
+        no_vote_yet: Why the node should get its maps from another member until this one may vote;
+            empty if it may.
+        prepare: Runs in the thread before anything else, and again while it raises `JournalError`.
+    """
 
     def __init__(
         self,
@@ -68,9 +75,12 @@ class RaftWorker(Generic[S]):
         self._thread.start()
 
     def propose(self, frame: bytes) -> bool:
-        """Enqueue a command. False if it was refused (inbox full, member sick or stopped, frame too
-        large). True does not mean committed: check the applied state, and propose again if need
-        be."""
+        """Enqueue an encoded command.
+
+        Returns:
+            False if the inbox is full, the member has failed or stopped, or the frame is too large.
+            True does not mean committed: check the applied state, and propose again if need be.
+        """
         with self._lock:
             is_taken = self._driver.propose(frame, monotonic())
         self._wake()
@@ -92,7 +102,7 @@ class RaftWorker(Generic[S]):
         self._wake()
 
     def use_learner(self, node: str, address: str) -> None:
-        """Answer the hellos of this node (raft_learner.py); of none if it is ""."""
+        """Answer the greetings of a node that is to become a voter; "" for none."""
         self._learner = node, address
         self._wake()
 

@@ -30,7 +30,7 @@ FULL = b"-ERR max number of clients reached\r\n"
 
 
 class RedisSockets:
-    """``limit``: the maximum number of connections."""
+    """The Redis port's connections: up to ``limit`` from clients, and those to other nodes."""
 
     def __init__(
         self,
@@ -57,7 +57,14 @@ class RedisSockets:
         self.port = RedisPort(self._server, serve, self._session, monotonic, counters)
         strangers = Strangers[TcpClient](is_only_way=True) if settings.redis_secrets else None
         self.tcp = TcpPort(
-            "redis", poller, self.port.time_slice, limit, self._accepted, counters, FULL, strangers
+            name="redis",
+            poller=poller,
+            time_slice=self.port.time_slice,
+            limit=limit,
+            make_protocol=self._accepted,
+            counters=counters,
+            refusal=FULL,
+            strangers=strangers,
         )
 
     def use_keys(self, keys: NodeKeys) -> None:

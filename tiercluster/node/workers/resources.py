@@ -18,7 +18,7 @@ DISK_SHARE = 4
 
 
 def default_disk_bytes(free_bytes: int) -> int:
-    """The size of a new cold tier on a file system with this much free space."""
+    """Return the default size of a new cold tier on a file system with this much free space."""
     return min(max(free_bytes // DISK_SHARE // MiB * MiB, MIN_DISK_BYTES), MAX_DISK_BYTES)
 
 
@@ -32,14 +32,17 @@ def raise_limit() -> None:
 
 
 def client_places(tcp_ports: int = 0) -> Places:
-    """The connection limit of the client port. ``tcp_ports``: the number of other ports that
-    share the descriptors."""
+    """Return the connection limit of the client port.
+
+    Args:
+        tcp_ports: The number of other ports that share the process's file descriptors.
+    """
     limit = _limit() - tcp_ports * tcp_places()
     return Places(max(limit - SPARE_DESCRIPTORS, limit // 2), SURPLUS)
 
 
 def tcp_places() -> int:
-    """The connection limit of the direct port, and of the Redis port."""
+    """Return the connection limit of the direct port, which is also that of the Redis port."""
     return _limit() // 4
 
 

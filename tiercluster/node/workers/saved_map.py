@@ -56,8 +56,10 @@ def _read(path: Path) -> tuple[str, MapState]:
 
 
 def forget(data: Path) -> None:
-    """Remove a map that the node does not start from. It would contradict the log of the cluster
-    that the node founds or joins now."""
+    """Delete the saved map of a node that does not start from it.
+
+    It would contradict the log of the cluster that the node founds or joins now.
+    """
     with suppress(OSError):
         (data / NAME).unlink()
 
@@ -78,7 +80,7 @@ class MapSaver:
         self._thread.start()
 
     def save(self, state: MapState) -> None:
-        """Returns at once. For one thread only."""
+        """Have this map written in the background. Only one thread may call this."""
         if state.map is not self._newest.map:
             self._newest = state
             self._wake.set()

@@ -65,7 +65,7 @@ log = structlog.get_logger("tiercluster.shard")
 
 
 class ShardWorker:
-    """One node's data path. ``tell_control`` only enqueues."""
+    """The thread that serves a node's requests. ``tell_control`` must only enqueue."""
 
     def __init__(
         self,
@@ -95,13 +95,13 @@ class ShardWorker:
         self._credentials: Mapping[bytes, Credential] = {}
         access = AccessCheck(self._audit, core.engine.denials)
         self._loop = loop = ShardLoop(
-            core,
-            step,
-            self,
-            self._clients.unread_answers,
-            monotonic,
-            time.time,
-            access,
+            core=core,
+            step=step,
+            shell=self,
+            unread=self._clients.unread_answers,
+            clock=monotonic,
+            wall_clock=time.time,
+            access=access,
         )
         self._clients.on_request = loop.frames_received
         count_bad_reply = partial(core.reports.count, "bad_replies")
@@ -110,7 +110,7 @@ class ShardWorker:
         )
         self._direct = DirectPort(poller, loop.frames_received, tcp_places(), counters, keys)
         self._direct.on_arriving = loop.frames_arriving
-        self._direct.tcp.on_channel = lambda *its: step(ChannelArrived(*its), monotonic())
+        self._direct.tcp.on_channel = lambda *args: step(ChannelArrived(*args), monotonic())
         self._direct_port = 0  # its number
         self._offered_port = 0  # the same, or 0 while it is not offered
         self._redis: RedisSockets | None = None
@@ -119,7 +119,13 @@ class ShardWorker:
             load_lua()
         if settings.redis:
             self._redis = RedisSockets(
-                settings, self._context, poller, loop.serve, keys, counters, tcp_places()
+                settings=settings,
+                context=self._context,
+                poller=poller,
+                serve=loop.serve,
+                keys=keys,
+                counters=counters,
+                limit=tcp_places(),
             )
             self._redis.port.server.access = access
         if keys is not None:
@@ -201,7 +207,10 @@ class ShardWorker:
         self._offer(0 if is_full else self._direct_port)
 
     def _offer(self, port: int) -> None:
-        """The core's greeting offers plain TCP; with keys `_with_ticket` makes the offer."""
+        """Set the number of the direct port that new clients are told of; 0 for none.
+
+        Without keys the core's greeting names the port. With keys, `_with_ticket` adds it.
+        """
         self._offered_port = port
         self._core.reports.direct_port = 0 if self._has_keys else port
 
@@ -221,7 +230,10 @@ class ShardWorker:
     # --- the loop's `ShardShell` ------------------------------------------------------------------
 
     def worker_messages(self) -> Iterator[ShardOrder | ColdAnswer]:
-        """Keys and secrets are for the ports, and do not reach the core."""
+        """Yield the pending orders, and the cold process's answers, for the core.
+
+        Orders with keys and secrets are applied to the ports here, and do not reach the core.
+        """
         if self.orders.fileno() in self._ready:
             self._poller.has_used_zmq = True
             for order in self.orders.drain():
@@ -256,9 +268,10 @@ class ShardWorker:
         return UseCredentials(Admitted(self._credentials, before))
 
     def _use_rights(self, restrictions: Mapping[str, Rights]) -> None:
-        """Near caches must read their keys again, which checks the new rights."""
+        """Apply changed access rights, and invalidate near caches so their reads are rechecked."""
         if restrictions != self._restrictions:
-            self._restrictions, engine = restrictions, self._core.engine
+            self._restrictions = restrictions
+            engine = self._core.engine
             engine.invalidations.drop_all()
             engine.store.trusts_hashes = not any(r.can_invent_names for r in restrictions.values())
 

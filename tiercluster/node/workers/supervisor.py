@@ -19,7 +19,11 @@ CHECKS = 4  # checks per watchdog timeout
 
 
 class Supervisor:
-    """Does nothing unless ``environ`` names a socket. ``life`` may be called from any thread."""
+    """Sends systemd this node's status, and feeds its watchdog.
+
+    It does nothing unless ``environ`` has NOTIFY_SOCKET. ``life`` must be safe to call from any
+    thread.
+    """
 
     def __init__(self, environ: Mapping[str, str], life: Callable[[], Life]) -> None:
         path = environ.get("NOTIFY_SOCKET", "")
@@ -45,7 +49,7 @@ class Supervisor:
         if not self.is_present:
             return
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:
-            notifier.setblocking(False)
+            notifier.setblocking(False)  # noqa: FBT003 - positional only
             notifier.sendto("\n".join(lines).encode(), self._path)
 
     def _run(self) -> None:
@@ -54,8 +58,7 @@ class Supervisor:
             self.notify(*self.due_lines(monotonic()))
 
     def due_lines(self, now: float) -> list[str]:
-        """The lines to send now: the status if it has changed, and WATCHDOG=1 only if every worker
-        has run recently."""
+        """Return the status line if it has changed, and WATCHDOG=1 if no worker hangs."""
         life = self._life()
         lines = [f"STATUS={life.status}"] if life.status != self._status else []
         self._status = life.status

@@ -1,8 +1,9 @@
 """TCP connections on the poller of the shard's loop: accepting, reading and writing.
 
 Each connection has a `ConnectionProtocol`, which turns its input into output. Those with work to do
-wait in one line, and a turn serves as many as its time slice allows. Strangers may have a line
-of their own, which gets a fixed share of the time. The limits are in `node/access/backpressure.py`.
+wait in one queue, and a turn serves as many as its time slice allows. *Strangers*, which have not
+authenticated yet, may have a separate queue, the *lobby*, which gets a fixed share of the time.
+The limits are in `node/access/backpressure.py`.
 
 A connection outlives its client: however that hangs up, the requests that have arrived are carried
 out first. Only `TcpPort.drop` throws them away.
@@ -44,8 +45,14 @@ log = structlog.get_logger("tiercluster.clients")
 
 
 class TcpClient(Connection):
-    """One connection with its socket. ``events``: those that it is polled for. ``is_broken``: its
-    answers are thrown away. ``is_new``: it may still turn out to be the channel for a part."""
+    """One client's connection, with its socket.
+
+    Attributes:
+        events: The events for which the socket is polled.
+        is_broken: Whether the socket has failed, so that answers are thrown away.
+        is_new: Whether its first bytes are still to come. They may show that it is a channel, which
+            carries a part of a large value.
+    """
 
     __slots__ = (
         "address",
@@ -69,14 +76,14 @@ class TcpClient(Connection):
         self.is_broken = self.is_closed = False
 
     def is_idle(self) -> bool:
-        """Nothing is buffered for the client, and its socket is polled for input."""
+        """Return whether nothing is buffered for the client, and its socket awaits input."""
         if self.counted_bytes or self.unsent or self.events != READ or self.stream.is_over:
             return False
         protocol = self.protocol
         return protocol.wants_input and not (protocol.output.size_bytes or protocol.held_bytes)
 
     def read(self) -> None:
-        """Give the protocol what has arrived."""
+        """Read what has arrived on the socket, and pass it to the connection's protocol."""
         protocol = self.protocol
         stream = self.stream
         is_cheap = type(stream) is Stream or protocol.is_identified
@@ -112,14 +119,14 @@ class TcpClient(Connection):
                 break
 
     def _break(self) -> None:
-        """What the system has received can still be read, and then the input ends."""
+        """Shut down a failed socket. Input that the kernel has received can still be read."""
         self.is_broken = True
         with contextlib.suppress(OSError):
             self.socket.shutdown(socket.SHUT_RDWR)
 
 
 class TcpPort:
-    """Listeners and their connections. ``make_protocol`` makes the protocol of a new one."""
+    """Accepts TCP connections, and serves them in turns without blocking."""
 
     def __init__(
         self,
@@ -132,9 +139,19 @@ class TcpPort:
         refusal: bytes = b"",
         strangers: Strangers[TcpClient] | None = None,
     ) -> None:
-        """``limit``: the maximum number of connections; further clients are sent ``refusal`` and
-        closed. ``name`` is the prefix of log events and counters. With ``strangers``, clients that
-        have not identified themselves are held to its limits, and give way to new ones."""
+        """Create a port that does not listen yet.
+
+        Args:
+            name: The prefix of its log events and counters.
+            poller: The poller with which its sockets are registered.
+            time_slice: Limits the time of one turn.
+            limit: The maximum number of connections.
+            make_protocol: Creates the protocol for a new connection.
+            counters: Where refused and dropped clients are counted.
+            refusal: What clients over the limit are sent before they are disconnected.
+            strangers: If given, the limits for unauthenticated clients. The oldest of those is
+                disconnected when a new client needs room.
+        """
         self._name = name
         self._limit = limit
         self._make_protocol = make_protocol
@@ -142,9 +159,11 @@ class TcpPort:
         self._refusal = refusal
         self._poller = poller
         self._clients = ConnectionLimits[TcpClient](self._drop_for)
-        self._line: dict[TcpClient, int] = {}  # those with work to do, and their events
+        # The queue of connections with work to do, oldest first, each with its ready events.
+        self._line: dict[TcpClient, int] = {}
         self._strangers = strangers
-        self._lobby: dict[TcpClient | None, None] = {}  # the line of strangers; None: the listener
+        # The queue of unauthenticated connections with work to do. None stands for the listeners.
+        self._lobby: dict[TcpClient | None, None] = {}
         self._time_slice = time_slice
         self._chores_at = 0.0
         self._listeners: list[socket.socket] = []
@@ -156,13 +175,20 @@ class TcpPort:
         self.due = 0.0  # when the next turn is needed, if nothing arrives
 
     def __len__(self) -> int:
-        """How many are connected."""
+        """Return the number of open connections."""
         return len(self._clients)
 
     def listen(self, address: str, port: int | None = None, *, is_shared: bool = False) -> int:
-        """Listen, and return the port. ``port`` overrides the one in ``address``; 0 picks a free
-        one. ``is_shared``: with other processes, among which Linux deals the connections. OSError
-        if it cannot be bound."""
+        """Listen on an address, and return the number of the port.
+
+        Args:
+            address: HOST:PORT.
+            port: Overrides the port in ``address``; 0 picks a free one.
+            is_shared: Share the port with other processes, among which Linux spreads the clients.
+
+        Raises:
+            OSError: The address cannot be bound.
+        """
         self._listeners.append(_listener(address, port, is_shared))
         self._watch_listener(READ)
         return int(self._listeners[-1].getsockname()[1])
@@ -171,7 +197,9 @@ class TcpPort:
 
     def turn(self, ready: Mapping[object, int], now: float) -> int:
         """Handle new input and due timers. Return how many of the ready sockets were served."""
-        self._now, served, line = now, 0, self._line
+        self._now = now
+        served = 0
+        line = self._line
         for client, events in ready.items():
             if type(client) is TcpClient and client.port is self:
                 served += 1
@@ -200,8 +228,11 @@ class TcpPort:
         return served
 
     def _serve_lobby(self, now: float) -> float:
-        """Serve strangers while they have time left, and return when to go on. Those in the line
-        are not polled. Their time is CPU time, so that a busy host does not use it up."""
+        """Serve unauthenticated clients while their time budget lasts; return when to continue.
+
+        Queued clients are not polled. The budget is CPU time, so that a busy host does not use it
+        up.
+        """
         lobby = self._lobby
         strangers = self._strangers
         assert strangers is not None
@@ -235,7 +266,10 @@ class TcpPort:
         self.flush(client)
 
     def _is_for_us(self, client: TcpClient) -> bool:
-        """Look at a connection's first bytes, and pass it on if they begin a channel."""
+        """Return whether a new connection carries requests, judging by its first bytes.
+
+        One that carries a part of a large value is passed to `on_channel` instead.
+        """
         assert self.on_channel is not None
         try:
             first = client.socket.recv(PREAMBLE_BYTES, socket.MSG_PEEK)
@@ -291,7 +325,7 @@ class TcpPort:
                     connection.send(self._refusal)
                 connection.close()
                 continue
-            connection.setblocking(False)
+            connection.setblocking(False)  # noqa: FBT003 - positional only
             self._open(connection, join(*where[:2]))
 
     def _make_room(self) -> None:
@@ -315,7 +349,7 @@ class TcpPort:
         self._poller.watch(connection.fileno(), client.events, client)
 
     def flush(self, client: TcpClient) -> None:
-        """Send the answers, and decide what to wait for."""
+        """Send a client's pending answers, and update the events for which it is polled."""
         if client.is_closed:
             return
         client.send(self._now)
@@ -335,7 +369,7 @@ class TcpPort:
         self._clients.count_memory(client)
 
     def _watch(self, client: TcpClient, may_read: bool) -> None:
-        wanted = READ * may_read | WRITE * bool(client.unsent_bytes)
+        wanted = (READ if may_read else 0) | (WRITE if client.unsent_bytes else 0)
         if wanted != client.events:
             client.events = wanted
             self._poller.watch(client.socket.fileno(), wanted, client)
@@ -353,7 +387,7 @@ class TcpPort:
         self.drop(client)
 
     def drop(self, client: TcpClient) -> None:
-        """Hang up at once."""
+        """Close a connection at once, discarding its pending requests and answers."""
         if client.is_closed:
             return
         client.is_closed = True
@@ -381,7 +415,7 @@ def _listener(address: str, port: int | None, is_shared: bool) -> socket.socket:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
         listener.bind(where if port is None else (where[0], port, *where[2:]))
         listener.listen(BACKLOG)
-        listener.setblocking(False)
+        listener.setblocking(False)  # noqa: FBT003 - positional only
     except OSError:
         listener.close()
         raise
